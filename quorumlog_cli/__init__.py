@@ -1,4 +1,4 @@
-"""The `quorumlog` command: it runs the servers, and has their clients and the tools for operators.
+"""The `quorumlog` command: the servers, their clients, and tools for operators.
 
 `quorumlog_cli.main` is the entry point. Services import `quorumlog`, not this package.
 """

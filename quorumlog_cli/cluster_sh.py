@@ -1,4 +1,4 @@
-"""`quorumlog cluster` under the name of cluster.sh, which runs this module."""
+"""The entry point of cluster.sh, an alias for `quorumlog cluster`."""
 
 import sys
 

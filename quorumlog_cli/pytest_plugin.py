@@ -1,6 +1,6 @@
-"""The pytest plugin: the fixture `quorumlog_cluster`, the marker `quorumlog_everywhere`, and their reports.
+"""The pytest plugin: the `quorumlog_cluster` fixture, the `quorumlog_everywhere` marker, and their reports.
 
-pytest loads it in every environment that has the server, so it imports the rest only when a test needs it.
+pytest loads it wherever the server is installed, so it defers its imports until a test needs them.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     from quorumlog_cli.testing.search.pytest_runs import PytestRuns
 
 _RUNS: Final[pytest.StashKey[PytestRuns]] = pytest.StashKey()
-"""Of a test whose faults are being searched."""
+"""The runs of a test under fault search."""
 _REFUSAL: Final = pytest.StashKey[str]()
-"""Why they cannot be."""
+"""The reason why the fault search cannot run on a test."""
 _CASE: Final[pytest.StashKey[Case]] = pytest.StashKey()
 _TIMER: Final = pytest.StashKey[Any]()
-"""The settings with which pytest-timeout limits a test with its fixtures."""
+"""The pytest-timeout settings that limit a test, including its fixtures."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -100,7 +100,7 @@ def _new_cluster(
 
 @pytest.hookimpl(tryfirst=True)  # before other plugins that repeat tests
 def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
-    """Search for faults, if the test has the marker."""
+    """Run the fault search if the test has the marker."""
     marker = item.get_closest_marker("quorumlog_everywhere")
     if marker is None or item.config.getoption("setuponly", False):
         return None
@@ -113,7 +113,7 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
 
         options = Options(*marker.args, **marker.kwargs)
         runs = item.stash[_RUNS] = PytestRuns(item, options, item.stash.get(_TIMER, None))
-    except Exception as error:  # here it would end the whole session, so the test's setup reports it
+    except Exception as error:  # raising here would abort the whole session, so the test's setup reports it
         item.stash[_REFUSAL] = str(error)
         return None
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
@@ -129,7 +129,7 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
 
 @pytest.hookimpl(tryfirst=True, optionalhook=True)
 def pytest_timeout_set_timer(item: pytest.Item, settings: Any) -> bool | None:
-    """Note the limit of pytest-timeout. If it is only for the function, `timeout_s` replaces it in a case."""
+    """Record the pytest-timeout limit. In a search case, `timeout_s` replaces a function-only limit."""
     if runs := item.stash.get(_RUNS, None):
         return True if settings.func_only and runs.has_time_limit else None
     if not settings.func_only:
@@ -139,9 +139,9 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: Any) -> bool | None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Let the option decide what becomes of a `ClusterWarning`, unless a filter names its class.
+    """Apply --quorumlog-strict to `ClusterWarning`, unless a warning filter names that class.
 
-    So a project whose warnings are all errors does not fail for these without having asked for it.
+    This way, a project that treats all warnings as errors fails on these only if it opts in.
     """
     named: list[Any] = [
         each for each in warnings.filters if getattr(each[2], "__module__", "").startswith("quorumlog_cli.")
@@ -158,7 +158,7 @@ def pytest_refuse_wrong_marker(item: pytest.Item) -> None:
         pytest.fail(f"quorumlog_everywhere: {refusal}", pytrace=False)
 
 
-# The older kind of wrapper, which pytest 7 has too.
+# An old-style wrapper, which pytest 7 also supports.
 @pytest.hookimpl(specname="pytest_runtest_call", hookwrapper=True)
 def pytest_inject_faults(item: pytest.Item) -> Generator[None, Any, None]:
     runs = item.stash.get(_RUNS, None)
@@ -168,7 +168,7 @@ def pytest_inject_faults(item: pytest.Item) -> Generator[None, Any, None]:
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_call(item: pytest.Item) -> None:
-    """Called after a test function that has passed."""
+    """Warn about faults that never fired. Runs only if the test function passed."""
     __tracebackhide__ = True
     for cluster in _clusters(item):
         cluster._warn_of_missed_faults()
@@ -176,18 +176,18 @@ def pytest_runtest_call(item: pytest.Item) -> None:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, None]:
-    """Add the faults and logs of each cluster among the fixtures of a failed test."""
+    """Add the faults and logs of each cluster fixture to the report of a failed test."""
     report = (yield).get_result()
     if runs := item.stash.get(_RUNS, None):
         runs.note(call)
     for cluster in _clusters(item) if call.excinfo or report.failed else ():
-        cluster._losses.clear()  # the test may have ended before their requests
+        cluster._losses.clear()  # the test may have exited before sending the targeted requests
         if report.failed:
             report.sections.append(("quorumlog cluster", cluster.report()))
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """Say of each search how many cases ran, and which were left out."""
+    """Report how many cases each search ran, and which it skipped."""
     reports = [report for group in terminalreporter.stats.values() for report in group]
     if searches := [report for report in reports if getattr(report, "quorumlog_search", None)]:
         terminalreporter.section("quorumlog fault search")
@@ -198,6 +198,6 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
 
 
 def _clusters(item: pytest.Item) -> set[LocalCluster]:
-    """Return the clusters among the fixtures of a test."""
+    """Return the clusters among a test's fixtures."""
     kind = getattr(sys.modules.get("quorumlog_cli.testing"), "LocalCluster", ())
     return {value for value in (getattr(item, "funcargs", None) or {}).values() if isinstance(value, kind)}

@@ -1,5 +1,5 @@
-"""The commands of the program, one module for each group of them.
+"""The CLI commands, with one module per group of commands.
 
 Importing this package must stay cheap. gRPC takes 70 ms to import, so only a command that is about to send a
-request does so; `--help` and usage errors appear at once.
+request imports it; `--help` and usage errors appear immediately.
 """

@@ -1,4 +1,4 @@
-"""ack: the ack policy of the cluster, its state, and the labels of members."""
+"""ack: manages the cluster's ack policy and member labels, and shows the policy's state."""
 
 from __future__ import annotations
 
@@ -58,8 +58,8 @@ counters (named like MySQL's Rpl_semi_sync_source_* variables; a member counts t
 """
 
 MET_WAIT_S: Final = 0.5
-"""How long `ack set` waits for the policy to be met. The entry with the change is still on its way to the
-members. Healthy members need much less, and for others there is no point in waiting."""
+"""How long `ack set` waits for the policy to be met. The log entry with the change is still being replicated.
+Healthy members need much less time, and unhealthy ones are not worth waiting for."""
 MET_POLL_S: Final = 0.1
 
 _SET_HELP = """\
@@ -206,50 +206,50 @@ def _add_settings(parser: argparse.ArgumentParser) -> None:
 
 
 def run_set(args: argparse.Namespace) -> Exit:
-    settings = _settings_of(args)
+    settings = _parse_settings(args)
 
     async def action(client: Client, output: Output) -> None:
-        now, state = await client.ack_set(settings)
-        is_met = await _is_met(client, now) if now.is_on else None
+        updated, state = await client.ack_set(settings)
+        is_met = await _is_met(client, updated) if updated.is_on else None
         if output.is_json:
-            output.json({**_settings_json(now), "state": state, "met": is_met})
+            output.json({**_settings_json(updated), "state": state, "met": is_met})
         elif output.is_terminal:  # scripts may parse the single line below
-            output.text_lines(explain_policy(now, state, is_met))
+            output.text_lines(explain_policy(updated, state, is_met))
         else:
             met = {None: "", True: "; met now", False: "; not met now"}[is_met]
-            output.line(f"{_policy_text(now)}; {state}{met}" if now.is_on else _policy_text(now))
+            output.line(f"{_policy_text(updated)}; {state}{met}" if updated.is_on else _policy_text(updated))
 
     return run(args, action, is_write=True)
 
 
 async def _is_met(client: Client, settings: AckSettings) -> bool | None:
-    """Return whether the policy is met; None if no endpoint knows, or the policy has changed again."""
+    """Return whether the policy is met; None if no endpoint can determine it, or the policy changed again."""
     import asyncio
 
     loop = asyncio.get_running_loop()
-    until_s = loop.time() + MET_WAIT_S
+    deadline_s = loop.time() + MET_WAIT_S
     first: AckStatus | None = None
     while True:
-        statuses, _errors = await _ask_all(client, timeout_s=MET_WAIT_S)
-        known = {e: a for e, a in statuses.items() if a.leader and a.settings == settings}
+        statuses, _errors = await _query_all(client, timeout_s=MET_WAIT_S)
+        matching = {e: a for e, a in statuses.items() if a.leader and a.settings == settings}
         is_met = None
-        if known:
-            status = _most_recent(known)
+        if matching:
+            status = _most_recent(matching)
             first = first or status
             is_met = bool(_is_met_now(status)) and (
-                status.is_met or _have_reached(status, first.commit_index)
+                status.is_met or _all_persisted(status, first.commit_index)
             )
-        if is_met or loop.time() > until_s:
+        if is_met or loop.time() > deadline_s:
             return is_met
         await asyncio.sleep(MET_POLL_S)
 
 
-def _have_reached(status: AckStatus, index: int) -> bool:
-    """Whether the members that count as up have an entry. One that has just failed still counts as up."""
+def _all_persisted(status: AckStatus, index: int) -> bool:
+    """Return whether all live members persisted `index`. A member that just failed still counts as live."""
     return all(member.persisted_index >= index for member in status.members if member.is_heard)
 
 
-def _settings_of(args: argparse.Namespace) -> AckSettings:
+def _parse_settings(args: argparse.Namespace) -> AckSettings:
     from kvstore.client import AckRule, AckSettings
 
     if args.require and args.no_require:
@@ -284,7 +284,7 @@ def run_labels(args: argparse.Namespace) -> Exit:
             await client.ack_set_labels(member_id, new_labels)
             labels = new_labels
         else:
-            labels = await _labels_of(client, member_id)
+            labels = await _fetch_labels(client, member_id)
         output.result(
             f"member {member_id:x} has the labels {_labels_text(labels) or 'none'}",
             json={"ID": member_id, "labels": dict(labels)},
@@ -299,9 +299,9 @@ def run_labels(args: argparse.Namespace) -> Exit:
     return run(args, action, is_write=is_change)
 
 
-async def _labels_of(client: Client, member_id: int) -> tuple[tuple[str, str], ...]:
-    """Return the labels of a member. Raises UsageError, ClientError."""
-    statuses, errors = await _ask_all(client)
+async def _fetch_labels(client: Client, member_id: int) -> tuple[tuple[str, str], ...]:
+    """Fetch a member's labels. Raises UsageError, ClientError."""
+    statuses, errors = await _query_all(client)
     if not statuses:
         raise errors[0]
     for member in _most_recent(statuses).members:
@@ -321,18 +321,18 @@ async def run_confirm(args: argparse.Namespace, client: Client, output: Output) 
 
 @with_client(is_write=False, default_output="table")
 async def run_show(args: argparse.Namespace, client: Client, output: Output) -> Exit:
-    statuses, silent = await _ask_all(client)
+    statuses, errors = await _query_all(client)
     if not statuses:
-        raise silent[0]
-    best = _most_recent(statuses)
+        raise errors[0]
+    latest = _most_recent(statuses)
     if output.is_json:
-        output.json({**_status_json(best), "counters": {e: dict(a.counters) for e, a in statuses.items()}})
+        output.json({**_status_json(latest), "counters": {e: dict(a.counters) for e, a in statuses.items()}})
     else:
-        _print_status(output, best)
+        _print_status(output, latest)
         _print_counters(output, statuses)
-    if silent:
-        count_all = len(silent) + len(statuses)
-        complain("quorumlog ack show", f"{len(silent)} of {count_all} endpoints did not answer")
+    if errors:
+        total = len(errors) + len(statuses)
+        complain("quorumlog ack show", f"{len(errors)} of {total} endpoints did not answer")
         return Exit.UNAVAILABLE
     leaderless = await _leaderless(client)
     if leaderless:
@@ -341,10 +341,10 @@ async def run_show(args: argparse.Namespace, client: Client, output: Output) -> 
     return Exit.OK
 
 
-async def _ask_all(
+async def _query_all(
     client: Client, *, timeout_s: float | None = None
 ) -> tuple[dict[str, AckStatus], list[ClientError]]:
-    """Return the answers by endpoint, and the errors of endpoints that did not answer."""
+    """Return the ack status by endpoint, and the errors of the endpoints that failed."""
     from kvstore.client import ClientError
 
     answers = await client.ack_status_all(timeout_s=timeout_s)
@@ -353,8 +353,8 @@ async def _ask_all(
 
 
 async def _leaderless(client: Client) -> list[str]:
-    """Return the endpoints that know no leader. `AckStatus.leader` cannot tell: it says whose view this is,
-    and without a policy there is no view."""
+    """Return the endpoints that have no leader. `AckStatus.leader` is no use here: it identifies the source
+    of the replication view, and without a policy there is no view."""
     from kvstore.client import ClientError
 
     answers = await client.status_all()
@@ -362,7 +362,7 @@ async def _leaderless(client: Client) -> list[str]:
 
 
 def _most_recent(answers: Mapping[str, AckStatus]) -> AckStatus:
-    """Return the leader's own answer, or else the most recent view of the leader's state."""
+    """Return the leader's own response, or else the most recent view of the leader's state."""
     return max(
         answers.values(),
         key=lambda answer: (
@@ -405,11 +405,11 @@ def _print_status(output: Output, status: AckStatus) -> None:
 
 def _member_cells(member: AckMember, *, tells_applied: bool) -> tuple[str, ...]:
     role = "leader" if member.is_leader else "learner" if member.is_learner else "follower"
-    begin = (f"{member.member_id:x}", member.name or "-", role, _labels_text(member.labels) or "-")
+    identity = (f"{member.member_id:x}", member.name or "-", role, _labels_text(member.labels) or "-")
     if not member.is_known:
-        return (*begin, "-", "-", "-", "-", "-", "-")
+        return (*identity, "-", "-", "-", "-", "-", "-")
     return (
-        *begin,
+        *identity,
         "yes" if member.is_heard else "no",
         str(member.persisted_index),
         str(member.applied_index) if tells_applied and member.applied_index else "-",
@@ -420,8 +420,7 @@ def _member_cells(member: AckMember, *, tells_applied: bool) -> tuple[str, ...]:
 
 
 def _print_counters(output: Output, answers: Mapping[str, AckStatus]) -> None:
-    """Print a column for each endpoint: each counts the writes of its own clients. Omit counters that are
-    zero."""
+    """Print the nonzero counters in one column per endpoint, since each counts its own clients' writes."""
     nonzero = {name for answer in answers.values() for name, value in answer.counters.items() if value}
     names = sorted(nonzero, key=_natural_order)
     if not names:
@@ -439,10 +438,10 @@ def _natural_order(name: str) -> list[tuple[str, int]]:
 def _policy_text(settings: AckSettings) -> str:
     if not settings.is_on:
         return "off: a majority is enough"
-    asked = [f"{settings.replicas} replicas"] if settings.replicas else []
-    asked += [str(rule) for rule in settings.rules or ()]
+    requirements = [f"{settings.replicas} replicas"] if settings.replicas else []
+    requirements += [str(rule) for rule in settings.rules or ()]
     return (
-        f"{' and '.join(asked)}, {settings.stage}, {settings.wait_point}, {settings.on_timeout} after "
+        f"{' and '.join(requirements)}, {settings.stage}, {settings.wait_point}, {settings.on_timeout} after "
         f"{settings.wait_timeout_ms} ms, {'wait' if settings.wait_no_replica else 'do not wait'} if too few "
         f"members are up, recover hold {settings.recover_hold_ms} "
         f"ms{', learners count' if settings.counts_learners else ''}"
@@ -450,7 +449,7 @@ def _policy_text(settings: AckSettings) -> str:
 
 
 def explain_policy(settings: AckSettings, state: str, is_met: bool | None) -> Iterator[str]:
-    """Describe in sentences what a policy does to a write."""
+    """Yield sentences that explain how a policy affects a write."""
     if not settings.is_on:
         yield "The ack policy is off. Each write waits only for a majority."
         return
@@ -526,8 +525,8 @@ def _labels_text(labels: Any) -> str:
 
 def _rule(text: str) -> tuple[str, str, int]:
     """Parse zone=dr:1 or zone:2."""
-    what, colon, number = text.rpartition(":")
-    label, equals, value = split_pair(what)
+    selector, colon, number = text.rpartition(":")
+    label, equals, value = split_pair(selector)
     number = plain(number)
     is_number = number.isascii() and number.isdigit() and len(number) < 4
     if not (colon and label and is_number and bool(equals) == bool(value)):
@@ -536,7 +535,7 @@ def _rule(text: str) -> tuple[str, str, int]:
 
 
 def _labels(text: str) -> list[tuple[str, str]]:
-    """Parse zone=dr,rack=7, as `ack labels` prints it and `serve --labels` takes it."""
+    """Parse zone=dr,rack=7, the format that `ack labels` prints and `serve --labels` accepts."""
     return [_label(each) for each in split_list(text) or [text]]
 
 

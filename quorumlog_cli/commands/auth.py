@@ -1,4 +1,4 @@
-"""user, role and auth. They take the arguments of etcdctl's commands, and print the same text."""
+"""user, role and auth. These take the same arguments as etcdctl's commands, and print the same text."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ async def _enable(auth: Auth) -> Header:
     except RequestRefused as error:
         if error.message != ROOT_ROLE_MISSING.message:
             raise
-    # Each step is reported, since the message of a later failure says that nothing was applied.
+    # Report each step, since a later failure's error message would claim that nothing was applied.
     if _ROOT not in (await auth.role_list()).names:
         await auth.role_add(_ROOT)
         complain("quorumlog auth enable", "added the role root")
@@ -130,9 +130,9 @@ def _add_user_commands(subparsers: Any) -> None:
     commands = add_group(subparsers, "user", "manage the users of the store", _USER_HELP, _USER_EXAMPLES)
     add = add_command(commands, "user add", run_user_add, "add a user", f"Add a user.\n\n{_INPUT_HELP}")
     add.add_argument("name", metavar="USER[:PASSWORD]", type=_name, help="name of the new user")
-    given = add.add_mutually_exclusive_group()
-    given.add_argument("--no-password", action="store_true", help="the user has only a client certificate")
-    given.add_argument(
+    group = add.add_mutually_exclusive_group()
+    group.add_argument("--no-password", action="store_true", help="the user has only a client certificate")
+    group.add_argument(
         "--new-user-password",
         metavar="PASSWORD",
         type=_name,
@@ -164,7 +164,7 @@ def _add_user_commands(subparsers: Any) -> None:
 
 def run_user_add(args: argparse.Namespace) -> Exit:
     user, password = args.name, args.new_user_password
-    if password is None and not args.no_password:  # otherwise the name may have a colon, as in etcdctl
+    if password is None and not args.no_password:  # otherwise the name may contain a colon, as in etcdctl
         user, colon, password = user.partition(":")
         if not user or (colon and not password):
             raise UsageError("write USER or USER:PASSWORD, and leave neither empty")
@@ -182,13 +182,13 @@ def run_user_delete(args: argparse.Namespace) -> Exit:
 
 
 def run_grant_role(args: argparse.Namespace) -> Exit:
-    done = f"Role {args.role} is granted to user {args.name}"
-    return _run_change(args, lambda auth: auth.user_grant_role(args.name, args.role), done)
+    message = f"Role {args.role} is granted to user {args.name}"
+    return _run_change(args, lambda auth: auth.user_grant_role(args.name, args.role), message)
 
 
 def run_revoke_role(args: argparse.Namespace) -> Exit:
-    done = f"Role {args.role} is revoked from user {args.name}"
-    return _run_change(args, lambda auth: auth.user_revoke_role(args.name, args.role), done)
+    message = f"Role {args.role} is revoked from user {args.name}"
+    return _run_change(args, lambda auth: auth.user_revoke_role(args.name, args.role), message)
 
 
 @with_client(is_write=False)
@@ -200,15 +200,15 @@ async def run_user_get(args: argparse.Namespace, client: Client, output: Output)
         for role in roles.names:
             if not output.is_json:
                 output.line("")
-            _print_role(output, role, await _role_of_user(client, role, roles.header))
+            _print_role(output, role, await _fetch_role(client, role, roles.header))
     elif output.is_json:
         _print_names(output, roles, "role")
     else:
         output.line(" ".join(("Roles:", *roles.names)))
 
 
-async def _role_of_user(client: Client, role: str, header: Header) -> Role:
-    """Return a role of a user. The role root can be granted without having been added."""
+async def _fetch_role(client: Client, role: str, header: Header) -> Role:
+    """Fetch one of a user's roles. The root role can be granted even if it was never added."""
     from kvstore.client import EVERY_KEY_FROM
     from kvstore.client.auth import Permission, Role
 
@@ -248,7 +248,7 @@ def _prompt(user: str) -> str:
 
 
 def _first_line() -> str:
-    """Read standard input as --password-file reads its file, so that one file serves for both."""
+    """Read standard input the way --password-file is read, so that the same file works for both."""
     from quorumlog._text.files import decoded
 
     read = sys.stdin.buffer.readline if sys.stdin.isatty() else sys.stdin.buffer.read
@@ -299,17 +299,17 @@ def run_grant_permission(args: argparse.Namespace) -> Exit:
     from kvstore.client.auth import Permission
 
     permission = Permission(args.access, *bounds(args, is_hex=False))
-    done = f"Role {args.role} updated"
-    return _run_change(args, lambda auth: auth.role_grant_permission(args.role, permission), done)
+    message = f"Role {args.role} updated"
+    return _run_change(args, lambda auth: auth.role_grant_permission(args.role, permission), message)
 
 
 def run_revoke_permission(args: argparse.Namespace) -> Exit:
     key, range_end = bounds(args, is_hex=False)
-    done = (
+    message = (
         f"Permission of {'range' if range_end else 'key'} {_range_text(key, range_end)} is revoked from role"
     )
     return _run_change(
-        args, lambda auth: auth.role_revoke_permission(args.role, key, range_end), f"{done} {args.role}"
+        args, lambda auth: auth.role_revoke_permission(args.role, key, range_end), f"{message} {args.role}"
     )
 
 
@@ -360,7 +360,7 @@ def _permission_json(permission: Permission) -> dict[str, Any]:
 
 
 def _name(text: str) -> str:
-    """Parse the name of a user or a role. The errors do not quote it, since it may contain a password."""
+    """Parse the name of a user or a role. Errors do not quote it, since it may contain a password."""
     if not text:
         raise argparse.ArgumentTypeError("must not be empty")
     try:
@@ -370,17 +370,15 @@ def _name(text: str) -> str:
     return text
 
 
-def _run_change(args: argparse.Namespace, change: Callable[[Auth], Awaitable[Header]], done: str) -> Exit:
-    """Make a change, and print `done`."""
-
+def _run_change(args: argparse.Namespace, change: Callable[[Auth], Awaitable[Header]], message: str) -> Exit:
     async def action(client: Client, output: Output) -> None:
-        output.result(done, json={"header": header_json(await change(client.auth))})
+        output.result(message, json={"header": header_json(await change(client.auth))})
 
     return run(args, action, is_write=True)
 
 
 def _print_names(output: Output, result: Names, kind: str) -> None:
-    """Print a list of the `kind` "user" or "role"."""
+    """Print a list of names. `kind` is "user" or "role"."""
     if output.is_json:
         names = {f"{kind}s": result.names} if result.names else {}
         output.json({"header": header_json(result.header), **names})

@@ -1,4 +1,4 @@
-"""Opens and verifies a backup file that the user has named."""
+"""Opens and verifies a backup file specified by the user."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def open_backup(path: str) -> BinaryIO:
-    """Open a backup, or a snapshot of etcd. Raises UsageError."""
+    """Open a backup, or an etcd snapshot. Raises UsageError."""
     from kvstore.snapshots.formats import is_from_etcd
 
     try:
@@ -32,7 +32,7 @@ def open_backup(path: str) -> BinaryIO:
 
 
 def _is_locked(file: BinaryIO) -> bool:
-    """Return whether etcd has locked its database. If not, take a shared lock so that it cannot start."""
+    """Return whether etcd has locked its database. If not, take a shared lock so that etcd cannot start."""
     try:
         fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except OSError as error:  # other errors come from a file system without locks

@@ -22,7 +22,7 @@ VALUE_BYTES_MAX: Final = 64 * 1024
 ROUNDS_MAX: Final = 100
 """Each round of each row keeps a histogram in memory."""
 DELAY_MS_MAX: Final = 200
-"""Reaches any place on earth, and keeps a round trip well below the election timeout."""
+"""Enough for any distance on earth, yet keeps a round trip well below the election timeout."""
 
 _WORKLOADS: Final = {"put": "put", "get": "get", "semi-sync": "semi-sync put", "saga": "saga"}
 
@@ -138,7 +138,7 @@ def _add_cluster_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run_bench(args: argparse.Namespace) -> int:
-    if args.endpoints is not None:  # ignoring it would pass off our figures as those of that cluster
+    if args.endpoints is not None:  # ignoring it would suggest that the results describe that cluster
         raise UsageError("--endpoints does not apply: bench measures only a temporary cluster of its own")
     if args.nodes == [1] and (args.delay or args.workload == ("semi-sync put",)):
         raise UsageError(

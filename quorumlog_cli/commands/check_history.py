@@ -1,8 +1,7 @@
-"""check-history: checks whether a store was linearizable and lost nothing, from the responses that its
-clients got.
+"""check-history: checks a client history for linearizability and lost writes.
 
 kvstore.checking does the checks. This module collects their input: the history, logs in data directories, and
-reads of all keys, from files or from running members.
+full keyspace reads, from files or from running members.
 """
 
 from __future__ import annotations
@@ -105,19 +104,19 @@ def run_check(args: argparse.Namespace) -> Exit:
         history = _read_history(args.file, progress)
         evidence = _evidence(args, progress)
         if args.endpoints is not None:
-            status = _ask_members(args, evidence, progress)
+            status = _query_members(args, evidence, progress)
             if status != Exit.OK:
                 return status
         report = _check(args, history, evidence, progress)
-    drawn = _draw(args, report)
+    draw_status = _draw(args, report)
 
     def show(output: Output) -> None:
         _print(output, report, has_picture=args.html is not None)
 
-    printed = print_locally(args, show)
-    if printed != Exit.OK:
-        return printed
-    return _STATUSES[report.status] if drawn == Exit.OK else drawn
+    print_status = print_locally(args, show)
+    if print_status != Exit.OK:
+        return print_status
+    return _STATUSES[report.status] if draw_status == Exit.OK else draw_status
 
 
 def _check(args: argparse.Namespace, history: History, evidence: Evidence, progress: Progress) -> Report:
@@ -140,8 +139,8 @@ def _check(args: argparse.Namespace, history: History, evidence: Evidence, progr
 
 
 def _refuse_to_overwrite(args: argparse.Namespace) -> None:
-    """Raise UsageError if --html would overwrite an input. Called before anything is read: nobody can
-    record a lost history again."""
+    """Raise UsageError if --html would overwrite an input. Called before anything is read: a lost history
+    cannot be recorded again."""
     if args.html == "-":
         raise UsageError("--html needs a file: standard output is for the verdict")
     for path in (args.file, *args.final):
@@ -197,16 +196,16 @@ def _evidence(args: argparse.Namespace, progress: Progress) -> Evidence:
         progress.update(f"reading the log in {path}")
         if not os.path.isdir(path):
             raise UsageError(f"{path} is not a directory")
-        found = inspect_directory(os.path.abspath(path))
-        if found.holder is not None:
+        inspection = inspect_directory(os.path.abspath(path))
+        if inspection.holder is not None:
             raise UsageError(f"a running member uses {path}: stop it, or give a copy")
-        if found.directory is None:
+        if inspection.directory is None:
             raise UsageError(f"{path} is not a readable data directory (`quorumlog wal verify` says more)")
         try:
             name = os.path.basename(os.path.normpath(path))
-            members.append(read_log(found, name, is_restored=bool(read_base(path))))
-            for _, one in found.memberships():
-                configurations.update(voters for voters in (one.voters, one.voters_outgoing) if voters)
+            members.append(read_log(inspection, name, is_restored=bool(read_base(path))))
+            for _, config in inspection.memberships():
+                configurations.update(voters for voters in (config.voters, config.voters_outgoing) if voters)
         except (OSError, StorageError, ValueError) as error:
             raise UsageError(f"{path}: {error} (`quorumlog wal verify` says more)") from None
     evidence.logs = [member.log for member in members]
@@ -220,7 +219,7 @@ def _evidence(args: argparse.Namespace, progress: Progress) -> Evidence:
 # Running members
 
 
-def _ask_members(args: argparse.Namespace, evidence: Evidence, progress: Progress) -> Exit:
+def _query_members(args: argparse.Namespace, evidence: Evidence, progress: Progress) -> Exit:
     """Add the keys and the hash of each endpoint to `evidence`, all at one revision."""
 
     async def action(client: Client, _: Output) -> None:
@@ -230,17 +229,17 @@ def _ask_members(args: argparse.Namespace, evidence: Evidence, progress: Progres
         hashes: list[NodeHash] = []
         for endpoint in client.endpoints:
             progress.update(f"asking {endpoint}")
-            states.append(await _state_of(client.elsewhere(endpoint), revision, args.timeout))
-            hashes.append(await _hash_of(client, endpoint, revision))
+            states.append(await _read_state(client.elsewhere(endpoint), revision, args.timeout))
+            hashes.append(await _fetch_hash(client, endpoint, revision))
         evidence.states = [*evidence.states, *states]
         evidence.hashes = hashes
 
     status = run(args, action, is_write=False)
-    # 1 would mean the verdict "wrong". A member refuses if it lags or has compacted: nothing was checked.
+    # 1 would mean the verdict "wrong". A lagging or compacted member rejects the read: nothing was checked.
     return Exit.UNAVAILABLE if status == Exit.REFUSED else status
 
 
-async def _state_of(member: Client, revision: int, timeout_s: float) -> State:
+async def _read_state(member: Client, revision: int, timeout_s: float) -> State:
     """Read all keys of one member. While it lags behind `revision`, retry until the timeout."""
     import asyncio
 
@@ -265,11 +264,11 @@ async def _state_of(member: Client, revision: int, timeout_s: float) -> State:
         await asyncio.sleep(0.1)
 
 
-async def _hash_of(client: Client, endpoint: str, revision: int) -> NodeHash:
+async def _fetch_hash(client: Client, endpoint: str, revision: int) -> NodeHash:
     from kvstore.checking.equality import NodeHash
 
-    found = await client.hash_kv(endpoint, revision=revision)
-    return NodeHash(endpoint, found.hash_revision or revision, found.compact_revision, found.hash)
+    response = await client.hash_kv(endpoint, revision=revision)
+    return NodeHash(endpoint, response.hash_revision or revision, response.compact_revision, response.hash)
 
 
 # Output
@@ -358,7 +357,7 @@ def _json(report: Report) -> dict[str, Any]:
     }
     if report.resolution is not None:
         resolution = report.resolution
-        fields["unknown_writes"] = {str(number): found for number, found in resolution.found.items()}
+        fields["unknown_writes"] = {str(number): outcome for number, outcome in resolution.found.items()}
         fields["logs"] = {
             "commit_index": resolution.commit_index,
             "is_complete": resolution.is_complete,

@@ -1,4 +1,4 @@
-"""The commands of `quorumlog cluster`: their arguments, their help, and how each is run."""
+"""The subcommands of `quorumlog cluster`: their arguments, help and dispatch."""
 
 from __future__ import annotations
 
@@ -36,30 +36,30 @@ _WIDTH: Final = 110
 _INDENT: Final = 23
 _HELP_WORDS: Final = ("help", "-h", "--help")
 _WRAPPERS: Final = ("ctl", "demo", "bench")
-"""These pass all their arguments on to `quorumlog`."""
+"""The subcommands that forward all their arguments to `quorumlog`."""
 
 
 class Command(NamedTuple):
     usage: str
-    """Its arguments. `run` gets the node for each NODE, FROM and TO, and the text of all others."""
+    """The argument synopsis. `run` receives NODE, FROM and TO as nodes, and other arguments as text."""
     help: str
     run: Callable[..., int | None]
-    """Is called with the cluster, the output and the arguments. Returns the exit status; None is 0."""
+    """The handler. It takes the cluster, output and arguments, and returns the exit status (None for 0)."""
     changes: bool = True
-    """Whether it changes the cluster, and so holds the lock that other such commands wait for."""
+    """Whether the command modifies the cluster, and therefore holds the cluster's lock."""
     logs_in: bool = False
-    """Whether it sends requests that need a user if authentication is on."""
+    """Whether the command needs credentials when authentication is enabled."""
     counts: tuple[str, ...] = ()
-    """Its options that take a whole number. `run` gets them as keyword arguments."""
+    """The integer options. `run` receives them as keyword arguments."""
 
     def read(self, name: str, given: Sequence[str], cluster: Cluster) -> list[Any]:
         """Return the arguments for `run`. Raises UsageError, and ClusterError if there is no leader."""
         parameters = self.usage.split()
-        least = sum(parameter == parameter.strip("[]") for parameter in parameters)
+        required_count = sum(parameter == parameter.strip("[]") for parameter in parameters)
         if not given and parameters[:1] == ["NODE"]:
             raise UsageError(f"which node? Give its number, {numbers(cluster)}, or say leader")
-        if not least <= len(given) <= len(parameters) and "..." not in self.usage:
-            raise UsageError(f"{name} takes {_IN_WORDS.get(self.usage, self.usage)}")
+        if not required_count <= len(given) <= len(parameters) and "..." not in self.usage:
+            raise UsageError(f"{name} takes {_USAGE_HINTS.get(self.usage, self.usage)}")
         return [
             read(word, cluster) if (read := _READERS.get(parameter.strip("[]"))) else word
             for parameter, word in zip([*parameters, *[""] * len(given)], given, strict=False)
@@ -87,7 +87,7 @@ _READERS: Final[Mapping[str, Callable[[str, Cluster], Any]]] = {
     "TO": node_called,
 }
 
-_IN_WORDS: Final = {
+_USAGE_HINTS: Final = {
     "": "nothing",
     "[N]": "one number",
     "FILE [N]": "the file of a backup, and the number of nodes if that is not 3",
@@ -118,13 +118,13 @@ def _pause(_: Cluster, output: Output, node: Node) -> None:
 
 
 def _resume(cluster: Cluster, output: Output, node: Node | None = None) -> None:
-    paused = [one for one in cluster.nodes if one.state == "paused"]
-    for one in paused if node is None else [node]:
-        operations.send(output, one, signal.SIGCONT, "running")
+    paused = [target for target in cluster.nodes if target.state == "paused"]
+    for target in paused if node is None else [node]:
+        operations.send(output, target, signal.SIGCONT, "running")
     if node is None and not paused:
         output.line("no node is paused")
-    elif node is not None and paused and node not in paused:  # as after `pause leader`: another one leads now
-        output.line(f"still paused: {' '.join(one.name for one in paused)}")
+    elif node is not None and paused and node not in paused:  # e.g. the leader changed after `pause leader`
+        output.line(f"still paused: {' '.join(target.name for target in paused)}")
 
 
 def _logs(_: Cluster, __: Output, node: Node, *options: str) -> None:
@@ -163,14 +163,14 @@ def _ui(cluster: Cluster, output: Output, size: int | None = None) -> None:
         output.flush()
 
     with locked(cluster.directory):
-        now = load(Settings(cluster.directory, cluster.port, cluster.coordinator_port, cluster.program))
-        # A node that somebody has killed or paused is what the view is for.
-        if size not in (None, len(now.numbers)) or all(node.state == "stopped" for node in now.nodes):
-            operations.start_nodes(now, output, size)
+        current = load(Settings(cluster.directory, cluster.port, cluster.coordinator_port, cluster.program))
+        # Leave killed or paused nodes alone: the view is meant to show them.
+        if size not in (None, len(current.numbers)) or all(node.state == "stopped" for node in current.nodes):
+            operations.start_nodes(current, output, size)
         else:
-            operations.warn_if_stale(now)
-    now.login = cluster.login
-    asyncio.run(serve(now, announce))
+            operations.warn_if_stale(current)
+    current.login = cluster.login
+    asyncio.run(serve(current, announce))
 
 
 def _faults(make: Callable[..., faults.Requests]) -> Callable[..., int]:
@@ -367,10 +367,10 @@ def add_arguments(subparsers: Any) -> None:
 
 
 def run_cluster(args: argparse.Namespace) -> int:
-    name, *rest = ["help"] if args.help or not args.arguments else args.arguments
-    if name == "status" and not rest and getattr(args, "output", None):  # `quorumlog -o json cluster status`
-        rest = ["-o", args.output]
-    return main([name, *login_arguments(args), *rest], "quorumlog cluster")
+    name, *tail = ["help"] if args.help or not args.arguments else args.arguments
+    if name == "status" and not tail and getattr(args, "output", None):  # `quorumlog -o json cluster status`
+        tail = ["-o", args.output]
+    return main([name, *login_arguments(args), *tail], "quorumlog cluster")
 
 
 def main(arguments: Sequence[str], program: str) -> int:
@@ -401,8 +401,8 @@ def main(arguments: Sequence[str], program: str) -> int:
 
 def _run(arguments: list[str], settings: Settings, output: Output) -> int:
     name, *given = arguments or ["help"]
-    options, rest = _login_options([] if name in _WRAPPERS else given)
-    given = given if name in _WRAPPERS else rest
+    options, other_args = _login_options([] if name in _WRAPPERS else given)
+    given = given if name in _WRAPPERS else other_args
     if name in _HELP_WORDS or (given[:1] in (["-h"], ["--help"]) and name not in _WRAPPERS):
         output.text_lines(_help(settings, given if name in _HELP_WORDS else [name]).splitlines())
         return 0
@@ -410,13 +410,13 @@ def _run(arguments: list[str], settings: Settings, output: Output) -> int:
     counts, given = _counts(command, given)
     cluster = _cluster(settings, name)
     words = command.read(name, given, cluster)
-    login = credentials(options) if command.logs_in else cluster.login  # a prompt must not hold the lock
+    login = credentials(options) if command.logs_in else cluster.login  # prompt before taking the lock
     with locked(settings.directory) if command.changes else contextlib.nullcontext():
-        now = _cluster(settings, name)
-        if now != cluster:  # another command changed it while this one waited for the lock
-            words = command.read(name, given, now)
-        now.login = login
-        return command.run(now, output, *words, **counts) or 0
+        current = _cluster(settings, name)
+        if current != cluster:  # another command changed it while this one waited for the lock
+            words = command.read(name, given, current)
+        current.login = login
+        return command.run(current, output, *words, **counts) or 0
 
 
 def _login_options(arguments: list[str]) -> tuple[argparse.Namespace, list[str]]:
@@ -428,10 +428,10 @@ def _counts(command: Command, arguments: list[str]) -> tuple[dict[str, int | Non
     """Return the values of `command.counts`, and the other arguments. Raises UsageError."""
     if not command.counts:
         return {}, arguments
-    options, rest = _options(
+    options, other_args = _options(
         lambda parser: [parser.add_argument(flag, type=count) for flag in command.counts], arguments
     )
-    return vars(options), rest
+    return vars(options), other_args
 
 
 def _options(
@@ -446,8 +446,8 @@ def _options(
 
 
 def _cluster(settings: Settings, name: str) -> Cluster:
-    """Return the cluster for this command. Raises ClusterError if it needs one and there is none, or the
-    other way round."""
+    """Return the cluster for this command. Raises ClusterError if a required cluster is missing, or if
+    `restore` would overwrite an existing one."""
     cluster = load(settings)
     if cluster.size and name == "restore":
         raise ClusterError(
@@ -472,14 +472,14 @@ def _command(name: str) -> Command:
     return COMMANDS[name]
 
 
-def _help(settings: Settings, about: Sequence[str]) -> str:
+def _help(settings: Settings, topics: Sequence[str]) -> str:
     """Return the help for all commands, or for one. Raises UsageError."""
     program = settings.program
-    if about:
-        if len(about) > 1 or about[0] not in COMMANDS:
+    if topics:
+        if len(topics) > 1 or topics[0] not in COMMANDS:
             raise UsageError("help takes nothing, or the name of a command")
-        command = COMMANDS[about[0]]
-        return f"usage: {program} {about[0]} {command.usage}\n\n{textwrap.fill(command.help, _WIDTH)}"
+        command = COMMANDS[topics[0]]
+        return f"usage: {program} {topics[0]} {command.usage}\n\n{textwrap.fill(command.help, _WIDTH)}"
     texts = {f"{name} {command.usage}": command.help for name, command in COMMANDS.items()}
     texts["help [COMMAND]"] = "show this text, or what it says about a command"
     lines = [

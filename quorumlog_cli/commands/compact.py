@@ -79,7 +79,7 @@ async def run_defrag(args: argparse.Namespace, client: Client, output: Output) -
     from kvstore.client import ClientError
 
     failed = []
-    for endpoint in client.endpoints:  # one after the other: an etcd member blocks meanwhile
+    for endpoint in client.endpoints:  # one at a time: defragmenting blocks an etcd member
         try:
             await client.defragment(endpoint)
         except ClientError as error:

@@ -1,6 +1,6 @@
-"""completion: prints the script with which a shell completes commands, options and values.
+"""completion: prints a shell completion script for commands, options and values.
 
-The script knows them all, so that completing a word starts no Python.
+The script is self-contained, so completing a word does not start Python.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def script(shell: str) -> str:
 
 
 def _prepare(parser: argparse.ArgumentParser, kinds: dict[str, Any]) -> None:
-    """Tell shtab which arguments are files, by their names in the help, and describe each command briefly."""
+    """Mark the path arguments for shtab by their metavars, and give each command a short description."""
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for summary in action._choices_actions:

@@ -164,7 +164,7 @@ def _print(output: Output, changes: Sequence[Change]) -> None:
 
 
 def _advice(changes: Sequence[Change]) -> str | None:
-    """Return what to do next."""
+    """Return the next step for the user, if any."""
     hosts = [each for each in changes if each.files and each.folder.parent.name == "hosts"]
     if updated := [each.folder for each in hosts if each.state == "updated"]:
         return (

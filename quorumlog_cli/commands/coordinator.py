@@ -1,4 +1,4 @@
-"""`quorumlog coordinator`: the command, and its messages for fatal errors."""
+"""`quorumlog coordinator`: runs a standalone coordinator, and reports fatal errors."""
 
 from __future__ import annotations
 

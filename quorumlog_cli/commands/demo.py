@@ -51,18 +51,18 @@ def add_arguments(subparsers: Any) -> None:
         "current directory)",
     )
     parser.add_argument("--short", action="store_true", help="shorten every phase, for tests")
-    of_patterns = parser.add_argument_group(
+    pattern_options = parser.add_argument_group(
         "options of patterns", "With `-o json`, this demo prints what happens as JSON."
     )
-    what = of_patterns.add_mutually_exclusive_group()
-    for name, does in (("--kill", "kill"), ("--cut", "cut off from the network")):
-        what.add_argument(
+    fault_options = pattern_options.add_mutually_exclusive_group()
+    for name, verb in (("--kill", "kill"), ("--cut", "cut off from the network")):
+        fault_options.add_argument(
             name,
             choices=_BREAKABLE,
             metavar="WHAT",
-            help=f"what to {does}: coordinator, order, stock or payment",
+            help=f"what to {verb}: coordinator, order, stock or payment",
         )
-    of_patterns.add_argument(
+    pattern_options.add_argument(
         "--step",
         type=int,
         choices=range(1, 5),

@@ -1,4 +1,4 @@
-"""doctor: what is wrong, and what to do about it."""
+"""doctor: diagnoses problems, and suggests fixes."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ exit status:
 
 _WELL = "all is well"
 _SOUND = "the log is sound, and the disk has room. If the member still exits, its last log lines say why"
-"""The doctor does not open the state: that would change it."""
+"""`doctor` does not open the state, because that would modify it."""
 
 
 def add_arguments(subparsers: Any) -> None:
@@ -71,9 +71,9 @@ def _directory(args: argparse.Namespace) -> Exit:
 
     if args.tolerance:
         raise UsageError("--tolerance needs a running cluster: leave out DIR")
-    found = diagnose(inspect(args.dir))
-    printed = print_locally(args, lambda output: _show(output, found, _SOUND), default_output="table")
-    return printed if printed != Exit.OK else _status(found)
+    findings = diagnose(inspect(args.dir))
+    print_status = print_locally(args, lambda output: _show(output, findings, _SOUND), default_output="table")
+    return print_status if print_status != Exit.OK else _status(findings)
 
 
 @with_client(is_write=False, default_output="table")
@@ -85,20 +85,22 @@ async def _cluster(args: argparse.Namespace, client: Client, output: Output) -> 
 
     tls = tls_context(args)
     state = await examine(client, args.timeout, tls)
-    asked = [observed.endpoint for observed in state.observations]
-    if not state.members and (others := other_local_nodes(asked)):
-        async with client.elsewhere([*others, *asked]) as wider:
-            state = await examine(wider, args.timeout, tls)
-    found, tolerance = diagnose(state), find_tolerance(state)
-    status = _status(found) if state.statuses else Exit.UNAVAILABLE
+    queried = [observed.endpoint for observed in state.observations]
+    if not state.members and (others := other_local_nodes(queried)):
+        async with client.elsewhere([*others, *queried]) as local_client:
+            state = await examine(local_client, args.timeout, tls)
+    findings, tolerance = diagnose(state), find_tolerance(state)
+    status = _status(findings) if state.statuses else Exit.UNAVAILABLE
     if args.tolerance:
         if output.is_json:
-            output.json({"findings": _as_json(found), "tolerance": asdict(tolerance) if tolerance else None})
+            output.json(
+                {"findings": _as_json(findings), "tolerance": asdict(tolerance) if tolerance else None}
+            )
         else:
-            _show(output, found, _WELL)
+            _show(output, findings, _WELL)
             output.text_lines(_remarks(tolerance))
         return status
-    _show(output, found, _WELL)
+    _show(output, findings, _WELL)
     output.flush()
     # Scripts compare standard output with "all is well", and cron mails whatever else is printed.
     if not output.is_json and (status != Exit.OK or (sys.stderr is not None and sys.stderr.isatty())):
@@ -108,7 +110,7 @@ async def _cluster(args: argparse.Namespace, client: Client, output: Output) -> 
 
 
 def tls_context(args: argparse.Namespace) -> ssl.SSLContext | None:
-    """Return what HTTPS connections to members need; None without TLS files. Raises UsageError."""
+    """Return the TLS context for HTTPS connections to members; None without TLS files. Raises UsageError."""
     authorities, certificate, key = tls_files(args)
     if not (authorities or certificate):
         return None
@@ -118,8 +120,8 @@ def tls_context(args: argparse.Namespace) -> ssl.SSLContext | None:
         raise UsageError(f"the TLS files cannot be used: {error}") from None
 
 
-def _status(found: Sequence[Finding]) -> Exit:
-    return Exit.REFUSED if any(finding.is_urgent for finding in found) else Exit.OK
+def _status(findings: Sequence[Finding]) -> Exit:
+    return Exit.REFUSED if any(finding.is_urgent for finding in findings) else Exit.OK
 
 
 def _remarks(tolerance: Tolerance | None) -> list[str]:
@@ -128,27 +130,27 @@ def _remarks(tolerance: Tolerance | None) -> list[str]:
     return [describe_tolerance(tolerance), *tolerance.advice] if tolerance else []
 
 
-def _as_json(found: Sequence[Finding]) -> list[dict[str, object]]:
+def _as_json(findings: Sequence[Finding]) -> list[dict[str, object]]:
     return [
         {
-            "where": one.where,
-            "what": one.what,
-            "advice": one.advice,
-            "section": one.section.heading if one.section else None,
-            "page": one.section.page if one.section else None,
-            "urgent": one.is_urgent,
+            "where": each.where,
+            "what": each.what,
+            "advice": each.advice,
+            "section": each.section.heading if each.section else None,
+            "page": each.section.page if each.section else None,
+            "urgent": each.is_urgent,
         }
-        for one in found
+        for each in findings
     ]
 
 
-def _show(output: Output, found: Sequence[Finding], otherwise: str) -> None:
+def _show(output: Output, findings: Sequence[Finding], healthy_message: str) -> None:
     if output.is_json:
-        output.json(_as_json(found))
+        output.json(_as_json(findings))
         return
-    if not found:
-        output.line(otherwise)
-    for number, finding in enumerate(found):
+    if not findings:
+        output.line(healthy_message)
+    for number, finding in enumerate(findings):
         if number:
             output.line("")
         output.line(f"{finding.where}: {finding.what}" if finding.where else finding.what)

@@ -59,28 +59,28 @@ def run_export(args: argparse.Namespace) -> Exit:
     key, range_end = bounds(args, is_hex=args.hex)
 
     async def action(client: Client, output: Output) -> None:
-        found = await client.range(key, range_end, revision=args.rev, count_only=True)
-        revision = args.rev or found.header.revision
+        counted = await client.range(key, range_end, revision=args.rev, count_only=True)
+        revision = args.rev or counted.header.revision
         scan = KeyScan(client, key, range_end, revision=revision, include_reserved=args.include_reserved)
         source = await source_of(client._calls)
         output.line(formats.first_line(revision))
         exported, ttls = 0, {0: 0}
 
-        def line_of(kv: KeyValue) -> bytes:
+        def format_entry(kv: KeyValue) -> bytes:
             restored_from = source.cluster_at(kv.mod_revision) if kv.lease else 0
-            return formats.entry_line(kv, ttls[kv.lease], found.header.cluster_id, restored_from).encode()
+            return formats.entry_line(kv, ttls[kv.lease], counted.header.cluster_id, restored_from).encode()
 
         with Progress() as progress:
             async for page in scan.pages():
                 if not (batch := list(page)):
                     continue
-                unknown = {kv.lease for kv in batch if kv.lease not in ttls}
-                for lease, status in (await for_each_lease(client.lease_status, unknown)).items():
+                new_leases = {kv.lease for kv in batch if kv.lease not in ttls}
+                for lease, status in (await for_each_lease(client.lease_status, new_leases)).items():
                     ttls[lease] = status.ttl_s if status else 0
-                output.lines(line_of(kv) for kv in batch)
+                output.lines(format_entry(kv) for kv in batch)
                 exported += len(batch)
                 if not output.is_terminal:
-                    progress.bar("exporting", exported / found.count)
+                    progress.bar("exporting", exported / counted.count)
         output.line(formats.LAST_LINE)
         if scan.has_hidden:
             complain(_COMMAND, "note: left out the coordinator's records; --include-reserved exports them")

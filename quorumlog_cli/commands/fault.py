@@ -105,11 +105,11 @@ def add_arguments(subparsers: Any) -> None:
 
 
 def run_show(args: argparse.Namespace) -> Exit:
-    return _ask(args, {"op": "show"})
+    return _send_request(args, {"op": "show"})
 
 
 def run_heal(args: argparse.Namespace) -> Exit:
-    return _ask(args, {"op": "heal"})
+    return _send_request(args, {"op": "heal"})
 
 
 def run_cut(args: argparse.Namespace) -> Exit:
@@ -125,17 +125,17 @@ def run_flaky(args: argparse.Namespace) -> Exit:
     return _set(args, [], {"loss_percent": args.loss_percent})
 
 
-def _set(args: argparse.Namespace, first: list[dict[str, Any]], change: dict[str, Any]) -> Exit:
+def _set(args: argparse.Namespace, resets: list[dict[str, Any]], change: dict[str, Any]) -> Exit:
     peers = _ALL if _ALL in (args.peers or [_ALL]) else args.peers
-    return _ask(
-        args, {"op": "set", "links": [*first, {"peers": peers, "direction": args.direction, **change}]}
+    return _send_request(
+        args, {"op": "set", "links": [*resets, {"peers": peers, "direction": args.direction, **change}]}
     )
 
 
-def _ask(args: argparse.Namespace, request: Mapping[str, Any]) -> Exit:
+def _send_request(args: argparse.Namespace, request: Mapping[str, Any]) -> Exit:
     command = f"quorumlog {args.command}"
     try:
-        answer = PendingRequest(args.data_dir, request, args.timeout).answer()
+        response = PendingRequest(args.data_dir, request, args.timeout).answer()
     except NotRunning as error:
         complain(command, str(error))
         return Exit.UNAVAILABLE
@@ -145,20 +145,20 @@ def _ask(args: argparse.Namespace, request: Mapping[str, Any]) -> Exit:
             return Exit.UNAVAILABLE
         complain(command, f"outcome unknown: {error}")
         return Exit.UNKNOWN
-    if not answer.get("ok"):
-        complain(command, f"refused: {answer.get('error')}")
+    if not response.get("ok"):
+        complain(command, f"refused: {response.get('error')}")
         return Exit.REFUSED
 
     def show(output: Output) -> None:
         if output.is_json:
-            output.json({name: answer[name] for name in ("member", "links", "counters")})
+            output.json({name: response[name] for name in ("member", "links", "counters")})
         else:
-            _print(output, answer)
+            _print(output, response)
 
     return print_locally(args, show, default_output="table")
 
 
-def _print(output: Output, answer: Mapping[str, Any]) -> None:
+def _print(output: Output, response: Mapping[str, Any]) -> None:
     rows = [
         (
             peer_name(link["peer"]),
@@ -168,10 +168,10 @@ def _print(output: Output, answer: Mapping[str, Any]) -> None:
             f"{link['loss_percent']:g} %",
             str(link["waiting"]),
         )
-        for link in answer["links"]
+        for link in response["links"]
     ]
     if not rows:
         output.line("no faults")
     else:
         output.rows(("PEER", "DIRECTION", "CUT", "DELAY", "LOSS", "WAITING"), rows)
-    output.line(f"since the start: {describe_counters(answer['counters'])}")
+    output.line(f"since the start: {describe_counters(response['counters'])}")

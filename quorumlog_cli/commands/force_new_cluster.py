@@ -1,4 +1,4 @@
-"""force-new-cluster: lets a member continue alone after its cluster has permanently lost quorum."""
+"""force-new-cluster: lets a member continue alone after its cluster permanently loses quorum."""
 
 from __future__ import annotations
 
@@ -93,31 +93,31 @@ def run_force(args: argparse.Namespace) -> Exit:
 
 
 def _force(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]] | None:
-    """Create the new cluster. Return the result as JSON fields and as lines; None without a confirmation."""
+    """Create the new cluster. Return the result as JSON fields and as lines; None if not confirmed."""
     from quorumlog_server.backup import new_cluster
     from quorumlog_server.backup.stopped_member import stopped_member
     from quorumlog_server.files.interrupted import unfinished
     from quorumlog_server.files.restored_note import read_recovery
 
     data_dir: str = args.data_dir
-    kept = unfinished(data_dir)
-    if kept is not None:
-        new_cluster.finish(data_dir, kept)
+    old_data = unfinished(data_dir)
+    if old_data is not None:
+        new_cluster.finish(data_dir, old_data)
         text = f"{data_dir}: finished the new cluster that an earlier run of this command had begun"
         recovery = read_recovery(data_dir)
         policy, report = ("", []) if recovery is None else (recovery.policy, [recovery.report])
-        lines = [text, *report, *_next_steps(kept, policy)]
-        return {"data_dir": data_dir, "old_data": kept, "suspended_ack_policy": policy or None}, lines
+        lines = [text, *report, *_next_steps(old_data, policy)]
+        return {"data_dir": data_dir, "old_data": old_data, "suspended_ack_policy": policy or None}, lines
     with stopped_member(data_dir, new_cluster.WORK_PREFIX, data_dir) as stopped:
         name, survivor = new_cluster.own_entry(stopped).name, new_cluster.survivor_of(stopped)
         recovery, old_revision = survivor.recovery(), stopped.member.store.revision
         bump = _bump(old_revision, args.bump_revision)
         if not args.yes and not confirms(_warning(stopped, name, recovery.report)):
             return None
-        kept, _ = new_cluster.prepare(
+        old_data, _ = new_cluster.prepare(
             stopped, bump, lambda text: complain(f"quorumlog {args.command}", f"warning: {text}")
         )
-        new_cluster.finish(data_dir, kept)
+        new_cluster.finish(data_dir, old_data)
         replayed = stopped.member.replayed
     fields = {
         "data_dir": data_dir,
@@ -129,19 +129,19 @@ def _force(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]] | None:
         "suspended_ack_policy": recovery.policy or None,
         "may_lack_acknowledged_writes": not survivor.has_all_writes,
         "report": recovery.report,
-        "old_data": kept,
+        "old_data": old_data,
     }
     return fields, [
         f"{data_dir}: member {name}, alone in a new cluster, at revision {old_revision + bump}",
         replayed_text(replayed),
         f"the revision was {old_revision}, and is raised by {bump}",
         recovery.report,
-        *_next_steps(kept, recovery.policy),
+        *_next_steps(old_data, recovery.policy),
     ]
 
 
 def _bump(revision: int, given: int | None) -> int:
-    """Return by how much the revision is raised. Raises UsageError."""
+    """Return the amount to add to the revision. Raises UsageError."""
     from kvstore.snapshots.restore import REVISION_MAX
     from quorumlog_server.backup.report import BUMP_WITHOUT_CLOCK, safe_bump
 
@@ -171,7 +171,7 @@ def _warning(stopped: Stopped, name: str, report: str) -> list[str]:
     ]
 
 
-def _next_steps(kept: str, policy: str) -> list[str]:
+def _next_steps(old_data: str, policy: str) -> list[str]:
     set_policy = f"once the members have their labels, set the ack policy again: quorumlog ack set {policy}"
     steps = [
         "make sure that no other member of the old cluster runs, or starts again, unless this is only a copy",
@@ -180,6 +180,6 @@ def _next_steps(kept: str, policy: str) -> list[str]:
         "distributed transactions, if there are any, are paused until you run: quorumlog tx resume",
         "add other members, with empty data directories: quorumlog member add NAME --peer-urls URL --learner",
         *([set_policy] if policy else []),
-        f"remove {kept}, the old data, when nobody needs it any more",
+        f"remove {old_data}, the old data, when nobody needs it any more",
     ]
     return ["what to do next:", *(f"  {number}. {step}" for number, step in enumerate(steps, 1))]

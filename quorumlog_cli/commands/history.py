@@ -67,7 +67,7 @@ def run_history(args: argparse.Namespace) -> Exit:
                 else:
                     output.line(f"{event.revision} {event.kind}")
                     print_kvs(output, [event.kv])
-        finally:  # what was found is of use even if the rest fails
+        finally:  # print partial results even after an error
             await events.aclose()
             _print_rows(output, rows)
         if is_empty:

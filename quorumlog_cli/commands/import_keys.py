@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 _COMMAND = "quorumlog import"
 
 _JSON_KEYS_MAX = 1000
-"""How many keys of each kind the JSON of a dry run lists. It is built in memory."""
+"""The maximum number of keys of each kind in a dry run's JSON, which is built in memory."""
 
 _HELP = """\
 Write the keys of a file from `quorumlog export`, `etcdctl get -w json` or `consul kv export`. Existing keys
@@ -98,7 +98,7 @@ def run_import(args: argparse.Namespace) -> Exit:
             return _report_failure(args, importer, spool, error)
         except asyncio.CancelledError:
             if importer.written and not args.dry_run:
-                complain(_COMMAND, _how_far(importer, spool))
+                complain(_COMMAND, _progress_text(importer, spool))
             raise
         if output.is_json:
             skipped = {"skipped_leased": importer.without_lease, "skipped_reserved": reserved}
@@ -114,7 +114,7 @@ def run_import(args: argparse.Namespace) -> Exit:
 
 
 def _check(args: argparse.Namespace, spool: Spool) -> tuple[Mapping[int, FileLease], int]:
-    """Read the whole file into `spool`. Return its leases, and how many reserved keys were left out. Raises
+    """Read the whole file into `spool`. Return its leases, and the number of reserved keys skipped. Raises
     UsageError."""
     from quorumlog_cli.exports.formats import Reader
     from quorumlog_cli.exports.json_stream import InvalidFile
@@ -190,7 +190,7 @@ def _print_notes(importer: Importer, reserved: int) -> None:
 
 
 def _report_failure(args: argparse.Namespace, importer: Importer, spool: Spool, error: ClientError) -> Exit:
-    """Explain where the import has stopped. The statuses 1 and 3 promise that nothing was written."""
+    """Report where the import stopped. Exit statuses 1 and 3 guarantee that nothing was written."""
     from kvstore.client import RequestRefused
 
     is_partial = importer.written > 0 and not args.dry_run
@@ -200,10 +200,12 @@ def _report_failure(args: argparse.Namespace, importer: Importer, spool: Spool, 
     if not is_partial:
         complain(_COMMAND, f"nothing was written: {place}: {error}{login_hint(error)}")
         return Exit.REFUSED
-    complain(_COMMAND, f"{_how_far(importer, spool)}. The next write ({place}): {error}{login_hint(error)}")
+    complain(
+        _COMMAND, f"{_progress_text(importer, spool)}. The next write ({place}): {error}{login_hint(error)}"
+    )
     return Exit.UNKNOWN
 
 
-def _how_far(importer: Importer, spool: Spool) -> str:
+def _progress_text(importer: Importer, spool: Spool) -> str:
     total = number_of_keys(spool.count)
     return f"imported only {importer.written} of {total}; it is safe to import the file again"

@@ -14,13 +14,13 @@ if TYPE_CHECKING:
     from kvstore.client import Client, KeyValue
 
 RESPONSE_BYTES_MAX: Final = INPUT_BYTES_MAX
-"""The limit for the client of a scan. It has room for the largest value."""
+"""The response size limit for a scanning client. The largest value fits."""
 
 _PAGE_BYTES: Final = 4 * 1024 * 1024
 _PAGE_KEYS_MAX: Final = 1000
 _READ_AHEAD_KEYS: Final = 32
-"""The keys in the first page, and in later ones for each key of the page before that was not skipped. So
-pages grow quickly, but stay small where most keys are skipped."""
+"""The size of the first page. Later pages request this many keys per unskipped key of the previous page, so
+they grow quickly but stay small where most keys are skipped."""
 
 
 def add_scan_options(parser: argparse.ArgumentParser) -> None:
@@ -31,7 +31,7 @@ def add_scan_options(parser: argparse.ArgumentParser) -> None:
 class KeyScan:
     """The keys in [key, range_end) in ascending order: `async for kv in scan`. Raises ClientError.
 
-    The coordinator's records are left out, unless `include_reserved` is set or the range begins among them.
+    The coordinator's records are omitted, unless `include_reserved` is set or the range starts among them.
     """
 
     def __init__(
@@ -53,12 +53,12 @@ class KeyScan:
         self._range_end = range_end
         self._include_reserved = include_reserved or key.startswith(RESERVED_PREFIX)
         self._used = 1
-        """How many keys of the latest page were not skipped."""
+        """The number of unskipped keys in the latest page."""
         self.has_hidden = False
-        """Whether any of the coordinator's records were left out."""
+        """Whether any of the coordinator's records were omitted."""
 
     def skip(self, prefix: bytes) -> None:
-        """Skip the remaining keys that begin with `prefix`, as the current one does, without reading them."""
+        """Skip the remaining keys under `prefix`, a prefix of the current key, without reading them."""
         end = prefix_range(prefix)[1]
         is_last = end == EVERY_KEY_FROM or (self._range_end != EVERY_KEY_FROM and end >= self._range_end)
         self._next = None if is_last else end
@@ -69,7 +69,7 @@ class KeyScan:
                 yield kv
 
     async def pages(self) -> AsyncIterator[Iterator[KeyValue]]:
-        """Yield the keys a page at a time. Take all of a page before the next."""
+        """Yield the keys a page at a time. Exhaust each page before requesting the next."""
         while self._next is not None and self._pager.has_more:
             self._pager.key = self._next
             page = await self._pager.read(min(self._used * _READ_AHEAD_KEYS, _PAGE_KEYS_MAX))

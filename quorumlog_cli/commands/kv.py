@@ -1,4 +1,4 @@
-"""put, get and del, as commands and as operations of a transaction."""
+"""put, get and del, as commands and as `txn` operations."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ def add_arguments(subparsers: Any) -> None:
         )
 
 
-# Shared by commands and operations of a transaction.
+# Shared by the commands and the `txn` operations.
 
 
 def define_put(parser: argparse.ArgumentParser) -> None:
@@ -218,7 +218,7 @@ def get_operation(args: argparse.Namespace, *, is_hex: bool, serializable: bool 
     from kvstore.client import Range
 
     key, range_end = bounds(args, is_hex=is_hex)
-    # --sort-by takes etcdctl's word MODIFY for what the API calls MOD.
+    # --sort-by uses etcdctl's MODIFY for what the API calls MOD.
     sort_target: SortTarget = "MOD" if args.sort_by == "MODIFY" else args.sort_by or "KEY"
     sort_order: SortOrder = args.order or ("ASCEND" if args.sort_by else "NONE")
     return Range(
@@ -253,7 +253,7 @@ def delete_operation(args: argparse.Namespace, *, is_hex: bool) -> Delete:
 
 
 def bounds(args: argparse.Namespace, *, is_hex: bool) -> tuple[bytes, bytes]:
-    """Return the key and the range end that the arguments name."""
+    """Return the key and the range end that the arguments specify."""
     key = to_bytes(args.key, is_hex=is_hex)
     if args.prefix and args.from_key:
         raise UsageError("--prefix and --from-key exclude each other")
@@ -278,7 +278,7 @@ def bounds(args: argparse.Namespace, *, is_hex: bool) -> tuple[bytes, bytes]:
 
 def run_put(args: argparse.Namespace) -> Exit:
     operation = put_operation(args, _value(args), is_hex=args.hex)
-    wish = ack_wish(args)
+    ack = ack_wish(args)
     if args.ack is not None:
         return _put_leader_acked(args, operation)
 
@@ -291,7 +291,7 @@ def run_put(args: argparse.Namespace) -> Exit:
             prev_kv=operation.prev_kv,
             ignore_value=operation.ignore_value,
             ignore_lease=operation.ignore_lease,
-            ack=wish,
+            ack=ack,
             repair=args.repair,
         )
         result = await or_unmet_json(output, write)
@@ -305,7 +305,7 @@ def run_put(args: argparse.Namespace) -> Exit:
 
 
 def _put_leader_acked(args: argparse.Namespace, operation: Put) -> Exit:
-    """Print the term and index that `ack confirm` takes."""
+    """Put with a leader-only acknowledgement, and print the term and index for `ack confirm`."""
     if operation != type(operation)(operation.key, operation.value) or args.repair:
         raise UsageError("with --ack leader, a put takes only KEY and VALUE")
     if args.ack_replicas is not None or args.ack_stage or args.ack_timeout:
@@ -343,8 +343,8 @@ def run_get(args: argparse.Namespace) -> Exit:
     key, range_end = bounds(args, is_hex=args.hex)
     quick = quick_get(args, key, range_end)
     if quick is not None:
-        printed = print_locally(args, lambda output: _print_page(args, output, quick))
-        return printed if printed != Exit.OK else _found(args, quick.count)
+        print_status = print_locally(args, lambda output: _print_page(args, output, quick))
+        return print_status if print_status != Exit.OK else _lookup_status(args, quick.count)
     operation = get_operation(args, is_hex=args.hex, serializable=args.consistency == "s")
 
     async def action(client: Client, output: Output) -> Exit:
@@ -359,12 +359,12 @@ def run_get(args: argparse.Namespace) -> Exit:
                     "Use a smaller --limit, or leave out --sort-by and --order",
                 )
                 return Exit.AFTERWARDS
-        return _found(args, count_found)
+        return _lookup_status(args, count_found)
 
     return run(args, action, is_write=False)
 
 
-def _found(args: argparse.Namespace, count_found: int) -> Exit:
+def _lookup_status(args: argparse.Namespace, count_found: int) -> Exit:
     if args.fail_if_missing and not count_found:
         complain("quorumlog get", "no key was found")
         return Exit.NEGATIVE
@@ -372,7 +372,7 @@ def _found(args: argparse.Namespace, count_found: int) -> Exit:
 
 
 async def _pages(client: Client, operation: Range, output: Output) -> Any:
-    """Yield the results of a get. They come in pages where possible, so that neither side holds a large
+    """Yield the results of a get. They are paginated where possible, so that neither side holds a large
     range in memory. All pages show the same revision."""
     needs_whole = (
         not operation.range_end
@@ -423,7 +423,7 @@ def _print_page(args: argparse.Namespace, output: Output, page: RangeResult) -> 
 
 def run_delete(args: argparse.Namespace) -> Exit:
     operation = delete_operation(args, is_hex=args.hex)
-    wish = ack_wish(args)
+    ack = ack_wish(args)
 
     async def action(client: Client, output: Output) -> None:
         from kvstore.client import AppliedWithFault
@@ -432,7 +432,7 @@ def run_delete(args: argparse.Namespace) -> Exit:
             result = await preview_delete(client, operation, repair=args.repair)
         else:
             write = client.delete(
-                operation.key, operation.range_end, prev_kv=operation.prev_kv, ack=wish, repair=args.repair
+                operation.key, operation.range_end, prev_kv=operation.prev_kv, ack=ack, repair=args.repair
             )
             try:
                 result = await or_unmet_json(output, write)
@@ -447,7 +447,7 @@ def run_delete(args: argparse.Namespace) -> Exit:
                 out.print_result(output, operation, result)
                 print_ack(args, output, result.ack)
             output.flush()
-        finally:  # last, where it is seen, and even if the output fails
+        finally:  # print last so that it is noticed, even if the output fails
             report_delete(args, operation, result)
 
     return run(args, action, is_write=not args.dry_run)

@@ -61,20 +61,20 @@ async def run_keep_alive(args: argparse.Namespace, client: Client, output: Outpu
         if args.once:
             return Exit.OK
         await asyncio.sleep(ttl_s / 3)
-    return _ended(args)
+    return _report_missing(args)
 
 
 @with_client(is_write=False)
 async def run_status(args: argparse.Namespace, client: Client, output: Output) -> Exit:
-    found = await client.lease_status(args.lease, keys=True)
-    if found is None:
-        return _ended(args)
+    status = await client.lease_status(args.lease, keys=True)
+    if status is None:
+        return _report_missing(args)
     if output.is_json:
-        keys = list(found.keys)
-        output.json({"id": f"{found.id:x}", "ttl_s": found.ttl_s, "left_s": found.left_s, "keys": keys})
+        keys = list(status.keys)
+        output.json({"id": f"{status.id:x}", "ttl_s": status.ttl_s, "left_s": status.left_s, "keys": keys})
         return Exit.OK
-    output.line(f"{found.left_s} of {found.ttl_s} s left, {len(found.keys)} keys")
-    for key in found.keys:
+    output.line(f"{status.left_s} of {status.ttl_s} s left, {len(status.keys)} keys")
+    for key in status.keys:
         output.line(output.text(key))
     return Exit.OK
 
@@ -87,13 +87,13 @@ async def run_revoke(args: argparse.Namespace, client: Client, output: Output) -
 
 @with_client(is_write=False)
 async def run_list(args: argparse.Namespace, client: Client, output: Output) -> None:
-    leases = [f"{found:x}" for found in await client.lease_list()]
+    leases = [f"{lease:x}" for lease in await client.lease_list()]
     if output.is_json:
         output.json({"leases": leases})
     else:
         output.text_lines(leases)
 
 
-def _ended(args: argparse.Namespace) -> Exit:
+def _report_missing(args: argparse.Namespace) -> Exit:
     complain(f"quorumlog {args.command}", f"there is no lease {args.lease:x}, or it has ended")
     return Exit.REFUSED

@@ -1,4 +1,4 @@
-"""outbox, tables and check-deploy: these pass their arguments on to the library for services."""
+"""outbox, tables and check-deploy: these forward their arguments to the client library."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ WORDS: Final = (
     *("postgresql", "mysql", "mariadb", "sqlite"),
     *("dtm_barrier", "quorumlog_outbox", "quorumlog_reservations"),
 )
-"""What shells complete. Importing them from the library would slow down `quorumlog --help`."""
+"""The shell completions for `tables`. Importing them from the library would slow down `quorumlog --help`."""
 
 
 def add_arguments(subparsers: Any) -> None:
@@ -27,7 +27,7 @@ def add_arguments(subparsers: Any) -> None:
         "check-deploy",
         help="list the open workflows that a service's new code would halt",
         add_help=False,
-        prefix_chars="+",  # so that it also passes on the options in front of the first argument
+        prefix_chars="+",  # also forward options that precede the first argument
     )
     parser.add_argument("arguments", nargs=argparse.REMAINDER)
     parser.set_defaults(run=run_check_deploy)

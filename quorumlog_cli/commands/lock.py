@@ -1,4 +1,4 @@
-"""lock and elect: hold a distributed lock or a leadership, until interrupted or while a program runs."""
+"""lock and elect: hold a distributed lock or leadership until interrupted or while a program runs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from kvstore.client import Client
 
 NOTICE_S: Final = 1.0
-"""After this long, a user at a terminal is told why the command is waiting."""
+"""The delay before a notice on the terminal explains why the command is waiting."""
 
 _LOCK_HELP = """\
 Wait until nobody else has the lock NAME, take it, print its key and its fencing token, and hold it until
@@ -163,21 +163,21 @@ def _hold(args: argparse.Namespace, value: bytes | None) -> Exit:
 
 
 def _notify_later(command: str, text: str) -> TimerHandle:
-    """Print `text` on a terminal after NOTICE_S, unless that is cancelled."""
+    """Print `text` on a terminal after NOTICE_S, unless the returned timer is cancelled."""
     import asyncio
 
-    def say() -> None:
+    def notify() -> None:
         if sys.stderr is not None and sys.stderr.isatty():
             complain(command, text)
 
-    return asyncio.get_running_loop().call_later(NOTICE_S, say)
+    return asyncio.get_running_loop().call_later(NOTICE_S, notify)
 
 
 def _print(output: Output, key: bytes, value: bytes | None, token: int) -> None:
-    """Print what is held, and by whom. A lock has no value."""
+    """Print the holder's key, value and token. A lock has no value."""
     if output.is_json:
         held = {"key": key} if value is None else {"key": key, "value": value}
-        # Here `-o json` has always had text, not base64.
+        # For compatibility, `-o json` prints text here, not base64.
         lossy = {name: data.decode(errors="replace") for name, data in held.items()}
         output.json({**(lossy if output.format == "json" else held), "token": token})
     else:

@@ -54,10 +54,10 @@ def run_ls(args: argparse.Namespace) -> Exit:
             include_reserved=args.include_reserved,
         )
         async for kv in scan:
-            name, found, _ = kv.key[len(prefix) :].partition(separator)
-            shown = prefix + name + found
-            if found:
-                scan.skip(shown)
-            output.result(output.text(shown), json={"prefix" if found else "key": shown})
+            name, delimiter, _ = kv.key[len(prefix) :].partition(separator)
+            entry = prefix + name + delimiter
+            if delimiter:
+                scan.skip(entry)
+            output.result(output.text(entry), json={"prefix" if delimiter else "key": entry})
 
     return run(args, action, is_write=False)

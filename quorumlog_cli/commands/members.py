@@ -88,7 +88,7 @@ example:
 """
 
 _SHELL_ACTIVE: Final = re.compile(r'["$`\\]')
-"""Characters with a meaning to the shell inside double quotes. Names come from other members."""
+"""Characters that are special to the shell inside double quotes. Names come from other members."""
 _BACKSLASHED: Final = r"\\\g<0>"
 
 _PEER_URLS: Final = ("--peer-urls", "http://HOST:PORT,...")
@@ -243,7 +243,7 @@ async def run_move_leader(args: argparse.Namespace, client: Client, output: Outp
 
 
 async def _move(client: Client, members: Iterable[Member], target: int) -> int:
-    """Ask the leader, wherever it is, to hand over; return its id. Raises ClientError."""
+    """Find the leader, request a leadership transfer, and return the old leader's id. Raises ClientError."""
     from kvstore.client import ClientError, Unavailable
     from quorumlog_cli.member_status import ask_endpoints
 
@@ -257,7 +257,7 @@ async def _move(client: Client, members: Iterable[Member], target: int) -> int:
         if not isinstance(answer, ClientError) and answer.header.member_id == leader:
             await client.move_leader(endpoint, target)
             return leader
-    # The leader is not among the endpoints, but the members know its address.
+    # The leader is not among the endpoints, but the member list has its address.
     urls = next((member.client_urls for member in members if member.member_id == leader), ())
     if not urls:
         raise Unavailable(f"the leader, {leader:x}, has published no client URL", code="UNAVAILABLE")
@@ -272,7 +272,7 @@ async def find_member(client: Client, text: str) -> int:
 
 
 def _resolve_member(members: Sequence[Member], text: str) -> int:
-    """Prefer an id to a name. Return an unknown id as it is: the server will refuse it."""
+    """Prefer an id to a name. Return an unknown id unchanged: the server will reject it."""
     member_id = _parse_id(text)
     named = [member.member_id for member in members if member.name == text]
     if any(member.member_id == member_id for member in members):
@@ -288,7 +288,7 @@ def _resolve_member(members: Sequence[Member], text: str) -> int:
 
 
 def _parse_id(text: str) -> int:
-    """Return the id that `text` spells in hexadecimal, or 0."""
+    """Parse a hexadecimal member id. Return 0 if it is invalid."""
     try:
         member_id = int(text, 16) if not text.startswith(("-", "+")) else 0
     except ValueError:
@@ -309,7 +309,7 @@ def _check_name(name: str) -> None:
         raise UsageError(f"{name!r} cannot be the name of a member: it has {stray}")
 
 
-def _print_added(output: Output, name: str, result: MemberAddResult, done: str) -> None:
+def _print_added(output: Output, name: str, result: MemberAddResult, outcome: str) -> None:
     """Print the result and, as etcdctl does, the settings with which to start the new member."""
     if output.is_json:
         output.json(out.member_add_json(result))
@@ -317,13 +317,13 @@ def _print_added(output: Output, name: str, result: MemberAddResult, done: str) 
     new = result.member
 
     def name_of(member: Member) -> str:
-        """Return a name that no other member has: `serve` takes one name for one member."""
+        """Return a unique name: `serve` treats entries with the same name as one member."""
         if member.member_id == new.member_id:
             return name
         return member.name if member.name not in ("", name) else f"{member.member_id:x}"
 
     cluster = [f"{name_of(member)}={url}" for member in result.members for url in member.peer_urls]
-    output.line(f"# member {new.member_id:x} {done} cluster {result.header.cluster_id:x}")
+    output.line(f"# member {new.member_id:x} {outcome} cluster {result.header.cluster_id:x}")
     for setting, value in (
         ("NAME", name),
         ("INITIAL_CLUSTER", ",".join(cluster)),
@@ -333,5 +333,5 @@ def _print_added(output: Output, name: str, result: MemberAddResult, done: str) 
         output.line(f'QUORUMLOG_{setting}="{_SHELL_ACTIVE.sub(_BACKSLASHED, value)}"')
 
 
-def _print_changed(output: Output, result: MemberListResult, done: str) -> None:
-    output.result(f"{done} cluster {result.header.cluster_id:x}", json=out.members_json(result))
+def _print_changed(output: Output, result: MemberListResult, outcome: str) -> None:
+    output.result(f"{outcome} cluster {result.header.cluster_id:x}", json=out.members_json(result))

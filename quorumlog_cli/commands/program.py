@@ -1,4 +1,4 @@
-"""Runs a program for as long as something is held, such as a lock."""
+"""Runs a program while a resource, such as a lock, is held."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ if TYPE_CHECKING:
 
 
 def check_program(program: Sequence[str]) -> None:
-    """Raise UsageError if a program is given that does not exist."""
+    """Raise UsageError if the given program does not exist."""
     if program and shutil.which(program[0]) is None:
         raise UsageError(f"there is no program {program[0]!r}")
 
 
 class Interrupts:
-    """The signals of a command that must give up what it holds before it ends. Within the `with` block,
+    """Signal handling for a command that must release a resource before it exits. Within the `with` block,
     Ctrl-C, SIGTERM and SIGHUP cancel the task."""
 
     def __enter__(self) -> Interrupts:
@@ -31,7 +31,7 @@ class Interrupts:
         assert task is not None
         self._loop = task.get_loop()
         self._on_termination: Callable[[], object] = task.cancel
-        # A shell's background job ignores SIGINT, and nohup SIGHUP. The program inherits that.
+        # A shell's background job ignores SIGINT, and nohup ignores SIGHUP. Let the program inherit that.
         handled = (
             each for each in (signal.SIGINT, signal.SIGHUP) if signal.getsignal(each) != signal.SIG_IGN
         )
@@ -58,11 +58,11 @@ class Interrupts:
     async def run_program(
         self, program: Sequence[str], command: str, variables: Mapping[bytes, bytes]
     ) -> Exit:
-        """Run a program with further variables in its environment, for `quorumlog COMMAND`.
+        """Run a program with extra environment variables, for `quorumlog COMMAND`.
 
-        SIGTERM and SIGHUP terminate the program, which may take its time to stop its own children. Those that
-        it leaves are ended afterwards, as they are if a signal kills it. If the task is cancelled, all are
-        ended at once. Otherwise they would continue after others have the lock.
+        SIGTERM and SIGHUP terminate the program, which gets time to stop its own children. Leftover children
+        are terminated afterwards, as they are when a signal kills the program. If the task is cancelled, all
+        are terminated immediately, so that none runs while another client holds the lock.
         """
         from quorumlog_cli.commands.descendants import Descendants
 

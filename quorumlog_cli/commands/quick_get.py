@@ -5,7 +5,7 @@ contacts only the first endpoint. Unless it gets a complete, successful response
 full client, which tries the other endpoints and explains failures. Reads are idempotent, so the retry is
 safe.
 
-Writes have no such path. Their first attempt may have been applied, so it would need a second copy of the
+Writes have no fast path. A failed first attempt may have been applied, so one would have to duplicate the
 client's rules for sessions, errors and ack policies.
 """
 
@@ -31,7 +31,7 @@ _PLAIN_ENDPOINT: Final = re.compile(r"(?:http://)?([\w.-]+|\[[0-9a-f:]+\]):([0-9
 
 
 def quick_get(args: argparse.Namespace, key: bytes, range_end: bytes) -> RangeResult | None:
-    """Return the result of a `get` without a sort order, or None."""
+    """Try an unsorted `get` on the fast path. Return None if the full client is needed."""
     endpoints = [_PLAIN_ENDPOINT.fullmatch(endpoint) for endpoint in split_list(endpoints_text(args))]
     if not all(endpoints) or not endpoints[0] or any(tls_files(args)) or args.sort_by or args.order:
         return None
@@ -59,13 +59,13 @@ def quick_get(args: argparse.Namespace, key: bytes, range_end: bytes) -> RangeRe
     host, port = endpoints[0].groups()
     headers = [] if is_serializable else [(b"hasleader", b"true")]
     silence_s = min(_SILENCE_S, args.timeout)
-    answer = one_call(host, int(port), _PATH, request.SerializeToString(), headers, silence_s)
-    if answer is None:
+    body = one_call(host, int(port), _PATH, request.SerializeToString(), headers, silence_s)
+    if body is None:
         return None
     try:
-        found = RangeResponse.FromString(answer)
+        response = RangeResponse.FromString(body)
     except DecodeError:
         return None
-    if found.more and (not args.limit or len(found.kvs) < args.limit):
+    if response.more and (not args.limit or len(response.kvs) < args.limit):
         return None
-    return cast("RangeResult", found)  # which has the same fields
+    return cast("RangeResult", response)  # the two types have the same fields

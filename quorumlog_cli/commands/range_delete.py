@@ -1,4 +1,4 @@
-"""The summary that `del` prints for a range, with the command to undo it, and `del --dry-run`."""
+"""The summary and undo command that `del` prints for a range, and `del --dry-run`."""
 
 from __future__ import annotations
 
@@ -20,26 +20,26 @@ if TYPE_CHECKING:
     from kvstore.client import AppliedWithFault, Client, Delete, DeleteResult
 
 _KEY_BYTES_MAX = 200
-"""A longer key is cut, so that the command at the end of the line stays in sight."""
+"""Longer keys are truncated, so that the command at the end of the line stays visible."""
 
 
 def report_delete(args: argparse.Namespace, operation: Delete, result: DeleteResult) -> None:
-    """Say on standard error what a range delete or a dry run has done."""
+    """Print a summary of a range delete or dry run to standard error."""
     if not (operation.range_end or args.dry_run):
         return
-    what = f"{number_of_keys(result.deleted)} {_selection(args)}"
+    summary = f"{number_of_keys(result.deleted)} {_selection(args)}"
     if args.dry_run:
-        complain("quorumlog del", f"dry run: would delete {what}")
-    elif not result.deleted:  # then the revision is that of somebody else's write
-        complain("quorumlog del", f"deleted {what}")
+        complain("quorumlog del", f"dry run: would delete {summary}")
+    elif not result.deleted:  # the revision then belongs to another client's write
+        complain("quorumlog del", f"deleted {summary}")
     else:
-        but = " (but not the coordinator's records)" if args.repair else ""
+        caveat = " (but not the coordinator's records)" if args.repair else ""
         command = _undo_command(args, result.header.revision)
-        complain("quorumlog del", f"deleted {what}; to undo{but}: {command}")
+        complain("quorumlog del", f"deleted {summary}; to undo{caveat}: {command}")
 
 
 def report_uncounted_delete(args: argparse.Namespace, operation: Delete, error: AppliedWithFault) -> None:
-    """Describe what a range delete has done that was applied, but ended in an error, which has no count."""
+    """Report a range delete that was applied but returned an error, and therefore no count."""
     if not operation.range_end:
         return
     advice = "`quorumlog history` shows the revision to undo"
@@ -68,33 +68,33 @@ def _selection(args: argparse.Namespace) -> str:
 
 
 def _undo_command(args: argparse.Namespace, revision: int) -> str:
-    """Return a command for the same cluster and user, since a revision means something else in another
-    cluster. It has no password."""
+    """Return an undo command for the same cluster and user, without the password. The cluster matters because
+    revisions are specific to it."""
     import shlex
 
     user = args.login_user
     if user and args.login_password is None and args.login_password_file is None:
         user = user.partition(":")[0]
     options = {
-        "endpoints": args.endpoints or _endpoints_of_environment(args),
+        "endpoints": args.endpoints or _environment_endpoints(args),
         **{name: getattr(args, f"tls_{name}") for name in TLS_OPTIONS},
         "user": user,
         "password-file": args.login_password_file,
     }
-    given = (f"--{name}={value}" for name, value in options.items() if value is not None)
-    partial = ("--skip-changed",) if args.repair else ()
-    return shlex.join(("quorumlog", "undo", str(revision), *partial, *_prefix_options(args), *given))
+    flags = (f"--{name}={value}" for name, value in options.items() if value is not None)
+    skip_option = ("--skip-changed",) if args.repair else ()
+    return shlex.join(("quorumlog", "undo", str(revision), *skip_option, *_prefix_options(args), *flags))
 
 
-def _endpoints_of_environment(args: argparse.Namespace) -> str | None:
-    """Return the variable's value unless it is the default. It may be set for this command only."""
+def _environment_endpoints(args: argparse.Namespace) -> str | None:
+    """Return QUORUMLOG_ENDPOINTS unless it is the default: it may be set for this command only."""
     text = plain_setting(os.environ, ENDPOINTS_VARIABLE)
     return text if text and text != ",".join(args.default_endpoints(os.environ)) else None
 
 
 def _prefix_options(args: argparse.Namespace) -> tuple[str, ...]:
-    """Return where the keys were, if the user may be unable to read all keys. Undo cannot look up the roles
-    of a certificate, nor ask etcd whether a revision has changed other keys."""
+    """Return the options that limit `undo` to the deleted prefix, for a user who may not have access to all
+    keys. `undo` cannot look up a certificate's roles, or ask etcd whether a revision changed other keys."""
     _, cert, _ = tls_files(args)
     is_needed = args.prefix if wants_login(args) else cert and not args.from_key
     if not is_needed:
@@ -114,18 +114,18 @@ async def preview_delete(client: Client, operation: Delete, *, repair: bool) -> 
     from kvstore.client.arguments import to_bytes as encoded
 
     key, range_end = encoded("key", operation.key), encoded("range_end", operation.range_end)
-    found = await client.range(key, range_end, count_only=not operation.prev_kv)
+    matches = await client.range(key, range_end, count_only=not operation.prev_kv)
     low, high = prefix_range(RESERVED_PREFIX)
     low = max(low, key)
     if range_end != EVERY_KEY_FROM:
         high = min(high, range_end or key + b"\0")
     if repair or low >= high or not await _spares_records(client):
-        return DeleteResult(found.header, found.count, found.kvs)
+        return DeleteResult(matches.header, matches.count, matches.kvs)
     spared = 0
-    with suppress(PermissionDenied):  # then the server has hidden them from the first read too
-        spared = (await client.range(low, high, revision=found.header.revision, count_only=True)).count
-    kvs = tuple(kv for kv in found if not kv.key.startswith(RESERVED_PREFIX))
-    return DeleteResult(found.header, found.count - spared, kvs, spared=RESERVED_PREFIX)
+    with suppress(PermissionDenied):  # the server then hid the records from the first read too
+        spared = (await client.range(low, high, revision=matches.header.revision, count_only=True)).count
+    kvs = tuple(kv for kv in matches if not kv.key.startswith(RESERVED_PREFIX))
+    return DeleteResult(matches.header, matches.count - spared, kvs, spared=RESERVED_PREFIX)
 
 
 async def _spares_records(client: Client) -> bool:

@@ -1,4 +1,4 @@
-"""`quorumlog serve`: the command, and its messages for fatal errors.
+"""`quorumlog serve`: runs a member, and reports fatal errors.
 
 Exit statuses: 0 after SIGTERM or SIGINT; 1 after a fatal error (failed disk, untrustworthy files, port in
 use) or when this member was removed; 2 for invalid settings.
@@ -122,7 +122,7 @@ def _complain(text: str) -> None:
 
 
 def _port_help(config: ServeConfig, address: str | None) -> str:
-    """Return a suffix for the error that names the flag for the `address` in use, if there is one."""
+    """Return an error suffix that names the flag responsible for the busy `address`, if any."""
     flags = {
         "--listen-client-urls": config.listen_client_urls,
         "--listen-peer-urls": config.listen_peer_urls,
@@ -135,7 +135,7 @@ def _port_help(config: ServeConfig, address: str | None) -> str:
 
 
 def _lost_help(config: ServeConfig) -> str:
-    """Return the commands for a member that has lost its data."""
+    """Return recovery advice for a member that lost its data."""
     return (
         f". In one step: {_as_new_member('replace', config)}. If the others have no majority, see `quorumlog "
         "manual backup`"
@@ -143,7 +143,7 @@ def _lost_help(config: ServeConfig) -> str:
 
 
 def _copy_help(config: ServeConfig) -> str:
-    """Return the command for a copy of a running member."""
+    """Return advice for a copy of a running member."""
     return (
         "To make a separate cluster from the copy, run `quorumlog force-new-cluster` with "
         f"`--data-dir {shlex.quote(config.data_dir)}`, start it, and give it its new peer URL with "
@@ -152,7 +152,7 @@ def _copy_help(config: ServeConfig) -> str:
 
 
 def _removed_help(config: ServeConfig) -> str:
-    """Return the commands for a member that was removed, and maybe replaced by one of the same name."""
+    """Return advice for a removed member, which may have been replaced under the same name."""
     if config.auto_join and config.target_voters:
         return (
             "A member that the leader has removed as dead rejoins by itself, if it reaches its cluster "
@@ -166,7 +166,7 @@ def _removed_help(config: ServeConfig) -> str:
 
 
 def _as_new_member(change: str, config: ServeConfig) -> str:
-    """Describe how this machine becomes a new member: by `quorumlog member add` or `replace`."""
+    """Describe how to rejoin as a new member, with `quorumlog member add` or `replace`."""
     urls: Iterable[str] = config.advertise_peer_urls
     if config.peer_tls is not None:
         urls = map(shown_with_tls, urls)

@@ -1,4 +1,4 @@
-"""snapshot save, status, restore and export: backups of the whole store, and new clusters made from them."""
+"""snapshot save, status, restore and export: back up the store, and create clusters from backups."""
 
 from __future__ import annotations
 
@@ -206,7 +206,7 @@ def run_save(args: argparse.Namespace) -> Exit:
             except OSError as error:
                 complain(f"quorumlog {args.command}", f"{path} cannot be written: {error.strerror or error}")
                 return Exit.AFTERWARDS
-            except SnapshotUnusable as error:  # the stream or the disk is to blame
+            except SnapshotUnusable as error:  # corrupted in transit or on disk
                 complain(f"quorumlog {args.command}", f"the received data is not a usable snapshot: {error}")
                 return Exit.AFTERWARDS
             except RequestRefused as error:
@@ -222,7 +222,7 @@ def run_save(args: argparse.Namespace) -> Exit:
 
 @contextmanager
 def _part_file(args: argparse.Namespace) -> Iterator[PartFile]:
-    """Begin to write FILE. Neither an error nor a signal leaves anything behind."""
+    """Open a temporary file for FILE, and clean it up on an error or a signal."""
     from quorumlog_cli.console.signals import exiting_on_interrupt
     from quorumlog_server.files.part_file import PartFile, PartFileBusy
 
@@ -246,10 +246,10 @@ def _save_stopped(args: argparse.Namespace) -> Exit:
     with _part_file(args) as part:
         try:
             scratch = part.scratch_directory()
-            held = stopped_member(
+            member_context = stopped_member(
                 args.data_dir, "member-", scratch, has_log=not args.without_log, salvages=args.salvage
             )
-            with held as stopped:
+            with member_context as stopped:
                 stopped.member.save(part.file, stopped.ack_policy())
             summary = _verify(part.file)
             part.commit(replaces=args.force)
@@ -274,7 +274,7 @@ def _save_stopped(args: argparse.Namespace) -> Exit:
 
 
 def _save_archived(args: argparse.Namespace) -> Exit:
-    """Save a moment of the archive in --from."""
+    """Save a point-in-time backup from the archive in --from."""
     from quorumlog_server.archive.files import ArchiveRefused
 
     path: str = args.file
@@ -308,7 +308,7 @@ def _save_archived(args: argparse.Namespace) -> Exit:
 
 
 def _salvage_hint(args: argparse.Namespace, error: Exception) -> str:
-    """Return advice if the member's state may be to blame for `error`."""
+    """Return advice if the member's state may have caused `error`."""
     from kvstore.state import ValueUnavailable
     from kvstore.storage.errors import StateCorrupt
     from raft.internal import StateLost
@@ -320,13 +320,13 @@ def _salvage_hint(args: argparse.Namespace, error: Exception) -> str:
 
 
 def _losses_text(losses: Losses) -> Iterator[str]:
-    def shown(key: bytes) -> str:
+    def quoted(key: bytes) -> str:
         return repr(key)[1:]
 
     for key, revision in losses.keys:
-        yield f"lost: the key {shown(key)}, written at revision {revision}"
+        yield f"lost: the key {quoted(key)}, written at revision {revision}"
     for start, end in losses.ranges:
-        yield f"lost: any keys from {shown(start)} {f'up to {shown(end)}' if end else 'on'}"
+        yield f"lost: any keys from {quoted(start)} {f'up to {quoted(end)}' if end else 'on'}"
     if losses.first_entry:
         yield f"lost: the writes from entry {losses.first_entry} on, since applying it has met the damage"
     is_complete = not (losses.keys or losses.ranges)
@@ -367,7 +367,7 @@ def replayed_json(replayed: ReplayedLog) -> dict[str, int | bool]:
 
 
 _SAVE_ATTEMPTS: Final = 3
-"""Enough for two of five members to fail."""
+"""Enough attempts to survive the failure of two out of five members."""
 _ETCD: Final = "only quorumlog offers this; for etcd use `etcdctl snapshot save`"
 
 
@@ -382,7 +382,7 @@ def _print_saved(output: Output, path: str, summary: SnapshotSummary) -> None:
 
 
 async def _receive(client: Client, part: PartFile) -> SnapshotSummary:
-    """Write a backup to `part`, and verify it. If its member fails midway, start over at another."""
+    """Write a backup to `part`, and verify it. If the member fails midway, start over with another."""
     from kvstore.client import Unavailable
 
     failures, file = [], part.file
@@ -399,26 +399,26 @@ async def _receive(client: Client, part: PartFile) -> SnapshotSummary:
 
 
 async def _receive_once(client: Client, part: PartFile) -> SnapshotSummary:
-    """Write the stream to `part`, and read each chunk back while the member makes the next ones. Show
+    """Write the stream to `part`, verifying each chunk while the member produces the next. Show
     progress on a terminal."""
     from kvstore.snapshots.backup import SnapshotVerifier
 
-    began = time.monotonic()
+    start_s = time.monotonic()
     size = 0
     with Progress() as progress, open(part.part_path, "rb") as written:  # noqa: ASYNC230
         verifier = SnapshotVerifier(written)
-        async with aclosing(client.snapshot()) as pieces:
-            async for piece in pieces:
-                size += part.file.write(piece)
+        async with aclosing(client.snapshot()) as chunks:
+            async for chunk in chunks:
+                size += part.file.write(chunk)
                 part.file.flush()
                 verifier.advance(size)
-                rate = size / _MB / max(time.monotonic() - began, 0.001)
+                rate = size / _MB / max(time.monotonic() - start_s, 0.001)
                 progress.update(f"{size / _MB:.0f} MB, {rate:.0f} MB/s")
         return verifier.finish(size)
 
 
 def _verify(file: BinaryIO) -> SnapshotSummary:
-    """Read the written file back. Raises UsageError, OSError."""
+    """Read the written file back, and verify it. Raises UsageError, OSError."""
     file.flush()
     return verify_backup(file, "a file that")[0]
 
@@ -511,7 +511,7 @@ def run_restore(args: argparse.Namespace) -> Exit:
         try:
             check_is_new(config.data_dir)
             bump = _bump(args, config, file)
-            _warn_of_space(args, config, file)
+            _warn_if_low_on_space(args, config, file)
             with Progress() as progress:
                 summary = restore(
                     file,
@@ -553,7 +553,7 @@ def run_restore(args: argparse.Namespace) -> Exit:
 
 
 def _bump(args: argparse.Namespace, config: NewMember, file: BinaryIO) -> int:
-    """Return by how much the revision is raised. Raises UsageError, and what `default_bump` raises."""
+    """Return the amount to add to the revision. Raises UsageError, or any error from `default_bump`."""
     from quorumlog_server.backup.restore import default_bump
 
     if args.bump_revision is not None:
@@ -569,7 +569,7 @@ def _bump(args: argparse.Namespace, config: NewMember, file: BinaryIO) -> int:
 
 
 def _same_members_advice(config: NewMember) -> str:
-    """Name the members of a restored cluster. A restore sees only one host's list, which may be outdated."""
+    """List the restored cluster's members. A restore sees only one host's list, which may be outdated."""
     members = sorted(
         f"{each.name} at {' and '.join(url.partition('://')[2] for url in each.peer_urls)}"
         for each in config.members.values()
@@ -580,7 +580,7 @@ def _same_members_advice(config: NewMember) -> str:
     )
 
 
-def _warn_of_space(args: argparse.Namespace, config: NewMember, file: BinaryIO) -> None:
+def _warn_if_low_on_space(args: argparse.Namespace, config: NewMember, file: BinaryIO) -> None:
     from kvstore.tasks.space import SpaceLimits
     from quorumlog_server.backup.restore import space_warnings
 
@@ -593,7 +593,7 @@ def _warn_of_space(args: argparse.Namespace, config: NewMember, file: BinaryIO) 
 
 
 def _settings(args: argparse.Namespace) -> NewMember:
-    """Check the flags as `serve` does. Raises UsageError."""
+    """Validate the flags as `serve` does. Raises UsageError."""
     from quorumlog_server.settings.flags import load_new_member
     from raft import ConfigError
 

@@ -1,4 +1,4 @@
-"""snapshot follow, and the forms of snapshot save and status that read its archive."""
+"""snapshot follow, and the variants of snapshot save and status that read its archive."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def add_arguments(commands: Any, save: argparse.ArgumentParser, status: argparse.ArgumentParser) -> None:
-    """Register snapshot follow, and the options of `save` and `status` for an archive."""
+    """Register snapshot follow, and the archive options of `save` and `status`."""
     save.add_argument(
         "--from", dest="archive", metavar="DIR", help="save a moment of the archive of `snapshot follow`"
     )
@@ -157,7 +157,7 @@ def _reading(directory: str) -> Iterator[None]:
 
 
 def _archives(directory: str, number: int | None) -> list[Archive]:
-    """Return the archives in a directory, or only that with this number. Raises UsageError."""
+    """Return the archives in a directory, or only archive `number`. Raises UsageError."""
     from quorumlog_server.archive.catalog import archives_in
 
     if not (archives := archives_in(directory)):
@@ -169,8 +169,8 @@ def _archives(directory: str, number: int | None) -> list[Archive]:
 
 def _choices(archives: Sequence[Archive]) -> str:
     return "Choose " + ", or ".join(
-        f"--archive {number} (cluster {cluster}, from {began} to {ended})"
-        for number, cluster, began, ended in map(_archive_cells, archives)
+        f"--archive {number} (cluster {cluster}, from {start} to {end})"
+        for number, cluster, start, end in map(_archive_cells, archives)
     )
 
 
@@ -187,11 +187,11 @@ class Saved(NamedTuple):
     is_one_of_several: bool
     warnings: list[str]
     has_later_writes: bool
-    """Whether the backup may have writes from after the time in its header."""
+    """Whether the backup may contain writes later than its header's timestamp."""
 
 
 def save_moment(args: argparse.Namespace, part: PartFile) -> Saved:
-    """Write a backup of the moment that `args` name. Raises ArchiveRefused, UsageError, OSError."""
+    """Write the point-in-time backup that `args` specifies. Raises ArchiveRefused, UsageError, OSError."""
     from kvstore.errors import ApiError
     from kvstore.storage.errors import StateError, StateFailed, reason_of
     from quorumlog_server.archive import replay
@@ -201,13 +201,13 @@ def save_moment(args: argparse.Namespace, part: PartFile) -> Saved:
     with Progress() as progress:
         with _reading(args.archive):
             archives = _archives(args.archive, args.archive_number)
-            found = _find(archives, Target(args.time, args.revision), progress.bar)
-        if isinstance(found, str):
-            raise ArchiveRefused(found)
-        archive, survey = found
+            match = _find(archives, Target(args.time, args.revision), progress.bar)
+        if isinstance(match, str):
+            raise ArchiveRefused(match)
+        archive, survey = match
         try:
             replay.save(survey, args.revision, part.scratch_directory(), part.file, progress.bar)
-        except StateFailed as error:  # its message is for the operator of a member
+        except StateFailed as error:  # its message is aimed at a member's operator
             cause = error.__cause__
             raise OSError(reason_of(cause if isinstance(cause, Exception) else error)) from None
         except (FileDamaged, StateError, ApiError, FileNotFoundError) as error:
@@ -219,7 +219,7 @@ def save_moment(args: argparse.Namespace, part: PartFile) -> Saved:
 def _find(
     archives: Sequence[Archive], target: Target, on_progress: OnProgress
 ) -> tuple[Archive, Survey] | str:
-    """Return an archive and its survey with a plan for `target`, or the reason why there is none."""
+    """Return an archive and its survey with a plan for `target`, or the reason why none can restore it."""
     from quorumlog_server.archive.catalog import newest_of
     from quorumlog_server.archive.survey import NEWEST, survey_for
 
@@ -244,19 +244,19 @@ def _find(
 
 
 def _refusal(survey: Survey, target: Target, reasons: Sequence[str] = ()) -> str:
-    """Report that `target` cannot be restored, and name the nearest moments that can."""
+    """Return the error message for an unrestorable `target`, with the nearest restorable moments."""
     ends = [moment for span in survey.spans for moment in (span.first, span.last)]
     if target.revision is not None:
-        what, wanted, moments = f"revision {target.revision}", target.revision, {m.revision: m for m in ends}
+        label, wanted, moments = f"revision {target.revision}", target.revision, {m.revision: m for m in ends}
     elif target.time_ms is not None:
-        what, wanted, moments = time_text(target.time_ms), target.time_ms, {m.time_ms: m for m in ends}
+        label, wanted, moments = time_text(target.time_ms), target.time_ms, {m.time_ms: m for m in ends}
     else:
-        what, wanted, moments = "its newest writes", len(ends), dict(enumerate(ends))
+        label, wanted, moments = "its newest writes", len(ends), dict(enumerate(ends))
     before = [moments[key] for key in sorted(moments) if key < wanted][-1:]
     after = [moments[key] for key in sorted(moments) if key > wanted][:1]
     nearest = [f"--time {time_text(each.time_ms)} (revision {each.revision})" for each in before + after]
     advice = f"The nearest that it can: {' and '.join(nearest)}" if nearest else "It has no intact base"
-    return ". ".join([f"the archive cannot restore {what}", *reasons, advice])
+    return ". ".join([f"the archive cannot restore {label}", *reasons, advice])
 
 
 # status
@@ -267,7 +267,7 @@ def run_status(args: argparse.Namespace) -> Exit:
     from quorumlog_server.archive.catalog import newest_of
     from quorumlog_server.archive.survey import NEWEST, Survey
 
-    command, began_s = f"quorumlog {args.command}", time.time()
+    command, start_s = f"quorumlog {args.command}", time.time()
     with _reading(args.file), Progress() as progress:
         archives = _archives(args.file, args.archive_number)
         if (archive := newest_of(archives)) is None:
@@ -278,8 +278,8 @@ def run_status(args: argparse.Namespace) -> Exit:
     tail = survey.tail
     later_entries = tail.through - tail.moment.log_index if tail and tail.passes_moment else 0
     newest_s = survey.spans[-1].last.time_ms / 1000 if survey.spans else -math.inf
-    # The time that the survey took does not count. The result is negative if the clock has gone back.
-    silent_s = max(began_s - newest_s, 0) + min(time.time() - newest_s, 0)
+    # Exclude the survey's own duration. The result is negative if the clock went backwards.
+    silent_s = max(start_s - newest_s, 0) + min(time.time() - newest_s, 0)
     periods = list(_periods(survey))
 
     def show(output: Output) -> None:
@@ -296,8 +296,8 @@ def run_status(args: argparse.Namespace) -> Exit:
         output.line(f"cluster {survey.cluster_id:x}, {len(survey.files)} files, {age}")
         if later_entries:
             output.line(f"{later_entries} later log entries can be restored too, but their times are unknown")
-        for number, cluster, began, ended in older_cells:
-            output.line(f"older, and not verified: --archive {number}, cluster {cluster}, {began} to {ended}")
+        for number, cluster, start, end in older_cells:
+            output.line(f"older, and not verified: --archive {number}, cluster {cluster}, {start} to {end}")
 
     status = print_locally(args, show, default_output="table")
     for damage in survey.damage:
@@ -322,7 +322,7 @@ _PERIODS: Final = {
 
 
 def _periods(survey: Survey) -> Iterator[tuple[str, Moment | None, Moment | None]]:
-    """Yield the spans and what lies between them, each with what it restores: a key of _PERIODS."""
+    """Yield the spans and the gaps between them, each labelled with a key of _PERIODS."""
     last = None
     if survey.begins_in_gap:
         yield "nothing", None, survey.spans[0].first

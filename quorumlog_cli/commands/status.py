@@ -68,16 +68,16 @@ async def run_status(args: argparse.Namespace, client: Client, output: Output) -
         output.json([_status_entry(endpoint, answer) for endpoint, answer in answers.items()])
     elif output.is_table:
         _status_table(output, answers)
-        if why := _leader_reason(answers):
+        if reason := _leader_reason(answers):
             output.flush()
-            print(printable(why), file=sys.stderr)
+            print(printable(reason), file=sys.stderr)
     else:
         for endpoint, answer in answers.items():
             output.line(", ".join(_status_cells(endpoint, answer)))
-    silent = [endpoint for endpoint, answer in answers.items() if isinstance(answer, ClientError)]
-    if silent:
+    unreachable = [endpoint for endpoint, answer in answers.items() if isinstance(answer, ClientError)]
+    if unreachable:
         complain(
-            "quorumlog status", f"{len(silent)} of {len(answers)} endpoints did not answer{_DOCTOR_HINT}"
+            "quorumlog status", f"{len(unreachable)} of {len(answers)} endpoints did not answer{_DOCTOR_HINT}"
         )
         return Exit.UNAVAILABLE
     leaderless = [e for e, a in answers.items() if not isinstance(a, ClientError) and not a.leader]
@@ -115,7 +115,7 @@ def _status_table(output: Output, answers: Mapping[str, MemberStatus | ClientErr
 
 
 def _leader_reason(answers: Mapping[str, MemberStatus | ClientError]) -> str | None:
-    """Return a sentence about the newest leader that any endpoint knows, or None."""
+    """Explain why the latest known leader was elected; None if no endpoint reports a reason."""
     from kvstore.client import MemberStatus
 
     statuses = [each for each in answers.values() if isinstance(each, MemberStatus) and each.leader_reason]
@@ -145,7 +145,6 @@ def _status_cells(endpoint: str, answer: MemberStatus | ClientError) -> tuple[st
 
 
 def role(status: MemberStatus) -> str:
-    """Return the role of a member in its cluster."""
     if status.is_learner:
         return "learner"
     if not status.leader:
@@ -154,7 +153,7 @@ def role(status: MemberStatus) -> str:
 
 
 def size_text(size_bytes: int) -> str:
-    """Return a readable size. The units are powers of 1000, as in etcdctl."""
+    """Return a human-readable size. The units are powers of 1000, as in etcdctl."""
     size = float(size_bytes)
     for unit in ("B", "kB", "MB", "GB"):
         if size < 1000:

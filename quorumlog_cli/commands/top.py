@@ -1,4 +1,4 @@
-"""top: shows what the members of a cluster do, live."""
+"""top: shows live activity for each member of a cluster."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ _REQUESTS = "grpc_server_handled_total"
 
 @dataclass(frozen=True, slots=True)
 class MemberReading:
-    """What a member did since the last reading. None: it does not report that figure."""
+    """A member's activity since the last reading. Figures that it does not report are None."""
 
     name: str
     role: str
     requests_per_s: float | None = None
     sync_s: float | None = None
-    """The mean time of a sync of its log."""
+    """The mean duration of a log sync."""
     behind_entries: int | None = None
     size_bytes: int | None = None
     notes: tuple[str, ...] = ()
@@ -67,7 +67,7 @@ class Reading:
     write_s: float | None
     """The mean time until a write is committed and applied."""
     slowest_disk: str | None
-    """The member with the longest syncs."""
+    """The member with the slowest log syncs."""
     members: tuple[MemberReading, ...]
 
 
@@ -110,27 +110,27 @@ def run_top(args: argparse.Namespace) -> Exit:
 async def _readings(
     client: Client, interval_s: float, timeout_s: float, tls: ssl.SSLContext | None
 ) -> AsyncGenerator[Reading, None]:
-    """Yield a reading after each interval. Raises Unavailable if no member answers at first."""
+    """Yield a reading after each interval. Raises Unavailable if no member responds initially."""
     import asyncio
 
     from kvstore.client import ClientError, Unavailable
     from quorumlog_cli.doctor.examination import examine
 
-    before, before_s = await examine(client, timeout_s, tls, tries_reads=False), time.monotonic()
-    if not before.members:
-        raise Unavailable(f"no member answers: {before.observations[0].problem}", code="UNAVAILABLE")
+    previous, previous_s = await examine(client, timeout_s, tls, tries_reads=False), time.monotonic()
+    if not previous.members:
+        raise Unavailable(f"no member answers: {previous.observations[0].problem}", code="UNAVAILABLE")
     while True:
         await asyncio.sleep(interval_s)
         try:
-            now, now_s = await examine(client, timeout_s, tls, tries_reads=False), time.monotonic()
-        except ClientError:  # the asked member has just died: the next reading says so
+            current, current_s = await examine(client, timeout_s, tls, tries_reads=False), time.monotonic()
+        except ClientError:  # the queried member just died; the next reading will show that
             continue
-        yield compare(before, now, now_s - before_s, datetime.now().astimezone())
-        before, before_s = now, now_s
+        yield compare(previous, current, current_s - previous_s, datetime.now().astimezone())
+        previous, previous_s = current, current_s
 
 
 def compare(before: ClusterState, now: ClusterState, elapsed_s: float, at: datetime) -> Reading:
-    """Return what happened between two samples of a cluster."""
+    """Compute a reading from two samples of a cluster."""
     old = {observed.status.header.member_id: observed for observed in before.observations if observed.status}
     newest = max((status.raft_applied_index for status in now.statuses), default=0)
     members = []
@@ -165,9 +165,9 @@ def compare(before: ClusterState, now: ClusterState, elapsed_s: float, at: datet
     )
 
 
-def _deltas(before: Mapping[str, float], now: Mapping[str, float]) -> Mapping[str, float]:
-    """Return by how much each counter has grown. Those of a process that restarted are left out."""
-    return {name: value - before[name] for name, value in now.items() if value >= before.get(name, math.inf)}
+def _deltas(old: Mapping[str, float], new: Mapping[str, float]) -> Mapping[str, float]:
+    """Return the increase in each counter, omitting counters that a restart reset."""
+    return {name: value - old[name] for name, value in new.items() if value >= old.get(name, math.inf)}
 
 
 def _mean(deltas: Mapping[str, float], histogram: str) -> float | None:
@@ -180,10 +180,10 @@ def _revision(state: ClusterState) -> int:
 
 
 def frame(reading: Reading) -> Iterator[str]:
-    """Return the lines of one screen."""
+    """Yield the lines of one screen."""
     slowest = f", slowest disk: {printable(reading.slowest_disk)}" if reading.slowest_disk else ""
-    took = f", {_ms(reading.write_s)} each" if reading.write_s is not None else ""
-    yield f"{reading.time[11:19]}  {_rate(reading.writes_per_s)} writes a second{took}{slowest}"
+    latency = f", {_ms(reading.write_s)} each" if reading.write_s is not None else ""
+    yield f"{reading.time[11:19]}  {_rate(reading.writes_per_s)} writes a second{latency}{slowest}"
     yield ""
     header = ("MEMBER", "ROLE", "REQUESTS/S", "LOG SYNC", "BEHIND", "SIZE", "NOTE")
     yield from columns([header, *map(_row, reading.members)])

@@ -109,12 +109,12 @@ def run_txn(args: argparse.Namespace) -> Exit:
     if not (txn.compare or txn.success or txn.failure):
         raise UsageError("the transaction is empty")
 
-    wish = ack_wish(args)
-    if wish is not None and not txn.is_write:
+    ack = ack_wish(args)
+    if ack is not None and not txn.is_write:
         raise UsageError("the transaction writes nothing, so there is nothing to acknowledge")
 
     async def action(client: Client, output: Output) -> Exit:
-        result = await or_unmet_json(output, client.txn(txn, ack=wish, repair=args.repair))
+        result = await or_unmet_json(output, client.txn(txn, ack=ack, repair=args.repair))
         print_spared(args, result.spared)
         if output.is_json:
             output.json(out.txn_json(result))

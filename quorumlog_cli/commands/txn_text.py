@@ -7,8 +7,8 @@
                                 an empty line
     get k1                      operations if not
 
-Spaces separate words, including no-break spaces. Double quotes keep spaces and allow the escapes \\" \\\\ \\n
-\\r \\t and \\xHH; single quotes keep everything as it is. A comma after the last quote of a line is ignored.
+Spaces, including no-break spaces, separate words. Double quotes keep spaces and allow the escapes \\" \\\\
+\\n \\r \\t and \\xHH; single quotes keep everything verbatim. A comma after a line's last quote is ignored.
 """
 
 from __future__ import annotations
@@ -157,11 +157,11 @@ def split_words(line: str) -> list[str]:
 
 def _scan_word(line: str, start: int, stop: str = _BLANKS) -> tuple[str, int]:
     """Return the word at `start` without its quotes, and the position of its end. Raises UsageError."""
-    meant = quoted_meant(line[start : start + _SHOWN_CHARS])
-    if meant is not None:
+    suggestion = quoted_meant(line[start : start + _SHOWN_CHARS])
+    if suggestion is not None:
         typed = line[start]
         raise UsageError(
-            f"{line!r}: {typed} is a typographic quote: did you mean {meant}? If {typed} belongs to the "
+            f"{line!r}: {typed} is a typographic quote: did you mean {suggestion}? If {typed} belongs to the "
             "text, put that between straight quotes"
         )
     parts: list[str] = []
@@ -195,8 +195,8 @@ def _closing_quote(line: str, start: int) -> int:
 
 
 def _not_closed(line: str) -> UsageError:
-    meant = quoted_meant(line[-1])
-    hint = f": {line[-1]} is a typographic quote, and closes none" if meant else ""
+    suggestion = quoted_meant(line[-1])
+    hint = f": {line[-1]} is a typographic quote, and closes none" if suggestion else ""
     return UsageError(f"{line!r}: a quote is not closed{hint}")
 
 

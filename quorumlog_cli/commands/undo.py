@@ -1,4 +1,4 @@
-"""undo: reverses what a revision did, or returns keys to an earlier revision."""
+"""undo: reverses a revision's changes, or restores keys to an earlier revision."""
 
 from __future__ import annotations
 
@@ -46,9 +46,9 @@ examples:
 """
 
 _COMMAND: Final = "quorumlog undo"
-_AGAIN: Final = "to finish, run the command again"
+_RETRY_HINT: Final = "to finish, run the command again"
 _WARNED_KEYS_MAX: Final = 20
-"""The undo of an import may delete thousands of keys with a TTL."""
+"""The limit on keys listed in a warning: undoing an import may delete thousands of keys with a TTL."""
 
 _OUTCOMES: Final = {
     "restored": "restore",
@@ -59,7 +59,7 @@ _OUTCOMES: Final = {
     "held": "lock or registration",
     "reserved": "coordinator's record",
 }
-"""The fields of a result that list keys, and the label of each key in the output."""
+"""The result fields that list keys, each with its label in the output."""
 
 
 def add_arguments(subparsers: Any) -> None:
@@ -131,7 +131,7 @@ def run_undo(args: argparse.Namespace) -> Exit:
         except UndoIncomplete as error:
             option = " with --skip-changed" if isinstance(error.__cause__, UndoConflict) else ""
             is_compacted = error.code == "OUT_OF_RANGE"
-            complain(_COMMAND, str(error) if is_compacted else f"{error}; {_AGAIN}{option}")
+            complain(_COMMAND, str(error) if is_compacted else f"{error}; {_RETRY_HINT}{option}")
             return Exit.UNKNOWN
         except UndoPolicyUnmet as unmet:
             _print(args, output, unmet.result)
@@ -141,13 +141,13 @@ def run_undo(args: argparse.Namespace) -> Exit:
         if result.ack is not None and result.ack.met != "yes":
             complain(_COMMAND, describe_unmet(result.ack))
         if result.txns > 1:
-            way_back = f"undo --to {result.first_revision - 1} --prefix PREFIX"
-            complain(_COMMAND, f"note: to take all these txns back, use `{way_back}`")
+            revert_command = f"undo --to {result.first_revision - 1} --prefix PREFIX"
+            complain(_COMMAND, f"note: to take all these txns back, use `{revert_command}`")
         return Exit.OK
 
     status = run(args, action, is_write=not args.dry_run)
     if status == Exit.INTERRUPTED and not args.dry_run:
-        complain(_COMMAND, _AGAIN)
+        complain(_COMMAND, _RETRY_HINT)
     return status
 
 
@@ -195,7 +195,7 @@ def _print(args: argparse.Namespace, output: Output, result: UndoResult, *, is_r
 
 
 def _lease_warning(args: argparse.Namespace, output: Output, detached: UndoKeys) -> str:
-    names = [_shown(output, key) for key in detached.keys[:_WARNED_KEYS_MAX]]
+    names = [_key_text(output, key) for key in detached.keys[:_WARNED_KEYS_MAX]]
     if detached.count > len(names):
         names.append(f"and {detached.count - len(names)} more")
     return (
@@ -204,21 +204,21 @@ def _lease_warning(args: argparse.Namespace, output: Output, detached: UndoKeys)
     )
 
 
-def _shown(output: Output, key: bytes) -> str:
+def _key_text(output: Output, key: bytes) -> str:
     return key.hex() if output.is_hex else key.decode(errors="surrogateescape")
 
 
-def _keys_json(found: UndoKeys) -> dict[str, Any]:
+def _keys_json(group: UndoKeys) -> dict[str, Any]:
     from kvstore.client import KeyValue
 
-    return {"count": found.count, "kvs": [kv_json(KeyValue(key, b"", 0, 0, 0, 0)) for key in found.keys]}
+    return {"count": group.count, "kvs": [kv_json(KeyValue(key, b"", 0, 0, 0, 0)) for key in group.keys]}
 
 
-def _print_keys(output: Output, outcome: str, found: UndoKeys) -> None:
-    for key in found.keys:
-        output.line(f"{outcome}: {_shown(output, key)}")
-    if found.count > len(found.keys):
-        output.line(f"{outcome}: and {found.count - len(found.keys)} more")
+def _print_keys(output: Output, outcome: str, group: UndoKeys) -> None:
+    for key in group.keys:
+        output.line(f"{outcome}: {_key_text(output, key)}")
+    if group.count > len(group.keys):
+        output.line(f"{outcome}: and {group.count - len(group.keys)} more")
 
 
 def _summary(args: argparse.Namespace, result: UndoResult) -> str:

@@ -1,6 +1,6 @@
 """wal inspect and verify: show and check the log in a member's data directory.
 
-Neither asks a server or modifies anything. They never print values.
+Neither command contacts a server, modifies anything or prints values.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ exit status:
 """
 
 _DAMAGED: Final = Exit.REFUSED
-"""Status 1, with which a member also exits on such a directory."""
+"""The exit status for a damaged directory: 1, the same as a member's."""
 
 _ENTRIES_DEFAULT: Final = 100
 
@@ -92,8 +92,8 @@ def run_inspect(args: argparse.Namespace) -> Exit:
     from quorumlog_server.entry_descriptions import describe
     from raft import LogEntry
 
-    found = inspect(args.dir)
-    entries = found.entries_with_data(args.first, args.last)
+    inspection = inspect(args.dir)
+    entries = inspection.entries_with_data(args.first, args.last)
     try:
         shown = [
             (entry, describe(LogEntry(entry.index, entry.term, entry.kind, data)).text)
@@ -105,42 +105,42 @@ def run_inspect(args: argparse.Namespace) -> Exit:
 
     def show(output: Output) -> None:
         if output.is_json:
-            fields = _json(found)
+            fields = _json(inspection)
             fields["entries"] = [entry._asdict() | {"description": text} for entry, text in shown]
             fields["more_entries"] = is_truncated
             output.json(fields)
             return
-        output.properties(_facts(found))
-        _print_segments(output, found)
-        _print_beginnings(output, found)
-        _print_memberships(output, found)
+        output.properties(_properties(inspection))
+        _print_segments(output, inspection)
+        _print_beginnings(output, inspection)
+        _print_memberships(output, inspection)
         _print_entries(output, shown, is_truncated)
-        _print_findings(output, found)
+        _print_findings(output, inspection)
 
-    return _status(found, print_locally(args, show, default_output="table"))
+    return _status(inspection, print_locally(args, show, default_output="table"))
 
 
 def run_verify(args: argparse.Namespace) -> Exit:
-    found = inspect(args.dir)
+    inspection = inspect(args.dir)
 
     def show(output: Output) -> None:
         if output.is_json:
-            output.json(_json(found))
+            output.json(_json(inspection))
             return
-        written = [segment for segment in found.segments if not segment.is_spare]
-        summary = f"{found.path}: {found.verdict}: {len(written)} segments"
-        if found.scan is not None:
-            first, last = found.scan.positions.first_index, found.scan.terms.last_index
-            summary += f", {_span(first, last)}, last batch {found.scan.batch}"
+        written = [segment for segment in inspection.segments if not segment.is_spare]
+        summary = f"{inspection.path}: {inspection.verdict}: {len(written)} segments"
+        if inspection.scan is not None:
+            first, last = inspection.scan.positions.first_index, inspection.scan.terms.last_index
+            summary += f", {_span(first, last)}, last batch {inspection.scan.batch}"
         output.line(summary)
-        _print_findings(output, found)
+        _print_findings(output, inspection)
 
-    return _status(found, print_locally(args, show))
+    return _status(inspection, print_locally(args, show))
 
 
-def _status(found: Inspection, printed: Exit) -> Exit:
-    is_sound = found.verdict.value in ("sound", "torn")
-    return printed if is_sound or printed != Exit.OK else _DAMAGED
+def _status(inspection: Inspection, print_status: Exit) -> Exit:
+    is_sound = inspection.verdict.value in ("sound", "torn")
+    return print_status if is_sound or print_status != Exit.OK else _DAMAGED
 
 
 def inspect(path: str) -> Inspection:
@@ -162,47 +162,47 @@ def _span(first: int, last: int) -> str:
     return f"entries {first} to {last}" if first <= last else f"no entries (the next is {first})"
 
 
-# For people
+# Human-readable output
 
 
-def _facts(found: Inspection) -> list[tuple[str, str]]:
-    rows: list[tuple[str, str]] = [("directory", found.path)]
-    if found.holder is not None:
-        who = f"process {found.holder}" if found.holder else "a process"
-        rows.append(("in use", f"{who} uses it: its log changes meanwhile"))
-    if found.directory is not None:
-        identity = found.directory.identity
+def _properties(inspection: Inspection) -> list[tuple[str, str]]:
+    rows: list[tuple[str, str]] = [("directory", inspection.path)]
+    if inspection.holder is not None:
+        holder = f"process {inspection.holder}" if inspection.holder else "a process"
+        rows.append(("in use", f"{holder} uses it: its log changes meanwhile"))
+    if inspection.directory is not None:
+        identity = inspection.directory.identity
         rows += [
             ("member", f"{identity.node_id:x}"),
             ("cluster", f"{identity.cluster_id:x}"),
             ("incarnation", f"{identity.incarnation:016x}"),
         ]
-        members = found.directory.members.items()
-        began = ", ".join(f"{member_id:x} ({member.name})" for member_id, member in members)
-        rows.append(("cluster began with", began))
-        if found.directory.is_removed:
+        members = inspection.directory.members.items()
+        initial_members = ", ".join(f"{member_id:x} ({member.name})" for member_id, member in members)
+        rows.append(("cluster began with", initial_members))
+        if inspection.directory.is_removed:
             rows.append(("removed", "this member was removed from its cluster"))
-    if found.hard_state is not None:
-        state = found.hard_state
+    if inspection.hard_state is not None:
+        state = inspection.hard_state
         vote = f"{state.voted_for:x}" if state.voted_for else "none"
         rows.append(("hard state", f"term {state.term}, vote {vote}, commit {state.commit_index}"))
-    if found.high_water is not None:
-        mark = found.high_water
+    if inspection.high_water is not None:
+        mark = inspection.high_water
         vote = f"{mark.voted_for:x}" if mark.voted_for else "none"
         rows.append(("high-water mark", f"batch {mark.batch}, term {mark.term}, vote {vote}"))
-    if found.scan is not None:
-        scan = found.scan
+    if inspection.scan is not None:
+        scan = inspection.scan
         rows += [
             ("log", _span(scan.positions.first_index, scan.terms.last_index)),
             ("last batch", str(scan.batch)),
         ]
-    if found.installing is not None:
-        index, term, _ = found.installing
+    if inspection.installing is not None:
+        index, term, _ = inspection.installing
         rows.append(("installing", f"a snapshot at {index} of term {term} takes the place of the state"))
     return rows
 
 
-def _print_segments(output: Output, found: Inspection) -> None:
+def _print_segments(output: Output, inspection: Inspection) -> None:
     output.line("")
     output.table(
         ("SEGMENT", "SIZE", "WHOLE", "WRITTEN", "FORMAT", "BATCHES", "ENTRIES", "CHAIN", "NEXT CHAIN"),
@@ -218,7 +218,7 @@ def _print_segments(output: Output, found: Inspection) -> None:
                 f"{segment.header.previous:08x}" if segment.header else "",
                 f"{segment.chain:08x}" if segment.records else "",
             )
-            for segment in found.segments
+            for segment in inspection.segments
         ],
     )
 
@@ -227,8 +227,8 @@ def _range(first: int, last: int) -> str:
     return f"{first}-{last}" if first else ""
 
 
-def _print_beginnings(output: Output, found: Inspection) -> None:
-    if found.beginnings:
+def _print_beginnings(output: Output, inspection: Inspection) -> None:
+    if inspection.beginnings:
         output.line("")
         output.table(
             ("DROPPED BY", "SEGMENT", "BYTE", "FIRST INDEX", "TERM BEFORE", "SEGMENTS THROUGH"),
@@ -241,15 +241,15 @@ def _print_beginnings(output: Output, found: Inspection) -> None:
                     str(begin.previous_term),
                     f"{begin.dropped_through:016x}",
                 )
-                for begin in found.beginnings
+                for begin in inspection.beginnings
             ],
         )
 
 
-def _print_memberships(output: Output, found: Inspection) -> None:
+def _print_memberships(output: Output, inspection: Inspection) -> None:
     from raft import bootstrap
 
-    memberships = found.memberships()
+    memberships = inspection.memberships()
     if memberships:
         output.line("")
         output.table(
@@ -296,29 +296,29 @@ def _print_entries(output: Output, shown: list[tuple[Any, str]], is_truncated: b
         output.line("... (--from, --to and --limit show others)")
 
 
-def _print_findings(output: Output, found: Inspection) -> None:
+def _print_findings(output: Output, inspection: Inspection) -> None:
     from quorumlog_server.files.interrupted import interruption
 
-    if problem := interruption(found.path):
+    if problem := interruption(inspection.path):
         output.line(problem)
         return
-    for finding in found.findings:
+    for finding in inspection.findings:
         output.line(f"{finding.kind}: {finding.text}")
-    output.line(f"at a start: {_AT_STARTUP[found.verdict.value]}")
+    output.line(f"at a start: {_AT_STARTUP[inspection.verdict.value]}")
 
 
-# For machines
+# JSON output
 
 
-def _json(found: Inspection) -> dict[str, Any]:
+def _json(inspection: Inspection) -> dict[str, Any]:
     from raft import bootstrap
 
     fields: dict[str, Any] = {
-        "directory": found.path,
-        "verdict": found.verdict.value,
-        "at_start": _AT_STARTUP[found.verdict.value],
-        "findings": [finding._asdict() for finding in found.findings],
-        "in_use_by": found.holder,
+        "directory": inspection.path,
+        "verdict": inspection.verdict.value,
+        "at_start": _AT_STARTUP[inspection.verdict.value],
+        "findings": [finding._asdict() for finding in inspection.findings],
+        "in_use_by": inspection.holder,
         "segments": [
             {
                 "file": os.path.basename(segment.path),
@@ -336,9 +336,9 @@ def _json(found: Inspection) -> dict[str, Any]:
                 "previous_crc": segment.header.previous if segment.header else None,
                 "last_crc": segment.chain if segment.records else None,
             }
-            for segment in found.segments
+            for segment in inspection.segments
         ],
-        "beginnings": [begin._asdict() for begin in found.beginnings],
+        "beginnings": [begin._asdict() for begin in inspection.beginnings],
         "memberships": [
             {
                 "index": index,
@@ -348,20 +348,20 @@ def _json(found: Inspection) -> dict[str, Any]:
                 "learners_next": sorted(membership.learners_next),
                 "removed": list(bootstrap.former_members(membership)),
             }
-            for index, membership in found.memberships()
+            for index, membership in inspection.memberships()
         ],
-        "hard_state": found.hard_state._asdict() if found.hard_state else None,
-        "high_water": found.high_water._asdict() if found.high_water else None,
+        "hard_state": inspection.hard_state._asdict() if inspection.hard_state else None,
+        "high_water": inspection.high_water._asdict() if inspection.high_water else None,
     }
-    if found.scan is not None:
-        fields["first_index"] = found.scan.positions.first_index
-        fields["last_index"] = found.scan.terms.last_index
-        fields["last_batch"] = found.scan.batch
-    if found.directory is not None:
-        fields["identity"] = found.directory.identity._asdict()
-        fields["initial_members"] = {f"{one:x}": it.name for one, it in found.directory.members.items()}
-        fields["is_joined"] = found.directory.is_joined
-        fields["is_removed"] = found.directory.is_removed
-    if found.installing is not None:
-        fields["installing"] = {"index": found.installing[0], "term": found.installing[1]}
+    if inspection.scan is not None:
+        fields["first_index"] = inspection.scan.positions.first_index
+        fields["last_index"] = inspection.scan.terms.last_index
+        fields["last_batch"] = inspection.scan.batch
+    if inspection.directory is not None:
+        fields["identity"] = inspection.directory.identity._asdict()
+        fields["initial_members"] = {f"{id_:x}": m.name for id_, m in inspection.directory.members.items()}
+        fields["is_joined"] = inspection.directory.is_joined
+        fields["is_removed"] = inspection.directory.is_removed
+    if inspection.installing is not None:
+        fields["installing"] = {"index": inspection.installing[0], "term": inspection.installing[1]}
     return fields

@@ -93,7 +93,7 @@ async def _run_program(program: list[str], event: WatchEvent, *, is_hex: bool) -
         process = await asyncio.create_subprocess_exec(
             *program, stdin=subprocess.PIPE, env={**os.environb, **variables}
         )
-    except (OSError, ValueError) as error:  # ValueError: no variable can hold a zero byte
+    except (OSError, ValueError) as error:  # ValueError: a variable contains a null byte
         complain("quorumlog watch", f"{program[0]} was not run for revision {event.revision}: {error}")
         return
     await process.communicate(value.hex().encode() if is_hex else value)

@@ -1,1 +1,1 @@
-"""What all commands share: options, logins, output, progress and exit statuses."""
+"""Infrastructure shared by all commands: options, logins, output, progress and exit statuses."""

@@ -1,4 +1,4 @@
-"""The --ack options of writes, and what a command prints about acknowledgements."""
+"""The --ack options of writes, and the output about acknowledgements."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def add_ack_options(parser: argparse.ArgumentParser) -> None:
 
 
 def ack_wish(args: argparse.Namespace) -> AckWish | None:
-    """Return what the options ask for; None if they ask for nothing. Raises UsageError."""
+    """Return the acknowledgements that the options request, or None. Raises UsageError."""
     if args.ack_replicas is None and not args.ack_stage and not args.ack_timeout:
         return None
     from kvstore.client import AckWish
@@ -71,22 +71,21 @@ def ack_wish(args: argparse.Namespace) -> AckWish | None:
 
 
 async def or_unmet_json(output: Output, write: Awaitable[T]) -> T:
-    """Return the result of `write`. If the policy was not met, the write is still committed: print
-    the JSON for programs before the error is raised."""
+    """Return the result of `write`. If the policy was not met, the write is still committed, so print its
+    JSON before re-raising the error."""
     from kvstore.client import PolicyUnmet
 
     try:
         return await write
     except PolicyUnmet as error:
         if output.is_json:
-            with contextlib.suppress(OutputError):  # the error of the write matters more
+            with contextlib.suppress(OutputError):  # the write's error matters more
                 output.json(out.unmet_json(error))
         raise
 
 
 def print_ack(args: argparse.Namespace, output: Output, ack: AckReport | None) -> None:
-    """Print the acknowledgements, if the user asked for them. Warn in any case if the ack policy was not
-    met."""
+    """Print the acknowledgements if requested. Always warn if the ack policy was not met."""
     if ack is None:
         return
     if ack.met != "yes":
@@ -104,7 +103,7 @@ def print_ack(args: argparse.Namespace, output: Output, ack: AckReport | None) -
 
 
 def describe_unmet(ack: AckReport) -> str:
-    """Report that a request is carried out, but that the ack policy is not known to be met."""
+    """Return the message for a request that was applied, but may not have met the ack policy."""
     if ack.met == "unknown":
         return "done, but it is unknown whether the ack policy was met"
     labels = "members with the required labels are missing; " if ack.acked >= ack.needed else ""

@@ -1,4 +1,4 @@
-"""Parsers of the command line, the options that all commands share, and the values that they accept."""
+"""Command-line parsers, global options and argument types."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ GLOBAL_OPTIONS_TITLE: Final = "cluster and output (before or after the command)"
 
 INPUT_BYTES_MAX: Final = 64 * 1024 * 1024
 """The limit for one value or one transaction. Servers accept 1.5 MiB by default; this limit keeps `put k <
-/dev/zero` from filling the memory."""
+/dev/zero` from exhausting memory."""
 
 
 class _Formatter(argparse.RawDescriptionHelpFormatter):
     """A formatter that finds the terminal's width without `shutil`, which imports three compression
-    libraries. argparse makes a formatter for each option, even if it prints no help."""
+    libraries. argparse creates a formatter for each option, even if it prints no help."""
 
     def __init__(self, prog: str) -> None:
         try:
@@ -50,7 +50,7 @@ class _Formatter(argparse.RawDescriptionHelpFormatter):
 
 
 class Parser(argparse.ArgumentParser):
-    """Reports a usage error in one line, with our exit status.
+    """A parser that reports usage errors in one line, with our exit status.
 
     It accepts no abbreviated options: a script that used one would break when a similar option is added."""
 
@@ -78,13 +78,13 @@ class CommandParser(Parser):
     """The parser of one command. It accepts options anywhere, e.g. `put KEY --prev-kv VALUE`.
 
     argparse leaves an optional positional empty as soon as an option follows, and its own remedy
-    (parse_intermixed_args) loses "--". So this parser first moves the options to the front.
+    (parse_intermixed_args) drops "--". This parser therefore first moves the options to the front.
     """
 
     takes_program = False
-    """Whether what follows "--" is a program with its arguments, for `args.program`."""
+    """Whether the arguments after "--" are a command line to store in `args.program`."""
     greedy_options: Collection[str] = ()
-    """Options with an optional value that take the next word for it, unless that is an option."""
+    """Options with an optional value that consume the next argument, unless it is an option."""
 
     def format_help(self) -> str:
         text = super().format_help()
@@ -93,30 +93,30 @@ class CommandParser(Parser):
     def parse_known_args(  # type: ignore[override]
         self, args: Sequence[str] | None = None, namespace: argparse.Namespace | None = None
     ) -> tuple[argparse.Namespace, list[str]]:
-        passes_on = any(action.nargs == argparse.REMAINDER for action in self._actions)
-        if self._subparsers is not None or passes_on:  # `snapshot save ...`: another parser handles the rest
+        forwards = any(action.nargs == argparse.REMAINDER for action in self._actions)
+        if self._subparsers is not None or forwards:  # `snapshot save ...`: another parser handles the rest
             return super().parse_known_args(args, namespace)
         program: list[str] = []
         if self.takes_program and "--" in (args := list(args or ())):
-            at = args.index("--")
-            args, program = args[:at], args[at + 1 :]
+            separator = args.index("--")
+            args, program = args[:separator], args[separator + 1 :]
             if not program:
                 self.error("no program follows --")
         parsed, unknown = super().parse_known_args(self._options_first(args or ()), namespace)
         parsed.program = program
         if unknown:
-            # Reported here rather than by the outer parser: so the message names this command, and no "--"
-            # that the user did not type.
-            given = [arg for arg in unknown if arg != "--" or "--" in (args or ())]
+            # Report this here rather than in the outer parser, so that the message names this command and
+            # omits any "--" that the user did not type.
+            extra = [arg for arg in unknown if arg != "--" or "--" in (args or ())]
             options = [name for action in self._actions for name in action.option_strings]
-            hints = [did_you_mean(arg.partition("=")[0], options) for arg in given if arg.startswith("--")]
+            hints = [did_you_mean(arg.partition("=")[0], options) for arg in extra if arg.startswith("--")]
             if any(map(quoted_meant, args or ())):
                 hints.append(': the shell knows only straight quotes, "..."')
-            if not any(arg.startswith("-") for arg in given):
-                hints.append(self._hint_for_words(given))
+            if not any(arg.startswith("-") for arg in extra):
+                hints.append(self._hint_for_words(extra))
             elif self._has_positionals and not self.takes_program and "--" not in (args or ()):
-                hints += [_DASH_HINT for arg in given if re.match("-[^-]", arg)]
-            self.error(f"unrecognized arguments: {' '.join(given)}{next(filter(None, hints), '')}")
+                hints += [_DASH_HINT for arg in extra if re.match("-[^-]", arg)]
+            self.error(f"unrecognized arguments: {' '.join(extra)}{next(filter(None, hints), '')}")
         return parsed, unknown
 
     @property
@@ -124,7 +124,7 @@ class CommandParser(Parser):
         return any(not action.option_strings for action in self._actions)
 
     def _hint_for_words(self, words: Sequence[str]) -> str:
-        """Describe where surplus words belong."""
+        """Return a hint about unexpected positional arguments."""
         if self.takes_program:
             return ": write -- before a program, and quotes around a name with spaces"
         if self._has_positionals:
@@ -140,30 +140,30 @@ class CommandParser(Parser):
         }
         options: list[str] = []
         positionals: list[str] = []
-        rest, previous = iter(args), ""
-        for arg in rest:
+        remaining, previous = iter(args), ""
+        for arg in remaining:
             if arg == "--":
-                positionals.extend(rest)
+                positionals.extend(remaining)
             elif len(arg) > 1 and arg[0] == "-" and not _NEGATIVE_NUMBER.fullmatch(arg):
                 options.append(arg)
                 if arg in takes_value:
-                    options.extend(next_one for next_one in [next(rest, None)] if next_one is not None)
+                    options.extend(value for value in [next(remaining, None)] if value is not None)
             elif previous in self.greedy_options:
                 options.append(arg)
             else:
-                self._refuse_autocorrected(arg)
+                self._reject_autocorrected(arg)
                 positionals.append(arg)
             previous = arg
         return [*options, "--", *positionals] if positionals else options
 
-    def _refuse_autocorrected(self, arg: str) -> None:
-        """Refuse a key or value that was probably typed as an option."""
-        meant = option_meant(arg)
-        if meant is not None:
-            way = "give it in hexadecimal with --hex" if self.takes_program else "write it after --"
+    def _reject_autocorrected(self, arg: str) -> None:
+        """Reject a key or value that is probably an option mangled by autocorrect."""
+        option = option_meant(arg)
+        if option is not None:
+            workaround = "give it in hexadecimal with --hex" if self.takes_program else "write it after --"
             self.error(
-                f"{arg!r} has a typographic dash or space: did you mean {meant!r}? If it is a key or value, "
-                f"{way}"
+                f"{arg!r} has a typographic dash or space: did you mean {option!r}? If it is a key or value, "
+                f"{workaround}"
             )
 
 
@@ -212,9 +212,8 @@ def add_global_options(
 ) -> None:
     """Add the options that may come before or after the command's name.
 
-    Only the outer parser has defaults: those of the inner one would overwrite what was given before the
-    command. A command that asks no endpoint accepts these options silently, for scripts that always give
-    them.
+    Only the outer parser has defaults: the inner parser's would overwrite options given before the command.
+    Commands that contact no endpoint silently accept these options, for scripts that always pass them.
     """
 
     def default(value: object) -> object:
@@ -267,7 +266,7 @@ def add_global_options(
 
 
 def _add_etcdctl_names(group: Any) -> None:
-    """Add the names that --output and --timeout have in etcdctl."""
+    """Add etcdctl's aliases for --output and --timeout."""
     group.add_argument(
         "-w",
         "--write-out",
@@ -295,7 +294,7 @@ def endpoints_text(args: argparse.Namespace) -> str:
 
 
 def wants_nearest(args: argparse.Namespace) -> bool:
-    """Return whether the option or the environment asks for the nearest endpoint. Raises UsageError."""
+    """Return whether the option or the environment requests the nearest endpoint. Raises UsageError."""
     text = "true" if args.nearest else plain_setting(os.environ, NEAREST_VARIABLE) or "false"
     if text.lower() not in ("true", "t", "1", "false", "f", "0"):
         raise UsageError(f"{NEAREST_VARIABLE} is {text!r}: give true or false")
@@ -303,7 +302,7 @@ def wants_nearest(args: argparse.Namespace) -> bool:
 
 
 def tls_files(args: argparse.Namespace) -> tuple[str, ...]:
-    """Return the files of TLS_OPTIONS from the options or the environment; "" for a missing one."""
+    """Return the paths for TLS_OPTIONS from the options or the environment; "" for a missing one."""
     return tuple(
         getattr(args, f"tls_{name}") or plain_setting(os.environ, ENV_PREFIX + name.upper()) or ""
         for name in TLS_OPTIONS
@@ -311,7 +310,7 @@ def tls_files(args: argparse.Namespace) -> tuple[str, ...]:
 
 
 def argument_type(parse: Callable[[str], T]) -> Callable[[str], T]:
-    """Return `parse` as an argument type: argparse would hide the text of its ValueError."""
+    """Wrap `parse` as an argument type that shows its ValueError message, which argparse would hide."""
 
     def parsed(text: str) -> T:
         try:
@@ -371,7 +370,7 @@ def whole_seconds(text: str) -> int:
 
 
 def word(text: str) -> str:
-    """Parse one of a few `choices`, in upper or lower case."""
+    """Normalize a value for case-insensitive matching against `choices`."""
     return plain(text).lower()
 
 

@@ -1,4 +1,4 @@
-"""Asks the user before a command does something that cannot be undone."""
+"""Confirmation prompts for irreversible commands."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from quorumlog_cli.console.exits import Exit, UsageError, complain
 
 
 def can_ask() -> bool:
-    """Return whether there is a terminal, and so perhaps somebody who answers."""
+    """Return whether a terminal is available to prompt the user."""
     return all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr))
 
 
 def check_confirmation(args: argparse.Namespace) -> None:
-    """Raise UsageError if there is nobody to ask."""
+    """Raise UsageError if a confirmation is needed but there is no terminal."""
     if not args.yes and not can_ask():
         raise UsageError("this needs a confirmation, but there is no terminal; --yes confirms it")
 
@@ -28,7 +28,7 @@ def print_warning(warning: Iterable[str]) -> None:
 
 
 def confirms(warning: Iterable[str]) -> bool:
-    """Ask the user at the terminal. Anything but yes means no."""
+    """Print the warning, and prompt for confirmation. Anything but yes means no."""
     print(*map(printable, warning), "Continue? [y/N] ", sep="\n", end="", file=sys.stderr, flush=True)
     return sys.stdin.readline().strip().lower() in ("y", "yes")
 

@@ -1,8 +1,8 @@
-"""How a command ends: its exit status, and one line on standard error.
+"""Exit statuses and one-line error reporting.
 
 The status tells a script what it may do next. Above all, 4 is never confused with 1 or 3: retrying a write
 whose outcome is unknown may apply it twice. 130 and 141 are what a shell reports for a program that SIGINT or
-SIGPIPE ended.
+SIGPIPE killed.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 
 
 class Exit(IntEnum):
-    """Exit statuses. They are API: never renumber."""
+    """Exit statuses. They are part of the public API, so never renumber them."""
 
     OK = 0
     REFUSED = 1
-    """The server refused the request, and applied nothing. Retrying does not help."""
+    """The server rejected the request, and applied nothing. Retrying does not help."""
     USAGE = 2
     """An argument is wrong, or an input cannot be read. Nothing was sent."""
     UNAVAILABLE = 3
@@ -31,12 +31,11 @@ class Exit(IntEnum):
     UNKNOWN = 4
     """A write was sent and its outcome is unknown."""
     NEGATIVE = 5
-    """The answer is no. Only the options --fail-if-... and `lock --wait` ask for this status."""
+    """The answer is no. Only the --fail-if-... options and `lock --wait` produce this status."""
     AFTERWARDS = 6
-    """The request was carried out, but something after it failed, such as the output."""
+    """The request succeeded, but a later step failed, such as writing the output."""
     UNMET = 7
-    """A write is committed, but fewer members acknowledged it than the ack policy or this request
-    requires."""
+    """A write committed with fewer acknowledgements than the ack policy or the request requires."""
     INTERRUPTED = 130
     READER_GONE = 141
 
@@ -56,7 +55,7 @@ exit status:
 
 
 class UsageError(Exception):
-    """An argument makes no sense, or an input cannot be read. The text is one line for the user."""
+    """An argument is invalid, or an input cannot be read. The message is one line for the user."""
 
 
 def complain(command: str, text: str) -> None:
@@ -69,7 +68,7 @@ def complain(command: str, text: str) -> None:
         try:
             print(printable(f"{command}: {text}"), file=sys.stderr, flush=True)
         except OSError:
-            return  # the exit status still tells
+            return  # the exit status still signals the failure
 
 
 def report_failure(command: str, error: ClientError) -> Exit:
@@ -87,7 +86,7 @@ def report_failure(command: str, error: ClientError) -> Exit:
 
 
 def login_hint(error: ClientError) -> str:
-    """Return how to log in, to be appended to the error; "" if it has nothing to do with a login."""
+    """Return a login hint to append to the error; "" if the error is unrelated to login."""
     from kvstore.client import AuthenticationFailed, PermissionDenied
 
     if isinstance(error, AuthenticationFailed):
@@ -124,9 +123,9 @@ def report_unwritten(command: str, error: OSError) -> Exit:
 
 
 def drop_output() -> None:
-    """Send standard output to /dev/null: nobody reads it any more, and the flush at exit would fail."""
-    nowhere = os.open(os.devnull, os.O_WRONLY)
+    """Redirect standard output to /dev/null, since its reader is gone and the flush at exit would fail."""
+    null_fd = os.open(os.devnull, os.O_WRONLY)
     try:
-        os.dup2(nowhere, 1)
+        os.dup2(null_fd, 1)
     finally:
-        os.close(nowhere)
+        os.close(null_fd)

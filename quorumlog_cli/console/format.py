@@ -1,4 +1,4 @@
-"""Formats texts, times and columns for a terminal."""
+"""Formats text, times and columns for a terminal."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final
 from quorumlog._text.printable import printable
 
 _TEXT_CHARACTERS_MAX: Final = 300
-"""Participants may answer with whole pages. JSON output shows them completely."""
+"""The truncation limit, since participants may respond with whole pages. JSON output is not truncated."""
 
 
 def short(text: str) -> str:
@@ -65,13 +65,13 @@ def duration(seconds: float) -> str:
         (60, "min", 1, "s"),
     ):
         if whole >= unit_s:
-            rest = whole % unit_s // smaller_s
-            return f"{whole // unit_s} {name}" + (f" {rest} {smaller}" if rest else "")
+            remainder = whole % unit_s // smaller_s
+            return f"{whole // unit_s} {name}" + (f" {remainder} {smaller}" if remainder else "")
     return f"{whole} s"
 
 
 def parse_time(text: str) -> datetime:
-    """Return a time of the API in the local time zone."""
+    """Parse an API timestamp, and convert it to the local time zone."""
     return datetime.fromisoformat(text).astimezone()
 
 
@@ -85,7 +85,7 @@ def ago(time: datetime, now: datetime) -> str:
 
 
 def until(time: datetime, now: datetime) -> str:
-    """Return "in 48 s (at 03:12:05)", or how long ago that should have been."""
+    """Return "in 48 s (at 03:12:05)", or how long the time is overdue."""
     left_s = round((time - now).total_seconds())
     if left_s > 0:
         return f"in {duration(left_s)} (at {clock(time, now)})"

@@ -1,5 +1,4 @@
-"""The user and password with which a command logs in to the store: from options, the environment or a
-prompt."""
+"""Login credentials for the store, taken from options, the environment or a prompt."""
 
 from __future__ import annotations
 
@@ -24,7 +23,7 @@ PASSWORD_BYTES_MAX: Final = 4096
 
 
 class Credentials(NamedTuple):
-    """Both are empty if no user was given."""
+    """A user name and password. Both are empty if no user was given."""
 
     user: str = ""
     password: str = ""
@@ -34,7 +33,7 @@ class Credentials(NamedTuple):
 
 
 def add_login_options(group: Any, *, default: object, is_shown: bool = True) -> None:
-    """Add LOGIN_OPTIONS to a parser, or to a group of its arguments."""
+    """Add LOGIN_OPTIONS to a parser, or an argument group."""
     for option, (metavar, text) in LOGIN_OPTIONS.items():
         group.add_argument(
             option,
@@ -54,7 +53,7 @@ def login_arguments(args: argparse.Namespace) -> list[str]:
 def wants_login(args: argparse.Namespace) -> bool:
     """Return whether any credentials were given."""
     return bool(login_arguments(args)) or any(
-        read_variable(os.environ, _variable(one)) for one in LOGIN_OPTIONS
+        read_variable(os.environ, _variable(option)) for option in LOGIN_OPTIONS
     )
 
 
@@ -72,8 +71,8 @@ def credentials(args: argparse.Namespace) -> Credentials:
 
 
 def user_name(args: argparse.Namespace, certificate: str) -> str:
-    """Return the user of `credentials`, or else the common name in the file `certificate`, or else "". This
-    reads no password. Raises UsageError."""
+    """Return the login user, falling back to the common name in the `certificate` file and then to "". No
+    password is read. Raises UsageError."""
     return _parse_user(args)[0] or _common_name(certificate)
 
 
@@ -98,7 +97,7 @@ def _parse_user(args: argparse.Namespace) -> tuple[str, str | None]:
         if has_password_option:
             raise UsageError("a password needs --user")
         return "", None
-    if has_password_option and args.login_user is not None:  # as in etcdctl, the name may have a colon then
+    if has_password_option and args.login_user is not None:  # as in etcdctl, the name may then contain ":"
         return text, None
     user, colon, password = text.partition(":")
     if not user:
@@ -139,7 +138,7 @@ def _first_line(path: str) -> str:
 
 
 def _prompt(user: str) -> str:
-    """Ask on the terminal, so that standard input stays free for a value."""
+    """Prompt on the terminal, so that standard input stays free for a value."""
     from getpass import getpass
 
     if any(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr)):
@@ -149,7 +148,7 @@ def _prompt(user: str) -> str:
 
 
 def _is_utf8(text: str) -> bool:
-    """Python represents undecodable bytes of arguments and variables as surrogates."""
+    """Return whether `text` has no surrogates, which stand for undecodable bytes in argv and environ."""
     return not any("\ud800" <= character <= "\udfff" for character in text)
 
 

@@ -1,11 +1,11 @@
-"""Prints results: plain text, tables for people, JSON for programs.
+"""Prints results as plain text, human-readable tables or JSON.
 
-The JSON has the form of `etcdctl -w json`: field names of etcd's messages, bytes in base64, no fields that
-are zero, and 64-bit numbers as JSON numbers. The format text-json has text in place of base64. So the
-functions that build JSON leave keys and values as bytes, and `Output.json` encodes them.
+The JSON matches `etcdctl -w json`: etcd's field names, bytes in base64, zero-valued fields omitted, and
+64-bit integers as JSON numbers. The text-json format uses text instead of base64, so the functions that build
+JSON leave keys and values as bytes for `Output.json` to encode.
 
-In text-json and in exports, binary data, which is anything that is not UTF-8 or has a zero byte, is an
-object: `{"base64":"/wA="}`. So no bytes are lost, and a program cannot mistake it for text.
+In text-json and in exports, binary data (anything that is not UTF-8 or contains a null byte) becomes an
+object, `{"base64":"/wA="}`, so that no bytes are lost and a program cannot mistake it for text.
 """
 
 from __future__ import annotations
@@ -70,13 +70,13 @@ class Output:
         return self.format == "table"
 
     def text(self, data: bytes) -> bytes:
-        """Return a key or value as plain text shows it: unchanged for programs, harmless for a terminal."""
+        """Format a key or value as plain text: unchanged for programs, sanitized for a terminal."""
         if self.is_hex:
             return data.hex().encode()
         return printable_lines(_decoded(data)).encode() if self.is_terminal else data
 
     def cell(self, data: bytes) -> str:
-        """Return a key or value for a table: in one line, printable, truncated if it is long."""
+        """Format a key or value as a table cell: printable, on one line, and truncated if long."""
         shown = data.hex() if self.is_hex else printable(_decoded(data))
         if len(shown) > _CELL_CHARACTERS_MAX:
             return f"{shown[:_CELL_CHARACTERS_MAX]}... ({len(data)} bytes)"
@@ -89,11 +89,11 @@ class Output:
             raise OutputError from error
 
     def line(self, text: str | bytes) -> None:
-        """Print a line. Only bytes, which `text` returns, may contain line breaks."""
+        """Print a line. Only bytes, as returned by the `text` method, may contain line breaks."""
         self.write((text if isinstance(text, bytes) else printable(text).encode()) + b"\n")
 
     def lines(self, lines: Iterable[bytes]) -> None:
-        """Print lines that `text` has returned, in one write."""
+        """Print lines returned by the `text` method, in one write."""
         self.write(b"\n".join([*lines, b""]))
 
     def text_lines(self, lines: Iterable[str]) -> None:
@@ -110,8 +110,8 @@ class Output:
     def json(self, value: Any, *, is_list_of_keys: bool = False) -> None:
         """Print one line of JSON. Bytes in `value` become base64, or text if the format is text-json.
 
-        A list of keys may be long, so orjson encodes it. For other values that is not worth its import, and
-        it refuses some: file names that are not UTF-8, and users' numbers beyond 64 bits.
+        A list of keys may be long, so orjson encodes it. Other values are not worth its import time, and it
+        rejects some: file names that are not UTF-8, and user-supplied numbers beyond 64 bits.
         """
         is_text = self.format == "text-json"
         value, convert = (_with_encoding(value), text_or_base64) if is_text else (value, _base64)
@@ -152,7 +152,7 @@ class Output:
             raise OutputError from error
 
     def flush_quietly(self) -> None:
-        """Flush the output after a failure that matters more than the output."""
+        """Flush the output, ignoring errors, after a more important failure."""
         try:
             self.flush()
         except OutputError:
@@ -160,7 +160,7 @@ class Output:
 
 
 def _standard_output() -> BinaryIO:
-    """Return standard output for bytes. If the caller closed it (`>&-`), the output is dropped."""
+    """Return the binary standard output. If the caller closed it (`>&-`), the output is dropped."""
     return sys.stdout.buffer if sys.stdout is not None else io.BytesIO()
 
 
@@ -204,7 +204,7 @@ def print_range(output: Output, result: RangeResult, *, count_only: bool, keys_o
 
 
 def print_result(output: Output, operation: Operation, result: OpResult) -> None:
-    """Print the result of `operation` as plain text. Transactions use this for their parts."""
+    """Print the result of `operation` as plain text. Transactions use this for each operation."""
     from kvstore.client import DeleteResult, PutResult, Range, RangeResult, Txn
 
     if isinstance(result, PutResult):
@@ -285,8 +285,7 @@ def _ack_json(ack: AckReport | None) -> dict[str, Any]:
 
 
 def unmet_json(error: PolicyUnmet) -> dict[str, Any]:
-    """Return the JSON of a write that is done, but did not meet the ack policy. There is no normal
-    response."""
+    """Return the JSON for a committed write that missed the ack policy, and thus has no normal response."""
     return {"header": _without_zeros({"revision": error.revision}), **_ack_json(error.ack)}
 
 
@@ -364,8 +363,8 @@ def status_json(status: MemberStatus) -> dict[str, Any]:
 
 
 def _with_encoding(value: Any) -> Any:
-    """Add the encoding to a result with keys. A word such as "user" is valid base64 too: unmarked, `import`
-    would take the result for etcdctl's output."""
+    """Add the encoding to a result with keys. A word such as "user" is also valid base64, so `import` would
+    mistake an unmarked result for etcdctl's output."""
     return {ENCODING_FIELD: "text", **value} if isinstance(value, dict) and "kvs" in value else value
 
 

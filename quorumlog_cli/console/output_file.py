@@ -1,4 +1,4 @@
-"""Files that a command writes for the user, without harming any other file."""
+"""Helpers for writing output files without damaging other files."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import stat
 
 
 def is_same_file(path: str, other: str | int) -> bool:
-    """Return whether both are the same file, under any names. Return False if one does not exist."""
+    """Return whether both refer to the same file; False if either does not exist."""
     try:
         return os.path.samestat(os.stat(path), os.stat(other))
     except (OSError, ValueError):
@@ -16,7 +16,7 @@ def is_same_file(path: str, other: str | int) -> bool:
 
 
 def is_in_directory(path: str, directory: str) -> bool:
-    """Return whether `path` is, or would be, a file below `directory`, or another name of such a file."""
+    """Return whether `path` is, or would be, a file below `directory`, or a link to such a file."""
     resolved, root = os.path.realpath(path), os.path.realpath(directory)
     if resolved == root or resolved.startswith(os.path.join(root, "")):
         return True
@@ -30,7 +30,7 @@ def is_in_directory(path: str, directory: str) -> bool:
 def write_whole(path: str, data: bytes) -> None:
     """Write `data` to `path`, completely or not at all. Raises OSError.
 
-    This keeps a symlink. It writes to a pipe or a device such as /dev/null instead of replacing it.
+    Symlinks are preserved. Pipes and devices such as /dev/null are written to rather than replaced.
     """
     target = os.path.realpath(path) if path else path
     try:
@@ -45,7 +45,7 @@ def write_whole(path: str, data: bytes) -> None:
     with open(temporary, "xb") as file:
         try:
             if mode:
-                # Before the data: a private file must stay private.
+                # Set the mode before writing, so that a private file stays private.
                 os.chmod(temporary, stat.S_IMODE(mode))
             file.write(data)
             file.close()

@@ -1,4 +1,4 @@
-"""Sets up the process of a command: its standard streams, and the settings of grpcio."""
+"""Sets up a command's process: its standard streams and grpcio settings."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def occupy_standard_streams() -> None:
         try:
             os.fstat(number)
         except OSError:
-            # This is the lowest free number: all below are open by now.
+            # This is the lowest free number: all lower ones are open by now.
             os.open(os.devnull, os.O_RDWR)
 
 
@@ -42,7 +42,7 @@ class _Descriptor(io.FileIO):
 
 
 class _Unbuffered(io.BufferedWriter):
-    """A writer that passes everything on at once, and completes a short write."""
+    """A writer that flushes every write immediately, and completes short writes."""
 
     def write(self, data: Any) -> int:
         count = super().write(data)
@@ -56,16 +56,16 @@ def run_with_checked_output(command: str, run: Callable[[], int]) -> int:
     With PYTHONUNBUFFERED, Python itself drops the rest of a short write, as on a disk that fills up, and
     reports nothing.
     """
-    if (given := sys.stdout) is None:
+    if (original := sys.stdout) is None:
         return run()
-    descriptor = _Descriptor(given.fileno(), "w", closefd=False)
-    is_unbuffered = bool(getattr(given, "write_through", False))
+    descriptor = _Descriptor(original.fileno(), "w", closefd=False)
+    is_unbuffered = bool(getattr(original, "write_through", False))
     writer = (_Unbuffered if is_unbuffered else io.BufferedWriter)(descriptor)
     sys.stdout = checked = io.TextIOWrapper(
         writer,
-        given.encoding,
-        given.errors,
-        line_buffering=bool(given.line_buffering),
+        original.encoding,
+        original.errors,
+        line_buffering=bool(original.line_buffering),
         write_through=is_unbuffered,
     )
     try:
@@ -83,17 +83,17 @@ def run_with_checked_output(command: str, run: Callable[[], int]) -> int:
         checked.flush()
     if descriptor.failure is None or descriptor.failure is reported:
         return int(status)
-    unwritten = report_unwritten(command, descriptor.failure)
-    return int(status or unwritten)
+    write_status = report_unwritten(command, descriptor.failure)
+    return int(status or write_status)
 
 
 def configure_grpcio(*, imports_user_code: bool = False) -> None:
-    """Set the defaults of grpcio for this process. Call this before grpcio is imported."""
-    # gRPC writes its own lines to standard error whenever a connection ends. Whatever matters is an exception
-    # as well, and we report that ourselves.
+    """Set grpcio's defaults for this process. Call this before grpcio is imported."""
+    # gRPC writes its own lines to standard error whenever a connection ends. Anything important also surfaces
+    # as an exception, which we report ourselves.
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     # On macOS `subprocess` forks, and grpcio's fork handlers can abort the child before its exec
-    # (grpc/grpc#43062). Our own code never uses grpcio in a forked child, but a user's may. `putenv` leaves
-    # `os.environ` unchanged, so the users' programs that `lock` and `watch` run do not inherit the setting.
+    # (grpc/grpc#43062). Our own code never uses grpcio in a forked child, but user code may. `putenv` leaves
+    # `os.environ` unchanged, so the programs that `lock` and `watch` run do not inherit the setting.
     if not imports_user_code and "GRPC_ENABLE_FORK_SUPPORT" not in os.environ:
         os.putenv("GRPC_ENABLE_FORK_SUPPORT", "0")

@@ -26,7 +26,7 @@ class Progress:
             print(f"\r\033[K{printable(text)} ", end="", file=sys.stderr, flush=True)
 
     def bar(self, stage: str, fraction: float) -> None:
-        """Show how much of a stage of the work is done."""
+        """Show a progress bar for one stage of the work."""
         if self._is_due():
             self.update(
                 f"{stage:<10} [{'#' * round(fraction * _BAR_COLUMNS):<{_BAR_COLUMNS}}] {fraction:4.0%}"

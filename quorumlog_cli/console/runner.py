@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from kvstore.client import Client
 
 Action: TypeAlias = "Callable[[Client, Output], Awaitable[Exit | None]]"
-"""Sends the requests of a command, and prints the results. Returns the exit status; None means OK."""
+"""A coroutine that sends requests, prints the results, and returns the exit status (None for OK)."""
 Command: TypeAlias = Callable[[argparse.Namespace], Exit]
 
 
@@ -70,8 +70,8 @@ def run(
     except OutputError as error:
         return report_output_failure(command, error)
     except (KeyboardInterrupt, asyncio.CancelledError):  # a command may turn signals into cancellations
-        fate = "; the write may have been applied" if is_write else ""
-        complain(command, f"interrupted{fate}")
+        caveat = "; the write may have been applied" if is_write else ""
+        complain(command, f"interrupted{caveat}")
         return Exit.INTERRUPTED
 
 
@@ -98,6 +98,6 @@ def print_locally(
 
 
 def report_output_failure(command: str, error: OutputError) -> Exit:
-    """Explain why the result of `command` could not be printed, and return the exit status."""
+    """Report why the result of `command` could not be printed, and return the exit status."""
     assert isinstance(error.__cause__, OSError)
     return report_unwritten(command, error.__cause__)

@@ -19,7 +19,7 @@ _CLEAR_BELOW: Final = b"\x1b[J"
 
 @contextmanager
 def whole_screen(output: Output) -> Iterator[Callable[[Sequence[str]], None]]:
-    """Yield a function that replaces what the screen shows. At the end, the terminal is as it was before."""
+    """Yield a function that redraws the screen. Restore the terminal on exit."""
 
     def show(lines: Sequence[str]) -> None:
         size = shutil.get_terminal_size()

@@ -1,4 +1,4 @@
-"""Lets a long command clean up when it is told to end."""
+"""Lets a long-running command clean up on a termination signal."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ T = TypeVar("T")
 def on_interrupt(callback: Callable[[], object]) -> None:
     """Call `callback` in the running event loop on Ctrl-C, on SIGTERM, and when the terminal closes.
 
-    SIGINT is handled explicitly, because Python ignores it in a background job of a shell.
+    SIGINT is handled explicitly, because Python ignores it in a shell's background job.
     """
     loop = asyncio.get_running_loop()
     for number in _interrupts():
@@ -26,7 +26,7 @@ def on_interrupt(callback: Callable[[], object]) -> None:
 
 
 async def interruptible(work: Awaitable[T]) -> T:
-    """Await `work`. The same signals cancel the current task, so that it can clean up."""
+    """Await `work`. The signals of `on_interrupt` cancel the current task, so that it can clean up."""
     task = asyncio.current_task()
     assert task is not None
     on_interrupt(task.cancel)
@@ -35,14 +35,14 @@ async def interruptible(work: Awaitable[T]) -> T:
 
 @contextmanager
 def exiting_on_interrupt(command: str, clean_up: Callable[[], object]) -> Iterator[None]:
-    """During the block, answer the same signals by calling `clean_up` and ending the process at once.
+    """Within the block, handle the signals of `on_interrupt` by calling `clean_up` and exiting immediately.
 
-    A KeyboardInterrupt can strike between taking a lock and the block that releases it. Closing a store would
-    then wait for ever.
+    A KeyboardInterrupt can arrive after a lock is acquired but before the block that releases it. Closing a
+    store would then hang forever.
     """
 
-    def end(*_: object) -> None:
-        for number in before:
+    def handle(*_: object) -> None:
+        for number in old_handlers:
             signal.signal(number, signal.SIG_IGN)
         try:
             clean_up()
@@ -50,14 +50,14 @@ def exiting_on_interrupt(command: str, clean_up: Callable[[], object]) -> Iterat
         finally:
             os._exit(Exit.INTERRUPTED)
 
-    is_main = threading.current_thread() is threading.main_thread()  # no other may set handlers
-    before = {number: signal.getsignal(number) for number in _interrupts() if is_main}
-    for number in before:
-        signal.signal(number, end)
+    is_main = threading.current_thread() is threading.main_thread()  # only it may set handlers
+    old_handlers = {number: signal.getsignal(number) for number in _interrupts() if is_main}
+    for number in old_handlers:
+        signal.signal(number, handle)
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in old_handlers.items():
             signal.signal(number, handler)
 
 

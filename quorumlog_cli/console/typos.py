@@ -7,7 +7,7 @@ from typing import Final
 
 from quorumlog._text import typos
 
-_OTHER_WORDS: Final = {
+_SYNONYMS: Final = {
     "delete": ("del", "remove"),
     "rm": ("del", "remove"),
     "remove": ("del",),
@@ -36,7 +36,7 @@ _OTHER_WORDS: Final = {
 
 def did_you_mean(word: str, words: Collection[str]) -> str:
     """Return ": did you mean ...?" with the command that `word` stands for, or "" if there is none."""
-    for command in _OTHER_WORDS.get(word.lower(), ()):
+    for command in _SYNONYMS.get(word.lower(), ()):
         if command.partition(" ")[0] in words:
             return f": did you mean '{command}'?"
     return typos.did_you_mean(word, words)

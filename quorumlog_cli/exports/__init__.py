@@ -1,1 +1,1 @@
-"""The files of `quorumlog export`, and how `quorumlog import` checks them and writes their keys."""
+"""The file format of `quorumlog export`, and the validation and writes of `quorumlog import`."""

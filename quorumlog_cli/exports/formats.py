@@ -1,4 +1,4 @@
-"""The format of an export, and the two other formats that can be imported.
+"""The export format, and the two other formats that can be imported.
 
 An export is JSON Lines, with keys and values as in `quorumlog_cli.console.output`:
 
@@ -8,10 +8,10 @@ An export is JSON Lines, with keys and values as in `quorumlog_cli.console.outpu
     {"key":"token","value":"x","lease":"694d8123abcd","ttl_s":600,"cluster":"cdf818194e3a8c32","revision":40}
     {"end":true}
 
-The first line promises the last, so a truncated export is noticed. There is no count or checksum, which every
-edit would break. A file with neither line, as people and `grep` write it, is valid too. So the line
-of a key has all that an import needs. A file may also have `lease`, `ttl_s` and `cluster` in a line of their
-own, as `{"header":{...}}`. That form is only read.
+A header line requires an end line, so truncation is detected. There is no count or checksum, since any edit
+would break it. A file with neither line, such as one written by hand or by `grep`, is also valid, so each
+key's line holds everything that an import needs. A file may also give `lease`, `ttl_s` and `cluster` on a
+separate line, as `{"header":{...}}`. That form is read but never written.
 
     {"header":{...},"kvs":[{"key":BASE64,"value":BASE64,...}],"count":1}    etcdctl get -w json
     [{"key":TEXT,"flags":0,"value":BASE64}]                                 consul kv export
@@ -73,18 +73,18 @@ class Entry(NamedTuple):
 
 @dataclass(slots=True)
 class FileLease:
-    """What a file says about a lease."""
+    """A lease as described by an import file."""
 
     ttl_s: int | None = None
-    """0 if the lease had ended at the time of the export; None if the file does not say."""
+    """The TTL; 0 if the lease had ended by the time of the export, or None if the file omits it."""
     revisions: tuple[int, ...] = ()
-    """The revisions at which the source may have had this lease on the first of its keys."""
+    """The revisions at which the source may have had this lease attached to its first key."""
     cluster_id: int = 0
-    """The id of the source; 0 if the file does not say."""
+    """The source cluster's id; 0 if the file omits it."""
     put_revision: int = 0
-    """The revision on the line of its first key, at which that key was put; 0 if the line has none."""
+    """The revision at which the lease's first key was put; 0 if that key's line omits it."""
     restored_from: int = 0
-    """If the source has that key from a backup, the id of the backup's cluster."""
+    """The id of the backed-up cluster, if the source restored that key from a backup."""
 
 
 def first_line(revision: int) -> str:
@@ -92,7 +92,7 @@ def first_line(revision: int) -> str:
 
 
 def entry_line(kv: KeyValue, ttl_s: int, cluster_id: int, restored_from: int = 0) -> str:
-    """Return the line of a key. The other arguments matter only if it has a lease: see `FileLease`.
+    """Return a key's export line. The other arguments matter only if the key has a lease: see `FileLease`.
 
     The line has the key's revision and not the export's, so that it changes only if the key does.
     """
@@ -105,20 +105,20 @@ def entry_line(kv: KeyValue, ttl_s: int, cluster_id: int, restored_from: int = 0
 
 
 class Reader:
-    """Reads a file in any of the formats, or several such files in one."""
+    """Reads a file in any of the formats, or a concatenation of such files."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._json = JsonStream(file)
         self._position = (1, 1)
-        """Where the object begins that is being read."""
+        """The start position of the current object."""
         self._open_exports = 0
         self._revision: object = None
         """The revision in the latest header."""
         self._cluster_id: object = None
-        """The cluster in the latest header of etcdctl."""
+        """The cluster id in the latest etcdctl header."""
         self.leases: defaultdict[int, FileLease] = defaultdict(FileLease)
         self.notes: set[str] = set()
-        """What the user should know about the file, although it is valid."""
+        """Non-fatal warnings about the file."""
 
     def entries(self) -> Iterator[Entry]:
         """Yield the entries. Raises InvalidFile or OSError, perhaps only after the last one."""
@@ -258,9 +258,9 @@ class Reader:
         if not -(2**63) <= lease < 2**63:
             raise self._error("the lease id has more than 64 bits")
         if lease and not self.leases[lease].revisions:
-            named = (self._revision, mod_revision)  # with --rev, etcdctl's header has a later revision
+            candidates = (self._revision, mod_revision)  # with --rev, etcdctl's header has a later revision
             self.leases[lease].revisions = tuple(
-                each for each in named if type(each) is int and 0 < each < 2**63
+                each for each in candidates if type(each) is int and 0 < each < 2**63
             )
         return Entry(self._position[0], key, value, lease)
 
@@ -296,13 +296,13 @@ class Reader:
         return self._base64(fields, name)
 
     def _text(self, fields: dict[str, Any], name: str) -> bytes:
-        found = self._required(fields, name)
-        if isinstance(found, bytes):
-            return found
-        if not isinstance(found, str):
+        value = self._required(fields, name)
+        if isinstance(value, bytes):
+            return value
+        if not isinstance(value, str):
             raise self._not_text(name)
         try:
-            return found.encode()
+            return value.encode()
         except UnicodeEncodeError:
             raise self._error(f'"{name}" is not valid Unicode: save the file as UTF-8') from None
 

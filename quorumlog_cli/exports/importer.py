@@ -1,11 +1,11 @@
 """Writes checked entries to the store, in as few txns as the server accepts.
 
-The txns are sent one after the other, in the order of the file. So whatever ends an import, the store has the
-entries up to some line, and importing the file again finishes the job: the puts are idempotent.
+The txns are sent sequentially, in file order. However an import ends, the store therefore has the entries up
+to some line, and since puts are idempotent, importing the file again finishes the job.
 
-A first pass writes nothing. It shows the server the largest entry, and every key if any can be refused, and
-decides on every lease. So a value above the limit, a missing permission or a missing lease stops the import
-before it begins.
+A first pass writes nothing. It probes the server with the largest entry, and with every key if any could be
+rejected, and plans every lease. An oversized value, a missing permission or a missing lease thus stops the
+import before it starts.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from quorumlog_cli.exports.spool import Spool
 
 BATCH_KEYS_MAX: Final = 128
 BATCH_BYTES_MAX: Final = 1024 * 1024
-"""By default, etcd accepts 128 operations and 1.5 MiB in a txn. A server that accepts less gets halves."""
+"""By default, etcd accepts 128 operations and 1.5 MiB per txn. Batches are halved for lower limits."""
 
 _NO_LEASE_TEXT: Final = (
     "the cluster does not have the lease of this key, and the file has no TTL for it. Use the whole output "
@@ -45,8 +45,8 @@ _Step: TypeAlias = Callable[[list[Entry]], Awaitable[None]]
 
 
 class Importer:
-    """Checks entries, and then writes or previews them. Its methods report the fraction that is done, and
-    raise ClientError. Its counts stay true even then."""
+    """Checks entries, and then writes or previews them. Methods report their progress as a fraction, and
+    raise ClientError. The counters stay accurate after an error."""
 
     def __init__(self, client: Client, spool: Spool, leases: ImportLeases, *, repair: bool) -> None:
         self._client = client
@@ -57,27 +57,27 @@ class Importer:
         """The line of the first entry that is being written."""
         self.written = 0
         self.existing = 0
-        """How many of the written keys the store already has. Only `preview` finds that out."""
+        """The number of written keys that already exist in the store. Only `preview` sets it."""
         self.without_lease = 0
-        """How many keys were skipped because their lease does not exist."""
+        """The number of keys skipped because their lease does not exist."""
         self.first_revision = self.last_revision = 0
         self.unmet: AckReport | None = None
         """The acknowledgements of a write that did not meet the ack policy."""
         self.has_failed_policy = False
-        """Whether the server has reported that as an error."""
+        """Whether the server reported the unmet policy as an error."""
 
     async def check(self, on_progress: OnProgress) -> None:
         """Raise RequestRefused if an entry cannot be written."""
         if self._spool.largest is not None:
             await self._check(self._spool.largest)
-        may_refuse_keys = self._repair or await self._may_require_login()
-        await self._each_batch(self._check_batch if may_refuse_keys else self._plan_leases, on_progress)
+        may_reject_keys = self._repair or await self._may_require_login()
+        await self._each_batch(self._check_batch if may_reject_keys else self._plan_leases, on_progress)
 
     async def write(self, on_progress: OnProgress) -> None:
         await self._each_batch(self._write_batch, on_progress)
 
     async def preview(self, on_change: Callable[[Change, bytes], None], on_progress: OnProgress) -> None:
-        """Count as `write` would, and report each key that is absent, or has another value or lease."""
+        """Count as `write` would, and report each key that is absent, or has a different value or lease."""
         await self._each_batch(lambda batch: self._preview_batch(batch, on_change), on_progress)
 
     async def _each_batch(self, step: _Step, on_progress: OnProgress) -> None:
@@ -88,7 +88,7 @@ class Importer:
             on_progress(done / self._spool.count)
 
     async def _within_limits(self, step: _Step, batch: list[Entry]) -> None:
-        """Apply `step` to `batch`, or to its halves if the server finds it too large."""
+        """Apply `step` to `batch`, or to its halves if the server rejects it as too large."""
         self.line = batch[0].line
         try:
             await step(batch)
@@ -102,12 +102,12 @@ class Importer:
         """Return False if authentication is known to be off."""
         try:
             return (await self._client.auth.status()).is_enabled
-        except RequestRefused:  # this user may not ask, or this server cannot say
+        except RequestRefused:  # the user lacks permission, or the server lacks support
             return True
 
     async def _plan_leases(self, batch: list[Entry]) -> None:
-        if (refused := await self.leases.plan(batch)) is not None:
-            self.line = refused.line
+        if (rejected := await self.leases.plan(batch)) is not None:
+            self.line = rejected.line
             raise RequestRefused(_NO_LEASE_TEXT, code="NOT_FOUND")
 
     async def _check_batch(self, batch: list[Entry]) -> None:
@@ -117,7 +117,7 @@ class Importer:
             await probe(self._client, (Put(each.key, lease=each.lease) for each in kept), repair=self._repair)
         except RequestRefused as error:
             if not is_too_large(error):
-                for entry in kept:  # to name the line of the key that is refused
+                for entry in kept:  # find the line of the rejected key
                     await self._check(entry)
             raise
 
@@ -134,8 +134,8 @@ class Importer:
 
     async def _preview_batch(self, batch: list[Entry], on_change: Callable[[Change, bytes], None]) -> None:
         kept = self.leases.kept(batch)
-        found = await self._client.txn(Txn(success=tuple(Range(entry.key) for entry in kept)))
-        stored = {kv.key: kv for read in found.responses if isinstance(read, RangeResult) for kv in read.kvs}
+        result = await self._client.txn(Txn(success=tuple(Range(entry.key) for entry in kept)))
+        stored = {kv.key: kv for read in result.responses if isinstance(read, RangeResult) for kv in read.kvs}
         for entry in _last_of_each_key(kept):
             if (kv := stored.get(entry.key)) is None:
                 on_change("create", entry.key)
@@ -149,7 +149,7 @@ class Importer:
         self.without_lease += len(batch) - len(kept)
 
     async def _check(self, entry: Entry) -> None:
-        """Raise RequestRefused if the server would refuse `entry`, for its size or for a permission."""
+        """Raise RequestRefused if the server would reject `entry` for its size or a missing permission."""
         self.line = entry.line
         put = Put(entry.key, entry.value, entry.lease)
         excess_bytes = Txn(failure=(put,)).to_request().ByteSize() - put.to_request().ByteSize()
@@ -161,12 +161,12 @@ class Importer:
         try:
             if len(puts) == 1:  # the largest value that the server accepts does not fit into a txn
                 (put,) = puts
-                alone = await self._client.put(put.key, put.value, lease=put.lease, repair=self._repair)
-                revision, ack = alone.header.revision, alone.ack
+                put_result = await self._client.put(put.key, put.value, lease=put.lease, repair=self._repair)
+                revision, ack = put_result.header.revision, put_result.ack
             else:
                 result = await self._client.txn(Txn(success=puts), repair=self._repair)
                 revision, ack = result.header.revision, result.ack
-        except PolicyUnmet as error:  # committed all the same
+        except PolicyUnmet as error:  # committed anyway
             revision, ack, self.has_failed_policy = error.revision, error.ack, True
         if ack is not None and ack.met != "yes":
             self.unmet = ack

@@ -1,8 +1,8 @@
-"""Reads JSON of any size in bounded memory, and knows the line that it has reached.
+"""Reads JSON of any size in bounded memory, and tracks the current line.
 
-The caller walks through objects and arrays, and only one string at a time is held. Files are accepted as
-people save them: in UTF-8 or UTF-16, with any line endings, no-break spaces, a comma before a closing
-bracket, comments that begin with # or //, and the fences of a Markdown code block.
+The caller walks through objects and arrays, and only one string is held at a time. The parser tolerates
+hand-edited files: UTF-8 or UTF-16, any line endings, no-break spaces, a comma before a closing bracket,
+comments that begin with # or //, and the fences of a Markdown code block.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from quorumlog._text.autocorrect import quoted_meant
 from quorumlog._text.files import NotText, decoded_pieces
 
 STRING_CHARACTERS_MAX: Final = 128 * 1024 * 1024
-"""Room for the largest value that a member can be set to accept, 60 MiB, in base64 or with escapes."""
+"""Enough for the largest configurable value size, 60 MiB, in base64 or with escapes."""
 
 _DEPTH_MAX: Final = 16
 """The formats nest three levels deep. Without a limit, a file of brackets would overflow the stack."""
 
 _LOOKAHEAD_CHARACTERS: Final = 64
-"""More than any number, literal or escape has. With these in the buffer, none is cut in two."""
+"""Longer than any number, literal or escape, so that none is split at the end of the buffer."""
 
 _BLANKS: Final = re.compile("[ \t\r\n\u00a0\u2007\u202f\u3000\ufeff]*")
 _REST_OF_LINE: Final = re.compile(r"[^\r\n]*")
@@ -31,7 +31,7 @@ _DECODER: Final = json.JSONDecoder()
 
 
 class InvalidFile(Exception):
-    """A file cannot be imported. The text names the line, and never shows a value."""
+    """A file cannot be imported. The message names the line, and never shows a value."""
 
 
 class JsonStream:
@@ -40,32 +40,32 @@ class JsonStream:
     def __init__(self, file: BinaryIO) -> None:
         self._pieces = _decoded(file)
         self._text = ""
-        self._at = 0
+        self._offset = 0
         self._line_start = 0
-        """The index in `_text` at which the current line begins. Negative if that part has been dropped."""
+        """The index in `_text` at which the current line begins. Negative if that part was dropped."""
         self._is_after_return = False
         self.line = 1
 
     def position(self) -> tuple[int, int]:
         """Return the current line and column."""
-        return self.line, self._at - self._line_start + 1
+        return self.line, self._offset - self._line_start + 1
 
     def error(self, reason: str, position: tuple[int, int] | None = None) -> InvalidFile:
         line, column = position or self.position()
         return InvalidFile(f"line {line}, column {column}: {reason}")
 
     def peek(self) -> str:
-        """Skip blanks and comments, and return the next character; "" at the end of the file."""
+        """Skip whitespace and comments, and return the next character; "" at the end of the file."""
         is_comment = False
         while self._look_ahead():
-            character = self._text[self._at]
+            character = self._text[self._offset]
             if not is_comment and "!" <= character <= "~" and character not in "#/`":
                 self._is_after_return = False
                 return character
-            if is_comment or self._text.startswith(("#", "//", "```"), self._at):
+            if is_comment or self._text.startswith(("#", "//", "```"), self._offset):
                 self._is_after_return = False
-                self._at = _end(_REST_OF_LINE, self._text, self._at)
-                is_comment = self._at == len(self._text)
+                self._offset = _end(_REST_OF_LINE, self._text, self._offset)
+                is_comment = self._offset == len(self._text)
             elif not self._skip_blanks():
                 return character
         return ""
@@ -74,7 +74,7 @@ class JsonStream:
         """Skip `character` if it comes next, and return whether it did."""
         if self.peek() != character:
             return False
-        self._at += 1
+        self._offset += 1
         return True
 
     def fields(self) -> Iterator[str]:
@@ -95,11 +95,11 @@ class JsonStream:
         """Read a string, a number, true, false or null."""
         if self.peek() == '"':
             return self._string()
-        found = _LITERAL.match(self._text, self._at)
-        if found is None:
+        match = _LITERAL.match(self._text, self._offset)
+        if match is None:
             raise self.expected("a string in double quotes, or a number")
-        self._at = found.end()
-        return json.loads(found[0])
+        self._offset = match.end()
+        return json.loads(match[0])
 
     def skip(self, depth: int = 0) -> None:
         """Read any value, and drop it."""
@@ -113,10 +113,10 @@ class JsonStream:
             self.skip(depth + 1)
 
     def expected(self, what: str) -> InvalidFile:
-        found = self.peek()
-        if not found:
+        character = self.peek()
+        if not character:
             return self.error(f"the file is truncated: expected {what}")
-        hint = f", but {found} is a typographic quote" if quoted_meant(found) else ""
+        hint = f", but {character} is a typographic quote" if quoted_meant(character) else ""
         return self.error(f"expected {what}{hint}")
 
     def _parts(self, opening: str, closing: str) -> Iterator[None]:
@@ -134,58 +134,58 @@ class JsonStream:
         while True:
             try:
                 text: str
-                text, self._at = _DECODER.raw_decode(self._text, self._at)
+                text, self._offset = _DECODER.raw_decode(self._text, self._offset)
                 return text
             except json.JSONDecodeError as error:
-                is_cut = error.msg.startswith("Unterminated")
-                held = len(self._text) - self._at
-                may_go_on = is_cut or error.pos > len(self._text) - _LOOKAHEAD_CHARACTERS
-                if may_go_on and held > STRING_CHARACTERS_MAX:
+                is_truncated = error.msg.startswith("Unterminated")
+                buffered = len(self._text) - self._offset
+                may_continue = is_truncated or error.pos > len(self._text) - _LOOKAHEAD_CHARACTERS
+                if may_continue and buffered > STRING_CHARACTERS_MAX:
                     raise self.error("this string is longer than any key or value can be") from None
-                if may_go_on and self._fill(min(2 * held, STRING_CHARACTERS_MAX + 1)):
+                if may_continue and self._fill(min(2 * buffered, STRING_CHARACTERS_MAX + 1)):
                     continue
-                if is_cut:
+                if is_truncated:
                     raise self.error("the file is truncated: it ends within this string") from None
-                self._at = error.pos
-                raise self.error(_string_mistake(error.msg, self._text[error.pos])) from None
+                self._offset = error.pos
+                raise self.error(_describe_string_error(error.msg, self._text[error.pos])) from None
 
     def _skip_blanks(self) -> bool:
-        """Skip the blanks that are in the buffer, and count the lines. Return whether there were any."""
-        start, self._at = self._at, _end(_BLANKS, self._text, self._at)
-        blanks = self._text[start : self._at]
+        """Skip buffered whitespace, counting lines. Return whether there was any."""
+        start, self._offset = self._offset, _end(_BLANKS, self._text, self._offset)
+        blanks = self._text[start : self._offset]
         self.line += blanks.count("\n") + blanks.count("\r") - blanks.count("\r\n")
-        self.line -= self._is_after_return and blanks.startswith("\n")  # one line end in two pieces
+        self.line -= self._is_after_return and blanks.startswith("\n")  # CRLF split across reads
         self._is_after_return = blanks.endswith("\r")
         if (last := max(blanks.rfind("\n"), blanks.rfind("\r"))) >= 0:
             self._line_start = start + last + 1
         return bool(blanks)
 
     def _look_ahead(self) -> bool:
-        """Return whether any text is left."""
-        if len(self._text) - self._at < _LOOKAHEAD_CHARACTERS:
+        """Refill the lookahead buffer, and return whether any text is left."""
+        if len(self._text) - self._offset < _LOOKAHEAD_CHARACTERS:
             self._fill(_LOOKAHEAD_CHARACTERS)
-        return self._at < len(self._text)
+        return self._offset < len(self._text)
 
     def _fill(self, characters: int) -> bool:
         """Read until the buffer has this many unread characters. Return False if the file had no more."""
-        pieces = [self._text[self._at :]]
-        held = len(pieces[0])
+        pieces = [self._text[self._offset :]]
+        buffered = len(pieces[0])
         for piece in self._pieces:
             pieces.append(piece)
-            if (held := held + len(piece)) >= characters:
+            if (buffered := buffered + len(piece)) >= characters:
                 break
         if len(pieces) == 1:
             return False
-        self._text, self._at, self._line_start = "".join(pieces), 0, self._line_start - self._at
+        self._text, self._offset, self._line_start = "".join(pieces), 0, self._line_start - self._offset
         return True
 
 
 def _end(pattern: re.Pattern[str], text: str, start: int) -> int:
-    found = pattern.match(text, start)
-    return found.end() if found else start
+    match = pattern.match(text, start)
+    return match.end() if match else start
 
 
-def _string_mistake(message: str, character: str) -> str:
+def _describe_string_error(message: str, character: str) -> str:
     if not message.startswith("Invalid control"):
         return "invalid escape; write a backslash as \\\\"
     if character in "\r\n":

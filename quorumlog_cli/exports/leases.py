@@ -1,16 +1,16 @@
-"""Provides the leases of the keys that an import writes.
+"""Provides the leases for imported keys.
 
 A key keeps its lease: without it, a lock or the address of a dead service would stay forever. A lease keeps
-its id, so keys that shared it still do, and a repeated import adds no lease.
+its id, so keys that shared a lease still share it, and a repeated import adds no lease.
 
-A lease is *local* if it comes from the cluster that is written to: see `quorumlog_cli.exports.origin`.
+A lease is *local* if it comes from the target cluster: see `quorumlog_cli.exports.origin`.
 
-    the lease                              the cluster has it    the cluster lacks it
+    the lease                              exists in cluster     missing from cluster
     is local, or ended before the export   use it                skip its keys: they would be gone anyway
     any other, with a TTL in the file      renew it              grant it
-    any other                              use it                refuse the import
+    any other                              use it                reject the import
 
-A lease is granted or renewed just before its first key is written. If the import ends there, it expires.
+A lease is granted or renewed just before its first key is written. If the import stops there, it expires.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from kvstore.client import Client, PolicyUnmet, RequestRefused
 from quorumlog_cli.exports.formats import Entry, FileLease
 from quorumlog_cli.exports.origin import Origin
 
-_REQUESTS_AT_ONCE: Final = 32
-"""Every key may have a lease of its own, and a request names only one."""
+_CONCURRENT_REQUESTS: Final = 32
+"""The concurrency limit. Every key may have its own lease, and each request covers only one lease."""
 
 T = TypeVar("T")
 _Action = Literal["use", "skip", "renew", "grant", "refuse"]
@@ -38,17 +38,17 @@ class ImportLeases:
     def __init__(
         self, client: Client, in_file: Mapping[int, FileLease], *, user: str, skips_missing: bool
     ) -> None:
-        """Prepare for the leases `in_file`. With `skips_missing`, none is granted or renewed."""
+        """Manage the leases in `in_file`. With `skips_missing`, no lease is granted or renewed."""
         self._client = client
         self._in_file = in_file
         self._skips_missing = skips_missing
         self._actions: dict[int, _Action] = {0: "use"}
         self._origin = Origin(client, in_file, user)
         self.missing = 0
-        """How many leases the import has to grant."""
+        """The number of leases that the import has to grant."""
 
     async def plan(self, batch: Sequence[Entry]) -> Entry | None:
-        """Decide on the leases of `batch`. Return the first entry whose lease cannot be provided."""
+        """Plan each lease in `batch`. Return the first entry whose lease cannot be provided."""
         keys = {entry.lease: entry.key for entry in reversed(batch) if entry.lease not in self._actions}
         actions = await for_each_lease(lambda lease: self._action(lease, keys[lease]), keys)
         self._actions |= actions
@@ -65,7 +65,7 @@ class ImportLeases:
         await for_each_lease(self._provide, due)
 
     async def skip_ended(self, batch: Sequence[Entry]) -> bool:
-        """Skip the keys of the provided leases that have ended meanwhile. Return whether there are any."""
+        """Skip the keys of provided leases that have since ended. Return whether any lease ended."""
         used = {entry.lease for entry in batch if entry.lease and self._actions[entry.lease] == "use"}
         statuses = await for_each_lease(self._client.lease_status, used)
         ended = [lease for lease, status in statuses.items() if status is None]
@@ -88,7 +88,7 @@ class ImportLeases:
             ttl_s = self._in_file[lease].ttl_s
             assert ttl_s is not None
             try:
-                with suppress(PolicyUnmet):  # granted all the same. The puts report on the policy
+                with suppress(PolicyUnmet):  # granted anyway; the puts will report the unmet policy
                     await self._client.lease_grant(ttl_s, lease_id=lease)
             except RequestRefused:
                 if await self._client.lease_status(lease) is None:  # otherwise another import was faster
@@ -97,10 +97,10 @@ class ImportLeases:
 
 
 async def for_each_lease(request: Callable[[int], Awaitable[T]], leases: Iterable[int]) -> dict[int, T]:
-    """Return the result of `request` for each lease. Several requests run at a time."""
+    """Return the result of `request` for each lease. The requests run concurrently."""
     results: dict[int, T] = {}
     remaining = iter(leases)
-    while group := list(islice(remaining, _REQUESTS_AT_ONCE)):
+    while group := list(islice(remaining, _CONCURRENT_REQUESTS)):
         outcomes = await asyncio.gather(*map(request, group), return_exceptions=True)
         for lease, outcome in zip(group, outcomes, strict=True):
             if isinstance(outcome, BaseException):

@@ -1,17 +1,17 @@
-"""Decides whether a lease in a file is *local*: whether it comes from the cluster that an import writes to.
+"""Decides whether a lease in a file is *local*, meaning that it comes from the import's target cluster.
 
-The best evidence is the cluster's history: at the revision of the file, a key had that lease. It may be any
-key that the user can read, since keys can be renamed in the file. If that revision cannot be read, the id of
-the cluster decides. It is weaker, since clusters that were started with the same settings share it. A file
-may have neither that id nor a TTL. Its lease then counts as local, so that such a backup can be imported.
+The best evidence is the cluster's history: some key had that lease at the file's revision. Any key that the
+user can read counts, since keys can be renamed in the file. If that revision cannot be read, the cluster id
+decides. The id is weaker evidence, since clusters started with the same settings share it. If a file has
+neither a cluster id nor a TTL, its lease counts as local, so that such a backup can be imported.
 
-The line of a key has the revision of its put. A put at another revision is no evidence: an earlier import may
-have made it. That revision also serves if the file has lost its first line, or comes from a restored copy,
-whose history equals the original's only up to the backup. For such a key, a restored cluster also has the id
-of the original. If a file has no revision at all, the whole history takes its place.
+Each key's line records the revision of its put. A put at any other revision proves nothing, since an earlier
+import may have made it. The put revision is also used if the file lost its first line, or comes from a
+restored copy, whose history matches the original's only up to the backup. For such a key, a restored cluster
+also matches the original's id. If a file has no revision at all, the whole history is searched.
 
-An earlier import may also have hit that very revision. So if the file names another cluster, a put is
-evidence only in the part of the history that this cluster has from a backup.
+An earlier import may also have written at that very revision. If the file names another cluster, a put
+therefore counts only in the part of the history that this cluster restored from a backup.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _FIRST_REVISION: Final = 1
 
 
 class Origin:
-    """The origin of the leases of one file."""
+    """Determines the origin of one file's leases."""
 
     def __init__(self, client: Client, in_file: Mapping[int, FileLease], user: str) -> None:
         """Prepare to query `client`. `user` is the name in its login or certificate, if any."""
@@ -52,35 +52,34 @@ class Origin:
         self._source = Source()
         self._readable: list[KeyRange] | None = None
         self._scanned: dict[tuple[KeyRange, int | None], set[int]] = {}
-        """For each range and revision that was scanned, the leases of the file that a key had there."""
+        """The file's leases that were attached to a key, for each scanned range and revision."""
         self._scanning = asyncio.Lock()
 
     async def is_local(self, lease: int, key: bytes) -> bool:
-        """Return whether a lease, which `key` has in the file, comes from this cluster. Raises
-        ClientError."""
+        """Return whether the lease of `key` in the file comes from this cluster. Raises ClientError."""
         in_file = self._in_file[lease]
         if in_file.cluster_id and not self._cluster_id:
             self._source = await source_of(self._client._calls)
             self._cluster_id = (await self._client.member_list(linearizable=False)).header.cluster_id
-        names_other = bool(in_file.cluster_id) and not self._matches_cluster_id(in_file)
-        may_be_imported = names_other and in_file.ttl_s is not None  # no import grants a lease without a TTL
+        is_foreign = bool(in_file.cluster_id) and not self._matches_cluster_id(in_file)
+        may_be_imported = is_foreign and in_file.ttl_s is not None  # no import grants a lease without a TTL
         revisions, scan_revision = in_file.revisions, next(iter(in_file.revisions), None)
         if in_file.put_revision and (not revisions or in_file.cluster_id not in (0, self._cluster_id)):
             revisions, scan_revision = (*revisions, in_file.put_revision), None
         for revision in revisions or (_FIRST_REVISION,):
             try:
-                found = await self._client.get(key, revision=revision)
+                kv = await self._client.get(key, revision=revision)
             except RequestRefused as error:
                 if error.message != FUTURE_REVISION_TEXT and self._matches_cluster_id(in_file):
                     return True
             else:
-                if found is not None and found.lease == lease and self._is_exported_put(found):
-                    if not may_be_imported or found.mod_revision <= self._source.revision:
+                if kv is not None and kv.lease == lease and self._is_exported_put(kv):
+                    if not may_be_imported or kv.mod_revision <= self._source.revision:
                         return True
-        return not names_other and await self._any_key_had(lease, key, scan_revision)
+        return not is_foreign and await self._any_key_had(lease, key, scan_revision)
 
     def _is_exported_put(self, kv: KeyValue) -> bool:
-        """Return whether `kv` has a lease of the file, and was put at the revision that the file names."""
+        """Return whether `kv` has one of the file's leases, and was put at the revision given in the file."""
         in_file = self._in_file.get(kv.lease)
         return in_file is not None and in_file.put_revision in (0, kv.mod_revision)
 
@@ -88,8 +87,8 @@ class Origin:
         if not in_file.cluster_id:
             return in_file.ttl_s is None
         # etcdctl prints the id as a JSON number, which jq 1.6 and JavaScript round to a float.
-        own = {float(self._cluster_id), float(self._source.cluster_at(in_file.put_revision))}
-        return any(float(named) in own for named in (in_file.cluster_id, in_file.restored_from) if named)
+        local_ids = {float(self._cluster_id), float(self._source.cluster_at(in_file.put_revision))}
+        return any(float(id_) in local_ids for id_ in (in_file.cluster_id, in_file.restored_from) if id_)
 
     async def _any_key_had(self, lease: int, key: bytes, revision: int | None) -> bool:
         async with self._scanning:
@@ -105,7 +104,7 @@ class Origin:
         return False
 
     async def _readable_ranges(self) -> list[KeyRange]:
-        """Return no range if the user's roles cannot be read, as behind a proxy with its own certificate."""
+        """Return the readable ranges; [] if roles are unreadable, as behind a proxy with its own cert."""
         everything = prefix_range(b"")
         with suppress(PermissionDenied):
             await self._client.range(*everything, count_only=True, timeout_s=SCAN_TIMEOUT_S)
@@ -117,13 +116,13 @@ class Origin:
 
     async def _is_quorumlog(self) -> bool:
         """Return whether the server is quorumlog. With `keys_only`, etcd 3.7 reports no leases."""
-        with suppress(RequestRefused):  # some releases of etcd answer only root
+        with suppress(RequestRefused):  # some etcd releases restrict this call to root
             return bool((await self._client._calls.read(STATUS, StatusRequest(), None)).release)
         return False
 
     async def _scan(self, keys: KeyRange, revision: int | None) -> AsyncIterator[KeyValue]:
         """Yield `keys` as they were at `revision`, or all their versions if that is None."""
-        with suppress(RequestRefused):  # the cluster lacks the revision, or the user may not read the keys
+        with suppress(RequestRefused):  # the revision is unavailable, or the user may not read the keys
             if revision is None:
                 async with aclosing(self._client.history(*keys, include_reserved=True)) as events:
                     async for event in events:

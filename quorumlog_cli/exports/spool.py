@@ -1,6 +1,6 @@
 """Keeps the entries of an import between checking and writing them.
 
-A pipe can be read only once, and a file may change between two readings. With a copy, what is written is
+A pipe can be read only once, and a file may change between two reads. With a copy, what is written is
 exactly what was checked.
 """
 
@@ -16,10 +16,10 @@ from quorumlog_cli.console.exits import UsageError
 from quorumlog_cli.exports.formats import Entry
 
 MEMORY_BYTES_MAX: Final = 8 * 1024 * 1024
-"""More than this goes to a temporary file. It has no name, so it is private and does not outlive a crash."""
+"""Larger imports spill to an unnamed temporary file, which is private and does not outlive a crash."""
 
 _HEAD: Final = struct.Struct("<QIIq")
-"""The line, the sizes of the key and the value, and the lease."""
+"""The header of each entry: line number, key size, value size and lease."""
 
 
 class Spool:
@@ -43,7 +43,7 @@ class Spool:
 
     def __iter__(self) -> Iterator[Entry]:
         try:
-            self._file.seek(0)  # which writes what is still buffered
+            self._file.seek(0)  # this also flushes the write buffer
         except OSError as error:
             raise _spool_error(error) from None
         for _ in range(self.count):
@@ -51,7 +51,7 @@ class Spool:
             yield Entry(line, self._file.read(key_bytes), self._file.read(value_bytes), lease)
 
     def close(self) -> None:
-        with contextlib.suppress(OSError):  # the rest of a buffer that did not fit is no longer needed
+        with contextlib.suppress(OSError):  # a failed flush is harmless: the data is no longer needed
             self._file.close()
 
 

@@ -1,1 +1,1 @@
-"""Calls that are recorded with their responses, so that `quorumlog check-history` can check them."""
+"""Records calls and their responses for `quorumlog check-history`."""

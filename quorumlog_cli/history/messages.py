@@ -62,7 +62,7 @@ def result_from(response: Any, request: Request) -> Result:
 
 
 def kv_from(kv: Any) -> Kv:
-    """Convert a KeyValue of protobuf or of the client."""
+    """Convert a protobuf or client KeyValue."""
     return Kv(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
 
 

@@ -1,6 +1,6 @@
 """Makes etcd v3 calls on plain gRPC channels, and records their outcomes in a history.
 
-The project's own client would retry and ask other members, but a history must record single attempts.
+The project's own client would retry and fail over, but a history must record single attempts.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ Reply = TypeVar("Reply", bound=Message)
 CONNECT_MS = 1000
 """The timeout for connecting and for the first bytes of HTTP/2. gRPC calls it min_reconnect_backoff_ms.
 
-With 50 ms, a member that was busy for a moment seemed to be down. The limit is shorter than the time that
-clients of a history wait for an answer, so a write that was never sent is reported as such.
+With 50 ms, a member that was busy for a moment seemed to be down. The limit is shorter than the request
+timeout of the recording clients, so a write that was never sent is reported as such.
 """
 CHANNEL_OPTIONS = [
     ("grpc.enable_retries", 0),
@@ -50,7 +50,7 @@ CHANNEL_OPTIONS = [
 ALL = b"\0"
 """As key and as range_end, this means every key."""
 _REVISION = re.compile(r"revision (\d+)\)$")
-"""Found at the end of the error for a write that is committed but does not yet satisfy the ack policy."""
+"""Matches the end of the error for a write that is committed but does not yet satisfy the ack policy."""
 
 
 def raw(data: bytes) -> bytes:
@@ -58,17 +58,16 @@ def raw(data: bytes) -> bytes:
 
 
 def applied(error: grpc.aio.AioRpcError) -> str | None:
-    """Return what the server says about a failed write: "yes", "no" or "unknown"; None if it says nothing."""
+    """Return whether a failed write was applied: "yes", "no" or "unknown"; None if unreported."""
     trailers: Any = error.trailing_metadata() or ()
     return dict(trailers).get("quorumlog-applied")
 
 
 def is_certainly_not_applied(error: grpc.aio.AioRpcError) -> bool:
-    """Whether a write with this error was certainly not applied: the server says so, or there was no
-    connection."""
+    """Return whether the server reported the write as not applied, or no connection was established."""
     if applied(error) == "no":
         return True
-    unsent = "failed to connect to all addresses"  # grpcio's words
+    unsent = "failed to connect to all addresses"  # grpcio's wording
     return error.code() == grpc.StatusCode.UNAVAILABLE and (error.details() or "").startswith(unsent)
 
 
@@ -79,7 +78,7 @@ class Rpc:
         self.endpoint = endpoint
         self.timeout_s = timeout_s
         self.token = ""
-        """For a cluster with authentication."""
+        """The auth token, if the cluster requires one."""
         self._channel = grpc.aio.insecure_channel(endpoint, options=CHANNEL_OPTIONS)
         ignore_poller_errors()
         self._calls: dict[tuple[str, Any], Any] = {}
@@ -111,8 +110,7 @@ class Rpc:
         package: str = "etcdserverpb",
         metadata: tuple[tuple[str, str], ...] | None = None,
     ) -> Any:
-        """Start the call `method`, for example "KV/Put", and return it. The caller may await or cancel
-        it."""
+        """Start a call to `method`, such as "KV/Put". Return the call, which can be awaited or cancelled."""
         call = self._calls.get((method, reply))
         if call is None:
             call = self._calls[method, reply] = self._channel.unary_unary(
@@ -171,8 +169,7 @@ async def perform(rpc: Rpc, operation: Operation, timeout_s: float) -> None:
 
 
 def _record_error(operation: Operation, error: grpc.aio.AioRpcError) -> None:
-    """Record an error. If it says that a put is committed, the outcome is `ok`, and the error is recorded
-    too."""
+    """Record an error. If it reports a committed put, also set the outcome to `ok`."""
     applied_status = applied(error)
     operation.error = f"{error.code().name}: {error.details()} (applied: {applied_status})"
     match = _REVISION.search(error.details() or "") if applied_status == "yes" else None
@@ -234,7 +231,7 @@ def _compare_to_protobuf(compare: Compare) -> rpc_pb2.Compare:
 
 
 async def past(rpc: Rpc, revisions: Sequence[int]) -> dict[int, dict[bytes, bytes | None]]:
-    """Return the changes of each of the revisions, from the store's own history."""
+    """Return the changes made at each revision, from the store's own history."""
     records = {}
     for revision in revisions:
         before, after = [

@@ -18,7 +18,7 @@ from quorumlog_cli.hosts.names import Host, ip_of
 AUTHORITY_LIFETIME: Final = timedelta(days=3653)
 CERTIFICATE_LIFETIME: Final = timedelta(days=365)
 _BACKDATED: Final = timedelta(days=1)
-"""So that a host whose clock is behind accepts a new certificate."""
+"""How far certificates are backdated, so that a host with a slow clock accepts them."""
 
 
 class KeyPair(NamedTuple):
@@ -30,7 +30,7 @@ class KeyPair(NamedTuple):
 
 @dataclass(frozen=True)
 class Authority:
-    """A CA. Its methods raise ValueError if it has expired, or if their input is not what they need."""
+    """A CA. Its methods raise ValueError if the CA has expired or their input is invalid."""
 
     _certificate: x509.Certificate
     _key: ec.EllipticCurvePrivateKey
@@ -61,7 +61,7 @@ class Authority:
         return KeyPair(self._certificate.public_bytes(serialization.Encoding.PEM), _key_pem(self._key))
 
     def issue_for_member(self, name: str, addresses: Sequence[str]) -> KeyPair:
-        """The first address is the host's own. A member is also a client of its peers."""
+        """Issue a server and client certificate, since peers dial each other. The host's address is first."""
         purposes = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
         return self._issue(name, [purposes, _alternative_names(addresses)])
 
@@ -70,7 +70,7 @@ class Authority:
 
     def renew(self, certificate: bytes, addresses: Sequence[str]) -> bytes:
         """Return a new certificate with the same key, subject and purposes. A client has no addresses."""
-        old = self._own(certificate)
+        old = self._verified(certificate)
         key = old.public_key()
         assert isinstance(key, ec.EllipticCurvePublicKey)
         purposes = [each.value for each in old.extensions if isinstance(each.value, x509.ExtendedKeyUsage)]
@@ -79,22 +79,22 @@ class Authority:
         )
 
     def host_of(self, certificate: bytes) -> Host:
-        """Return the host for which `issue_for_member` has made a certificate."""
-        [name] = self._own(certificate).subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+        """Return the host of a certificate created by `issue_for_member`."""
+        [name] = self._verified(certificate).subject.get_attributes_for_oid(NameOID.COMMON_NAME)
         address, *_ = self.addresses_of(certificate)
         return Host(str(name.value), address)
 
     def addresses_of(self, certificate: bytes) -> list[str]:
         """Return the DNS names and IP addresses for which a certificate is valid."""
-        values = (each.value for each in self._own(certificate).extensions)
+        values = (each.value for each in self._verified(certificate).extensions)
         return [
             str(n.value) for names in values if isinstance(names, x509.SubjectAlternativeName) for n in names
         ]
 
     def expiry_of(self, certificate: bytes) -> datetime:
-        return self._own(certificate).not_valid_after_utc
+        return self._verified(certificate).not_valid_after_utc
 
-    def _own(self, certificate: bytes) -> x509.Certificate:
+    def _verified(self, certificate: bytes) -> x509.Certificate:
         parsed = _parsed(certificate)
         try:
             parsed.verify_directly_issued_by(self._certificate)
@@ -109,15 +109,15 @@ class Authority:
     def _sign(
         self, subject: x509.Name, key: ec.EllipticCurvePublicKey, extensions: Iterable[x509.ExtensionType]
     ) -> bytes:
-        own_end = self._certificate.not_valid_after_utc
-        if own_end <= _now():
-            raise ValueError(f"the CA expired on {own_end:%Y-%m-%d}")
+        ca_expiry = self._certificate.not_valid_after_utc
+        if ca_expiry <= _now():
+            raise ValueError(f"the CA expired on {ca_expiry:%Y-%m-%d}")
         builder = (
-            _builder(subject, key, min(_now() + CERTIFICATE_LIFETIME, own_end), is_authority=False)
+            _builder(subject, key, min(_now() + CERTIFICATE_LIFETIME, ca_expiry), is_authority=False)
             .issuer_name(self._certificate.subject)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         )
-        # From Python 3.13 on, clients refuse a certificate that does not identify its issuer's key.
+        # From Python 3.13 on, clients reject a certificate that does not identify its issuer's key.
         for each in (x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), *extensions):
             builder = builder.add_extension(each, critical=False)
         return builder.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)

@@ -1,7 +1,7 @@
-"""Writes and edits the settings of a member, and the variables of a client.
+"""Generates and edits member settings and client environment files.
 
-Users may have edited these files, so each later edit keeps all other lines. Each is idempotent.
-deploy/install.sh knows the same paths.
+Users may have edited these files, so later edits preserve all unrelated lines. Every edit is idempotent.
+deploy/install.sh uses the same paths.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ _COORDINATOR_PORT: Final = FIRST_COORDINATOR_PORT
 _METRICS_PORT: Final = FIRST_PORT + 2
 
 ENDPOINT_PORTS: Final = {"QUORUMLOG_ENDPOINTS": _CLIENT_PORT, "QUORUMLOG_COORDINATOR": _COORDINATOR_PORT}
-"""The variables of a client that list the members."""
+"""The client variables that list the members."""
 _STRING: Final = r""""[^"\n]*"|'[^'\n]*'"""
 _VALUE: Final = rf"""{_STRING}|\[(?:{_STRING}|#.*+|[^]"'#])*\]"""
-"""A string of TOML, or an array of strings."""
+"""A TOML string, or an array of strings."""
 
 
 def listener(host: Host) -> Host:
     """Return the host with the address at which its member listens."""
-    # On its own machine, a name often resolves to a loopback address, where nobody else could connect.
+    # On the host itself, its name often resolves to a loopback address, which other hosts cannot reach.
     return host if ip_of(host.address) or host.address == "localhost" else host._replace(address="::")
 
 
@@ -85,8 +85,8 @@ coordinator-token-file = "/etc/quorumlog/tokens"
 
 
 def client_variables(members: Sequence[Host], coordinator_token: str) -> str:
-    """Return a script that finds its files wherever their folder is. An empty token replaces that of a
-    script that was sourced before."""
+    """Return a shell script that locates its files relative to itself. An empty token overrides any token
+    from a previously sourced script."""
     return f"""\
 # Tells the commands where the cluster is, and who you are. In bash or zsh, run: source FOLDER/env
 
@@ -103,12 +103,12 @@ unset quorumlog_folder
 
 
 def settings_with_metrics(text: str, host: Host) -> str:
-    """Open the port for metrics, unless the settings have decided on one. Raises ValueError."""
+    """Enable the metrics port, unless the settings already configure it. Raises ValueError."""
     return text if "listen-metrics-urls" in tomllib.loads(text) else text + metrics_setting(host)
 
 
 def settings_of_moved_host(text: str, old: Host, new: Host, members: Sequence[Host]) -> str:
-    """Return settings with which the member founds no cluster, even on an empty disk. Raises ValueError."""
+    """Return settings that never form a new cluster, even on an empty disk. Raises ValueError."""
     text = _moved(text, _setting("listen-[a-z]+-urls"), old, listener(new))
     text = _moved(text, _setting("(?:initial-)?advertise-[a-z]+-urls"), old, new)
     text = re.sub(_setting("initial-cluster"), initial_cluster(members), text)
@@ -130,7 +130,7 @@ def variables_with_moved_host(text: str, old: Host, new: Host) -> str:
 
 
 def variables_with_hosts(text: str, added: Sequence[Host], members: Sequence[Host]) -> str:
-    """Add hosts to the endpoints. A list that names no member, but a load balancer for example, stays."""
+    """Add hosts to the endpoints. Lists that name no member, such as a load balancer's URL, are kept."""
 
     def extended(line: re.Match[str]) -> str:
         port, urls = ENDPOINT_PORTS[line[1]], line[2].split(",")
@@ -146,5 +146,5 @@ def _setting(name: str) -> str:
 
 
 def _moved(text: str, pattern: str, old: Host, new: Host) -> str:
-    """Replace the host of URLs wherever `pattern` matches."""
-    return re.sub(pattern, lambda found: found[0].replace(f"//{old.url_host}:", f"//{new.url_host}:"), text)
+    """Replace the host in URLs wherever `pattern` matches."""
+    return re.sub(pattern, lambda match: match[0].replace(f"//{old.url_host}:", f"//{new.url_host}:"), text)

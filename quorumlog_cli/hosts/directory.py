@@ -1,20 +1,20 @@
-"""The directory with the folders of a cluster. Only its owner can read anything in it.
+"""The configuration directory of a cluster. Only its owner can read anything in it.
 
     ca/             the CAs with their keys, and cluster.json: the initial members, tokens and options
-    hosts/NAME/     what a host needs: its certificate and key, settings, the unit, and install.sh
-    clients/NAME/   what a client needs: its certificate and key, and its variables. That of the
+    hosts/NAME/     a host's certificate and key, settings, the unit, and install.sh
+    clients/NAME/   a client's certificate, key and variables. The folder of the
                     archiver also has its unit, and install.sh
 
 Members and clients have different CAs, so that a client cannot pose as a member. The hosts of the first run
-found the cluster. Later ones can only join it.
+form the cluster; later hosts can only join it.
 
-A folder is written once, and then belongs to the user. Later runs edit only the lines that they are about
-(contents.py). They replace a certificate and keep its key, so the two match at every moment.
+A folder is written once, and then belongs to the user. Later runs edit only the relevant lines (contents.py).
+Renewing a certificate keeps its key, so the two always match.
 
 A run first computes all changes, so bad input changes nothing. Then it writes each new folder or changed file
-under `.partial`, syncs it, and renames it, beginning with ca/. So after a crash each is complete or as it was
-before, and the same command does the rest. A host's certificate is the record of its address, so a move
-replaces that last. A lock keeps two runs apart.
+under `.partial`, syncs it, and renames it, beginning with ca/. After a crash, each is therefore either
+complete or unchanged, and repeating the command finishes the job. A host's certificate records its address,
+so a move replaces the certificate last. A lock serializes concurrent runs.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from raft import sync_file, sync_path
 ADMIN: Final = "admin"
 """The client that every cluster gets. It alone has the operator's token for the coordinator."""
 ARCHIVE_HOST: Final = "archive-host"
-"""The other one, for the continuous backup. Its certificate is that of the user root."""
+"""The other default client, for the continuous backup. Its certificate is for the root user."""
 
 _PARTIAL: Final = ".partial"
 _MEMBER_CERTIFICATE: Final = "member.crt"
@@ -50,7 +50,7 @@ _SCRIPT: Final = "install.sh"
 _MEMBER_FILES: Final = ("quorumlog.service", _SCRIPT)
 _ARCHIVER_FILES: Final = ("quorumlog-archive.service", _SCRIPT)
 HOST_FILES: Final = (*_MEMBER_FILES, *_ARCHIVER_FILES)
-"""The files of deploy/ that folders get."""
+"""The files that are copied from deploy/ into the folders."""
 
 
 class DirectoryError(Exception):
@@ -58,13 +58,13 @@ class DirectoryError(Exception):
 
 
 class Change(NamedTuple):
-    """What a run does with one folder."""
+    """A run's changes to one folder."""
 
     folder: Path
     state: Literal["created", "updated", "renewed", "unchanged"]
     expires: datetime
     files: Mapping[str, bytes]
-    """Those to write, in this order."""
+    """The files to write, in order."""
 
 
 class _Cluster(NamedTuple):
@@ -87,7 +87,7 @@ class _Cluster(NamedTuple):
     @classmethod
     def read(cls, folder: Path) -> _Cluster:
         def authority(name: str) -> Authority:
-            with _blaming(folder / f"{name}.*"):
+            with _reporting_path(folder / f"{name}.*"):
                 pair = KeyPair((folder / f"{name}.crt").read_bytes(), (folder / f"{name}.key").read_bytes())
                 return Authority.load(pair)
 
@@ -112,7 +112,7 @@ class _Cluster(NamedTuple):
         )
 
     def addresses(self, host: Host) -> list[str]:
-        """Return the addresses that the certificate of this host must have."""
+        """Return the addresses that this host's certificate must list."""
         return list(dict.fromkeys([host.address, *self.load_balancers]))
 
     def files(self) -> dict[str, bytes]:
@@ -149,7 +149,7 @@ def configure(
         cluster, changes = _cluster(directory, hosts, load_balancers, has_metrics)
         present = _hosts_with_folder(directory, cluster)
         members = _members(cluster, present, hosts)
-        with _blaming(directory / "ca"):
+        with _reporting_path(directory / "ca"):
             for host in dict.fromkeys([*present, *hosts] if load_balancers or has_metrics else hosts):
                 if host in present:
                     edit = partial(contents.settings_with_metrics, host=host) if has_metrics else None
@@ -167,7 +167,7 @@ def configure(
 
 
 def move(directory: Path, new: Host, host_files: Mapping[str, bytes]) -> list[Change]:
-    """Give the host of this name a new address, in all folders. Raises DirectoryError and OSError."""
+    """Change the named host's address in all folders. Raises DirectoryError and OSError."""
     with _locked(directory):
         cluster = _read_cluster(directory)
         present = _hosts_with_folder(directory, cluster)
@@ -193,11 +193,11 @@ def renew(directory: Path, hosts: Sequence[str], clients: Sequence[str]) -> list
     NAME, HOST or NAME=HOST. Raises DirectoryError and OSError."""
     with _locked(directory):
         cluster = _read_cluster(directory)
-        known = _hosts_with_folder(directory, cluster)
+        existing = _hosts_with_folder(directory, cluster)
         if hosts or clients:
-            chosen = [_find(text, known) for text in hosts]
+            chosen = [_find(text, existing) for text in hosts]
         else:
-            chosen, clients = known, _names(directory / "clients")
+            chosen, clients = existing, _names(directory / "clients")
         changes = [
             _renewal(
                 directory / "hosts" / h.name, _MEMBER_CERTIFICATE, cluster.members_ca, cluster.addresses(h)
@@ -247,31 +247,31 @@ def _names(parent: Path) -> list[str]:
 
 
 def _check_distinct(hosts: Sequence[Host]) -> None:
-    for one, other in combinations(hosts, 2):
-        if one.collides_with(other):
-            raise DirectoryError(f"the hosts {one} and {other} have the same name or address")
+    for first, second in combinations(hosts, 2):
+        if first.collides_with(second):
+            raise DirectoryError(f"the hosts {first} and {second} have the same name or address")
 
 
-def _find(text: str, known: Sequence[Host]) -> Host:
+def _find(text: str, existing: Sequence[Host]) -> Host:
     with suppress(ValueError):
-        given = Host.parse(text)
-        for host in known:
-            if host == given or ("=" not in text and host.address == given.address):
+        parsed = Host.parse(text)
+        for host in existing:
+            if host == parsed or ("=" not in text and host.address == parsed.address):
                 return host
-    for host in known:
+    for host in existing:
         if host.name == text:
             return host
-    raise _no_host(text, "renew", known)
+    raise _no_host(text, "renew", existing)
 
 
-def _no_host(text: str, verb: str, known: Sequence[Host]) -> DirectoryError:
-    return DirectoryError(f"there is no host {text!r} to {verb}; these exist: {' '.join(map(str, known))}")
+def _no_host(text: str, verb: str, existing: Sequence[Host]) -> DirectoryError:
+    return DirectoryError(f"there is no host {text!r} to {verb}; these exist: {' '.join(map(str, existing))}")
 
 
 def _hosts_with_folder(directory: Path, cluster: _Cluster) -> list[Host]:
     hosts = []
     for name in _names(directory / "hosts"):
-        with _blaming(path := directory / "hosts" / name / _MEMBER_CERTIFICATE):
+        with _reporting_path(path := directory / "hosts" / name / _MEMBER_CERTIFICATE):
             hosts.append(cluster.members_ca.host_of(path.read_bytes()))
     return hosts
 
@@ -319,7 +319,7 @@ def _updated_host(
     edit: Callable[[str], str] | None,
     host_files: Mapping[str, bytes],
 ) -> Change:
-    """Edit a host's settings, and renew its certificate if that has other addresses than it should."""
+    """Edit a host's settings, and renew its certificate if it lists the wrong addresses."""
     folder, authority, addresses = (
         directory / "hosts" / host.name,
         cluster.members_ca,
@@ -337,12 +337,12 @@ def _updated_host(
 
 
 def _updated_clients(directory: Path, cluster: _Cluster, edit: Callable[[str], str]) -> dict[str, Change]:
-    """Edit the variables of all clients that have them. Return the changes by the name of the client."""
+    """Edit the variables of all clients that have them. Return the changes by client name."""
     changes = {}
     for name in _names(directory / "clients"):
         folder = directory / "clients" / name
         if (folder / "env").exists() and (variables := _edited(folder / "env", edit)):
-            # A client whose certificate is gone, or from another CA, must not block a change of the hosts.
+            # A client whose certificate is missing or from another CA must not block changes to the hosts.
             with suppress(DirectoryError, FileNotFoundError):
                 change = _unchanged(folder, _CLIENT_CERTIFICATE, cluster.store_ca)
                 changes[name] = change._replace(state="updated", files={"env": variables})
@@ -352,7 +352,7 @@ def _updated_clients(directory: Path, cluster: _Cluster, edit: Callable[[str], s
 def _edited(path: Path, edit: Callable[[str], str]) -> bytes | None:
     """Return the new content of a file, or None if the edit changes nothing."""
     before = path.read_bytes()
-    with _blaming(path):
+    with _reporting_path(path):
         after = edit(before.decode(errors="surrogateescape")).encode(errors="surrogateescape")
     return None if after == before else after
 
@@ -375,14 +375,14 @@ def _client(
 
 
 def _unchanged(folder: Path, file: str, authority: Authority) -> Change:
-    with _blaming(folder / file):
+    with _reporting_path(folder / file):
         return Change(folder, "unchanged", authority.expiry_of((folder / file).read_bytes()), {})
 
 
 def _renewal(folder: Path, file: str, authority: Authority, addresses: Sequence[str] = ()) -> Change:
     if not folder.exists():
         raise DirectoryError(f"there is no {folder} to renew")
-    with _blaming(folder / file):
+    with _reporting_path(folder / file):
         certificate = authority.renew((folder / file).read_bytes(), addresses)
     return Change(folder, "renewed", authority.expiry_of(certificate), {file: certificate})
 
@@ -392,7 +392,7 @@ def _pair_files(name: str, pair: KeyPair) -> dict[str, bytes]:
 
 
 @contextmanager
-def _blaming(path: Path) -> Iterator[None]:
+def _reporting_path(path: Path) -> Iterator[None]:
     """Turn a ValueError into a DirectoryError that names the file."""
     try:
         yield
@@ -400,7 +400,7 @@ def _blaming(path: Path) -> Iterator[None]:
         raise DirectoryError(f"{path}: {error}") from None
 
 
-# Writing them
+# Writing the changes
 
 
 @contextmanager

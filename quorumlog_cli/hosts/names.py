@@ -1,4 +1,4 @@
-"""The names of hosts and clients. They go into paths, URLs, TOML and scripts, so none may need quoting."""
+"""Host and client names. They appear in paths, URLs, TOML and scripts, so none may need quoting."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 """A certificate's common name has at most 64 characters."""
 _LABEL: Final = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 _DNS_NAME: Final = re.compile(rf"(?=.{{1,253}}$)({_LABEL}\.)*(?![0-9]+$){_LABEL}")
-"""If the last label is a number, it is a mistyped IP address."""
+"""A DNS name. A numeric last label is rejected as a mistyped IP address."""
 
 
 class Host(NamedTuple):
@@ -22,8 +22,8 @@ class Host(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> Host:
         """Parse [NAME=]ADDRESS. Raises ValueError."""
-        name, has_name, given = text.rpartition("=")
-        address = checked_address(given)
+        name, has_name, host = text.rpartition("=")
+        address = checked_address(host)
         if not has_name and not _NAME.fullmatch(address):
             raise ValueError(f"this host needs a name for its member, as in n1={address}")
         return cls(checked_name(name) if has_name else address, address)
@@ -44,12 +44,12 @@ class Host(NamedTuple):
 
 
 def ip_of(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    """Return None for a DNS name."""
+    """Parse an IP address; return None for a DNS name."""
     return None if _DNS_NAME.fullmatch(address) else ipaddress.ip_address(address)
 
 
 def checked_name(text: str) -> str:
-    """Return the name of a member or a client. Raises ValueError."""
+    """Validate and return a member or client name. Raises ValueError."""
     if not _NAME.fullmatch(text):
         raise ValueError(
             f"{text!r} is not a valid name: use up to 64 letters, digits and the characters . _ @ -, and "

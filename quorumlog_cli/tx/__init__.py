@@ -1,1 +1,1 @@
-"""A client of the coordinator, and the rendering of its responses: for `quorumlog tx` and the demos."""
+"""The coordinator client and response rendering for `quorumlog tx` and the demos."""

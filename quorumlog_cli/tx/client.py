@@ -1,5 +1,4 @@
-"""An HTTP client for the coordinator. It uses http.client, which loads ten times as fast as an async
-client."""
+"""An HTTP client for the coordinator. It uses http.client, which loads ten times faster than async ones."""
 
 from __future__ import annotations
 
@@ -37,14 +36,14 @@ Json: TypeAlias = Mapping[str, Any]
 Query: TypeAlias = Iterable[tuple[str, str]]
 
 DEFAULT_PORT: Final = 36789
-"""The port of DTM, whose API the coordinator speaks."""
+"""DTM's default port, since the coordinator implements DTM's API."""
 HEDGE_READ_AFTER_S: Final = 1.0
 HEDGE_CHANGE_AFTER_S: Final = 2.0
-"""How long a request may go unanswered before the next node gets it too."""
+"""How long a request may go unanswered before it is also sent to the next node."""
 READY_FOR_S: Final = 1.0
-"""How long a health check counts, so that a thousand changes do not need one each."""
+"""How long a health check stays valid, so that a thousand changes do not need one each."""
 
-_ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024
+_RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 _CHUNK_BYTES: Final = 64 * 1024
 _PAGE_SIZE: Final = 100
 """The coordinator's default for the `limit` of a search."""
@@ -53,7 +52,7 @@ _EXAMPLE: Final = f"http://127.0.0.1:{DEFAULT_PORT}"
 
 
 class RequestError(Exception):
-    """The coordinator did not carry out the request. The text is one line for the user."""
+    """The coordinator did not carry out the request. The message is one line for the user."""
 
     def __init__(self, text: str, exit_status: Exit) -> None:
         super().__init__(text)
@@ -65,15 +64,15 @@ class UnknownTransaction(RequestError):
 
 
 class _UnknownRoute(UnknownTransaction):
-    """The node's release is too old for the request. During an upgrade, another node may know it."""
+    """The node's release is too old for the request. During an upgrade, another node may support it."""
 
 
 class _RepeatRefused(RequestError):
-    """A change was refused, but perhaps only because an earlier attempt has been carried out."""
+    """A change was rejected, but perhaps only because an earlier attempt succeeded."""
 
 
 class _NoAnswer(Exception):
-    """An address did not answer. `was_sent`: it may have received the request."""
+    """An address did not respond. If `was_sent` is true, it may have received the request."""
 
     def __init__(self, text: str, *, was_sent: bool) -> None:
         super().__init__(text)
@@ -81,7 +80,7 @@ class _NoAnswer(Exception):
 
 
 class _TlsFailure(_NoAnswer):
-    """A certificate was rejected, or the address speaks no TLS."""
+    """A certificate was rejected, or the address does not speak TLS."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +89,7 @@ class _Address:
     port: int
     is_tls: bool
     token: str = field(repr=False)
-    """The password of the URL, where DTM's clients take the token."""
+    """The URL's password, which is where DTM's clients expect the token."""
     ip: str = ""
     """One of the IP addresses of `host`; "" for any."""
 
@@ -101,16 +100,16 @@ class _Address:
 class CoordinatorClient:
     """Sends requests with failover between the nodes. Threads may share it. Methods raise RequestError.
 
-    Any node answers any request, so the first answer is enough. Reads and idempotent changes are hedged. A
-    change goes first to a node that has passed a health check, and only there unless it is idempotent.
+    Any node can serve any request, so the first response suffices. Reads and idempotent changes are hedged. A
+    change is sent first to a node that passed a health check, and nowhere else unless it is idempotent.
 
-    A node that hangs may carry out its copy of a request long after another node has answered. So a change
-    that overwrites a setting does not count as idempotent: that copy would undo a later change.
+    A hung node may execute its copy of a request long after another node responded. A change that overwrites
+    a setting therefore does not count as idempotent: the late copy would undo a newer change.
     """
 
     def __init__(self, urls: str, *, token: str, timeout_s: float, tls_files: Sequence[str] = ()) -> None:
-        """Parse the URLs. `token` is for those without one, and `tls_files` are --cacert, --cert and --key.
-        Raises UsageError."""
+        """Parse the URLs. `token` is the default for URLs without one, and `tls_files` are --cacert, --cert
+        and --key. Raises UsageError."""
         parsed = (_address(number, url) for number, url in enumerate(split_list(urls), 1))
         self._addresses = self._configured = [*dict.fromkeys(parsed)]
         if not self._addresses:
@@ -123,18 +122,18 @@ class CoordinatorClient:
         """The coordinator's time in its last response. Ages computed from it are right even if the local
         clock is wrong."""
         self.ack_warning: str | None = None
-        """What to tell the user if a request has succeeded although the ack policy was not met."""
+        """The warning to show if a request succeeded without meeting the ack policy."""
 
     @property
     def address(self) -> str:
-        """The address that answered last."""
+        """The address that responded last."""
         return str(self._addresses[0])
 
     def transaction(self, gid: str, *, with_payloads: bool = False) -> Json:
         return self._request("GET", _path(gid) + "?payloads=true" * with_payloads, expects="gid")
 
     def history(self, gid: str, query: Query) -> Json:
-        """Return the history of a workflow."""
+        """Return a workflow's history."""
         return self._request("GET", f"{_path(gid)}/story?{urlencode(list(query))}", expects="steps")
 
     def transactions(self, query: Query) -> Json:
@@ -143,34 +142,34 @@ class CoordinatorClient:
         query = [*query]
         limit = int(dict(query).get("limit", _PAGE_SIZE))
         conditions = [(name, value) for name, value in query if name not in ("limit", "cursor")]
-        found: list[Json] = []
+        matches: list[Json] = []
         with Progress() as progress:
             while True:
                 page = self._request("GET", f"/v1/transactions?{urlencode(query)}", expects="transactions")
-                found += page["transactions"]
-                if len(found) >= limit or not page.get("is_short"):
-                    return {"transactions": found, "next_cursor": page["next_cursor"]}
-                query = [*conditions, ("limit", str(limit - len(found))), ("cursor", page["next_cursor"])]
-                progress.update(f"searching: {len(found)} found")
+                matches += page["transactions"]
+                if len(matches) >= limit or not page.get("is_short"):
+                    return {"transactions": matches, "next_cursor": page["next_cursor"]}
+                query = [*conditions, ("limit", str(limit - len(matches))), ("cursor", page["next_cursor"])]
+                progress.update(f"searching: {len(matches)} found")
 
     def status(self) -> Json:
         return self._request("GET", "/v1/status", expects="node")
 
     def intervene(self, gid: str, name: str, reason: str = "") -> Json:
-        """Retry, rollback or stop a transaction, and return it."""
+        """Retry, roll back or stop a transaction, and return it."""
         query = f"?{urlencode({'reason': reason})}" if reason else ""
         try:
             return self._request("POST", f"{_path(gid)}/{name}{query}", expects="gid")
         except _RepeatRefused:
             with suppress(RequestError):  # a transaction often finishes right after its retry
-                if name == "retry" and (now := self.transaction(gid))["finished"]:
-                    return now
+                if name == "retry" and (transaction := self.transaction(gid))["finished"]:
+                    return transaction
             raise
 
     def act(self, gid: str, how: str, parameters: Mapping[str, str], value: str | None = None) -> Json:
         """Repair a call of a transaction, or act on a workflow. `value` is JSON."""
         body = None if value is None else value.encode()
-        if "message" in parameters:  # with an id, it is delivered once however often it is sent
+        if "message" in parameters:  # the id deduplicates repeated sends
             parameters = {"message_id": secrets.token_hex(12), **parameters}
         path = f"{_path(gid)}/{how}?{urlencode(parameters)}"
         is_idempotent = how not in ("rerun", "redirect") or "dry_run" in parameters
@@ -179,9 +178,8 @@ class CoordinatorClient:
     def purge(self, query: Query, *, is_dry_run: bool) -> Json:
         """Purge one page of finished transactions."""
         path = f"/v1/purge?{urlencode([*query, ('dry_run', 'true')] if is_dry_run else [*query])}"
-        return self._request(
-            "POST", path, expects="purged", is_idempotent=is_dry_run
-        )  # a copy would miscount
+        # A repeated purge would miscount.
+        return self._request("POST", path, expects="purged", is_idempotent=is_dry_run)
 
     def resume(self) -> Json:
         return self._request("POST", "/v1/resume", expects="node")
@@ -200,7 +198,7 @@ class CoordinatorClient:
         return self._request("POST", path, expects="schedules", is_idempotent=False)
 
     def export(self, query: Query) -> Iterator[Json]:
-        """Yield transactions as they arrive. Raises RequestError, also if the stream breaks."""
+        """Yield transactions as they arrive. Raises RequestError, including on a broken stream."""
         with closing(self._open("GET", f"/v1/export?{urlencode(list(query))}")) as response:
             try:
                 for line in _lines(response):
@@ -226,7 +224,7 @@ class CoordinatorClient:
         return self._first_response(method, path, body, deadline, is_idempotent=is_idempotent)
 
     def _find_ready_node(self, deadline: float) -> None:
-        """Put a node first that reaches a majority. Raises RequestError if there is none."""
+        """Move a node that can reach a majority to the front. Raises RequestError if there is none."""
         self._first_response("GET", _READY, None, deadline, is_idempotent=True).close()
         self._ready_until_s = time.monotonic() + READY_FOR_S
 
@@ -257,7 +255,7 @@ class CoordinatorClient:
                     return self._accept(address, attempt.result(), method)
                 except _NoAnswer as error:
                     failures[address] = error
-                    if error.was_sent:  # a wrong address fails at once
+                    if error.was_sent:  # a wrong address fails immediately
                         retriable.add(address)
                         if is_change:
                             ambiguous.append(_outcome_unknown(f"{address}: {error}"))
@@ -279,7 +277,7 @@ class CoordinatorClient:
         raise next(iter(ambiguous), refusal) or _unreachable(failures)
 
     def _accept(self, address: _Address, response: HTTPResponse, method: str) -> HTTPResponse:
-        """Return a 200 response, or raise RequestError. The node that sent it gets the next request first."""
+        """Return a 200 response, or raise RequestError. The next request tries the same node first."""
         self._addresses = [address, *(other for other in self._addresses if other != address)]
         self.now = _date(response)
         if response.status != 200:
@@ -292,7 +290,7 @@ class CoordinatorClient:
         self, address: _Address, method: str, path: str, body: bytes | None, timeout_s: float
     ) -> HTTPResponse:
         connection = HTTPConnection(address.host, address.port)
-        connection.default_port = 443 if address.is_tls else 80  # which the Host header leaves out
+        connection.default_port = 443 if address.is_tls else 80  # omitted from the Host header
         token = address.token or self._token
         headers = {"Connection": "close", "Prefer": "short-pages"}
         headers |= {"Authorization": f"Bearer {token}"} if token else {}
@@ -310,37 +308,37 @@ class CoordinatorClient:
                 raise _no_answer(error, self._timeout_s, was_sent=True) from None
 
     def _connect(self, address: _Address, timeout_s: float) -> socket.socket:
-        connected = socket.create_connection((address.ip or address.host, address.port), timeout_s)
-        connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock = socket.create_connection((address.ip or address.host, address.port), timeout_s)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if self._tls and address.is_tls:
-            return self._tls.context().wrap_socket(connected, server_hostname=address.host)
-        return connected
+            return self._tls.context().wrap_socket(sock, server_hostname=address.host)
+        return sock
 
     def _refusal(self, response: HTTPResponse, method: str) -> RequestError:
-        """Return the error that an answer other than 200 means for the caller."""
-        answer = self._read(response, method, expects="error")
-        text = short(str(answer["error"]))
+        """Convert a non-200 response to the caller's error."""
+        payload = self._read(response, method, expects="error")
+        text = short(str(payload["error"]))
         if response.status == 401:
             hint = "--token-file or QUORUMLOG_COORDINATOR_TOKEN gives a token"
             return RequestError(f"refused: {text} ({hint})", Exit.REFUSED)
         if (response.status, text) == (404, "404: Not Found"):
-            why = f"the release of {self.address} does not have this feature: upgrade the nodes"
-            return _UnknownRoute(f"refused: {why}", Exit.REFUSED)
+            reason = f"the release of {self.address} does not have this feature: upgrade the nodes"
+            return _UnknownRoute(f"refused: {reason}", Exit.REFUSED)
         if response.status == 404:
             return UnknownTransaction(f"refused: {text}", Exit.REFUSED)
-        if answer.get("applied") == "unknown":
+        if payload.get("applied") == "unknown":
             return _outcome_unknown(text)
-        if answer.get("applied") == "yes":
+        if payload.get("applied") == "yes":
             if unmet := _unmet_policy(response):
                 return RequestError(unmet, Exit.UNMET)
             return RequestError(f"done, but: {text}", Exit.AFTERWARDS)
-        if answer.get("retry"):
+        if payload.get("retry"):
             return RequestError(f"unavailable, nothing was changed: {text}", Exit.UNAVAILABLE)
         return RequestError(f"refused: {text}", Exit.REFUSED)
 
     def _read(self, response: HTTPResponse, method: str, *, expects: str) -> Json:
         try:
-            body = response.read(_ANSWER_BYTES_MAX)
+            body = response.read(_RESPONSE_BYTES_MAX)
         except (OSError, HTTPException) as error:
             text = f"the answer of {self.address} broke off: {_reason(error)}"
             raise (
@@ -350,24 +348,24 @@ class CoordinatorClient:
 
     def _parsed(self, body: bytes, *, expects: str) -> Json:
         try:
-            answer = json.loads(body)
+            payload = json.loads(body)
         except ValueError:
-            answer = None
-        if not isinstance(answer, dict) or expects not in answer:
+            payload = None
+        if not isinstance(payload, dict) or expects not in payload:
             raise _no_coordinator(self._addresses[0])
-        return answer
+        return payload
 
 
 def _lines(response: HTTPResponse) -> Iterator[bytes]:
     """Yield lines as they arrive. HTTPResponse.readline() would treat a broken stream as a complete one."""
-    rest = b""
-    while piece := response.read1(_CHUNK_BYTES):
-        *lines, rest = (rest + piece).split(b"\n")
+    partial_line = b""
+    while chunk := response.read1(_CHUNK_BYTES):
+        *lines, partial_line = (partial_line + chunk).split(b"\n")
         yield from lines
-        if len(rest) > _ANSWER_BYTES_MAX:
+        if len(partial_line) > _RESPONSE_BYTES_MAX:
             break
-    if rest:
-        yield rest
+    if partial_line:
+        yield partial_line
 
 
 def _path(gid: str) -> str:
@@ -389,12 +387,12 @@ def _address(number: int, url: str) -> _Address:
 
 
 def _resolve(address: _Address) -> list[_Address]:
-    """Return an address for each IP address of a name, since it may stand for several nodes."""
+    """Return an address for each IP address of a name, since the name may resolve to several nodes."""
     try:
-        found = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
+        entries = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
     except OSError as error:
         raise _unreachable({address: _no_answer(error, 0, was_sent=False)}) from None
-    ips = (socket.getnameinfo(entry[4], socket.NI_NUMERICHOST)[0] for entry in found)
+    ips = (socket.getnameinfo(entry[4], socket.NI_NUMERICHOST)[0] for entry in entries)
     return [replace(address, ip=ip) for ip in dict.fromkeys(ips)]
 
 
@@ -408,7 +406,7 @@ def _client_tls(paths: Sequence[str]) -> ClientTls:
 
 
 def _unmet_policy(response: HTTPResponse) -> str | None:
-    """Describe the ack policy if a response says that it was not met; otherwise return ""."""
+    """Return a warning if the response reports an unmet ack policy, or else None."""
     if response.headers.get("quorumlog-ack-met", "yes") == "yes":
         return None
     from kvstore.client.acks import report_from  # imported late: it loads the store's client

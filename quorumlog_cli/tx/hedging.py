@@ -1,4 +1,4 @@
-"""Hedged requests: if one node is slow to answer, the next one is asked too, and either may answer first."""
+"""Hedged requests: if a node is slow, the request is also sent to the next, and either may respond first."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Node = TypeVar("Node")
 BACKOFF_S: Final = (0.1, 0.4, 1.0)
 """The delay before each retry at the same node."""
 RESEND_AFTER_SHARE: Final = 0.5
-"""The share of the timeout after which a silent node gets the request again, on a new connection."""
+"""The fraction of the timeout after which the request is resent to a silent node, on a new connection."""
 
 
 def hedged(
@@ -26,13 +26,13 @@ def hedged(
     deadline: float,
     should_retry: Callable[[Node], bool],
 ) -> Generator[tuple[Node, Future[HTTPResponse]]]:
-    """Yield each attempt when it ends. Close the generator once a response is good enough.
+    """Yield each attempt when it completes. Close the generator once a response is good enough.
 
-    The next node is tried when the caller asks for more, or after `delay_s`. A node is tried again if it
-    stays silent, or if `should_retry` says so after its attempt was yielded. If `delay_s` is None, each node
-    gets one attempt, and they never overlap.
+    The next node is tried when the caller asks for more, or after `delay_s`. A node is retried if it stays
+    silent, or if `should_retry` returns true after its attempt was yielded. If `delay_s` is None, each node
+    gets one attempt, and attempts never overlap.
 
-    Only the first attempt may begin after the deadline. `send` runs in a daemon thread, and must have a
+    Only the first attempt may start after the deadline. `send` runs in a daemon thread, and must have a
     timeout.
     """
     retries_max = 0 if delay_s is None else len(BACKOFF_S)
@@ -46,37 +46,37 @@ def hedged(
             node = nodes[len(counts)]
             due[node] = min(due[node], monotonic() + after_s)
 
-    def begin(node: Node) -> None:
-        pending[_begin(send, node)] = node
+    def start(node: Node) -> None:
+        pending[_start_attempt(send, node)] = node
         counts[node] += 1
         due[node] = monotonic() + resend_after_s if counts[node] <= retries_max else inf
         schedule_next_node(inf if delay_s is None else delay_s)
 
-    begin(nodes[0])
+    start(nodes[0])
     try:
         while True:
             node, now = min(due, key=due.__getitem__), monotonic()
             wait_s = max(due[node] - now, 0) if max(due[node], now) < deadline else None
-            if ended := wait(pending, wait_s, FIRST_COMPLETED).done:
-                attempt = ended.pop()
+            if completed := wait(pending, wait_s, FIRST_COMPLETED).done:
+                attempt = completed.pop()
                 node = pending.pop(attempt)
                 yield node, attempt
                 is_retried = counts[node] <= retries_max and should_retry(node)
                 due[node] = monotonic() + BACKOFF_S[counts[node] - 1] if is_retried else inf
-                if len(counts) < len(nodes):  # an untried node gets its turn first
+                if len(counts) < len(nodes):  # untried nodes go first
                     due[node] += delay_s or 0
                 schedule_next_node(0)
             elif wait_s is None:
                 return
             else:
-                sleep(0 if pending else wait_s)  # without attempts, `wait` has returned at once
-                begin(node)
+                sleep(0 if pending else wait_s)  # with nothing pending, `wait` returned immediately
+                start(node)
     finally:
         for attempt in pending:
             attempt.add_done_callback(_discard)
 
 
-def _begin(send: Callable[[Node], HTTPResponse], node: Node) -> Future[HTTPResponse]:
+def _start_attempt(send: Callable[[Node], HTTPResponse], node: Node) -> Future[HTTPResponse]:
     attempt: Future[HTTPResponse] = Future()
 
     def run() -> None:

@@ -1,8 +1,7 @@
-"""Renders transactions and participants as text: their status, what happens next and when, and who has to
-act.
+"""Renders transactions and participants as text: their status, the next event, and who has to act.
 
 These are pure functions of the coordinator's JSON and its time. The coordinator provides the wording, in the
-field `explanation`. A member of the previous release sends none, and then only the other fields are shown.
+`explanation` field. Members on the previous release omit it, in which case only the other fields are shown.
 """
 
 from __future__ import annotations
@@ -57,7 +56,7 @@ def _remark(transaction: Json, now: datetime) -> str:
         ended = f"ended {ago(parse_time(transaction['finished']), now)}"
         parts = [": ".join(filter(None, (ended, short(transaction["rollback_reason"]))))]
     elif transaction["attention"]:
-        return printable(transaction["attention"])  # it ends with what to do
+        return printable(transaction["attention"])  # it already ends with advice
     else:
         parts = [
             _blocker(transaction, now) or _explanation_field(transaction, "failure"),
@@ -69,8 +68,8 @@ def _remark(transaction: Json, now: datetime) -> str:
 
 
 def describe(transaction: Json, now: datetime, *, is_one_step: bool = False) -> Iterator[str]:
-    """Describe the whole transaction, beginning with what matters now. A workflow may have the field `story`,
-    perhaps of only one step."""
+    """Describe the whole transaction, most urgent information first. A workflow may have a `story` field,
+    possibly limited to one step."""
     yield f"{printable(transaction['gid'])} ({printable(transaction['type'])})"
     yield ""
     yield from columns([(f"  {label}", text) for label, text in _summary(transaction, now) if text])
@@ -97,12 +96,12 @@ def describe(transaction: Json, now: datetime, *, is_one_step: bool = False) -> 
 
 
 def _summary(transaction: Json, now: datetime) -> Iterator[tuple[str, str]]:
-    """Yield labels with their texts, some of which are empty."""
+    """Yield (label, text) pairs. Some texts are empty."""
     yield "status", describe_state(transaction)
     if "explanation" not in transaction:
         yield "note", UNEXPLAINED
     if transaction["attention"]:
-        yield "attention", printable(transaction["attention"])  # it ends with what to do
+        yield "attention", printable(transaction["attention"])  # it already ends with advice
     else:
         yield "failure", _explanation_field(transaction, "failure")
     if participant := transaction.get("waits_for"):
@@ -136,7 +135,7 @@ def _summary(transaction: Json, now: datetime) -> Iterator[tuple[str, str]]:
 
 
 def _locks(runs_in: Json) -> Iterator[tuple[str, str]]:
-    """Describe which keys a workflow holds or waits for, and who waits for it."""
+    """Describe the locks that a workflow holds or waits for, and the workflows that it blocks."""
     if runs_in.get("locks"):
         yield "wants lock" if runs_in["blocked_by"] else "holds lock", _listed(runs_in["locks"])
     if runs_in.get("blocks"):
@@ -152,13 +151,13 @@ def describe_state(transaction: Json) -> str:
 
 
 def next_event(transaction: Json, now: datetime) -> str:
-    """Describe what the coordinator does next, and when; "" if it has not explained that."""
+    """Describe what the coordinator does next, and when; "" if it gave no explanation."""
     time = _explanation_field(transaction, "next_time")
     return _explanation_field(transaction, "next") + (time and f" {until(parse_time(time), now)}")
 
 
 def _blocker(transaction: Json, now: datetime) -> str | None:
-    """Describe for which participant a transaction waits, and why; None if it waits for none."""
+    """Describe the participant that blocks a transaction, and why; None if there is none."""
     participant = transaction.get("waits_for")
     if not participant:
         return None
@@ -180,14 +179,14 @@ def _steps(transaction: Json) -> Iterator[Row]:
 def timeline(transaction: Json, now: datetime) -> Iterator[str]:
     """List every attempt, and which node took over."""
     rows = list(timeline_rows(transaction, now))
-    is_workflow = transaction["type"] == "workflow"  # a worker reports a step only once it has ended
-    none = "No step has ended yet." if is_workflow else "Nothing has been called yet."
-    none = _NO_RECORDS if has_ended(transaction) else none
-    yield from columns([TIMELINE_HEADER, *rows]) if rows else [none]
+    is_workflow = transaction["type"] == "workflow"  # a worker reports a step only after it completes
+    placeholder = "No step has ended yet." if is_workflow else "Nothing has been called yet."
+    placeholder = _NO_RECORDS if has_ended(transaction) else placeholder
+    yield from columns([TIMELINE_HEADER, *rows]) if rows else [placeholder]
 
 
 def timeline_rows(transaction: Json, now: datetime) -> Iterator[Row]:
-    """Yield a row for each attempt. A remark between them is a row with one cell."""
+    """Yield a row for each attempt. Notes between attempts are single-cell rows."""
     running = sum(call["running"] for call in transaction["calls"])
     day, node, number = now.date(), None, 0
     for entry in transaction["timeline"]:
@@ -223,7 +222,7 @@ def _timeline_row(entry: Json, started: datetime) -> Row:
 
 
 def retry_effect(transaction: Json) -> str:
-    """Describe in a few words what a retry does."""
+    """Summarize the effect of a retry."""
     return "failed calls are retried now"
 
 
@@ -242,9 +241,9 @@ def retry_warning(transaction: Json) -> Iterator[str]:
 
 
 def rollback_effect(transaction: Json) -> str:
-    """Describe in a few words what a rollback does."""
-    each = {"tcc": "reservation is cancelled", "xa": "database rolls back"}
-    return f"rolled back: every {each.get(transaction['type'], 'step that was called is compensated')}"
+    """Summarize the effect of a rollback."""
+    effects = {"tcc": "reservation is cancelled", "xa": "database rolls back"}
+    return f"rolled back: every {effects.get(transaction['type'], 'step that was called is compensated')}"
 
 
 def rollback_warning(transaction: Json) -> Iterator[str]:
@@ -254,19 +253,19 @@ def rollback_warning(transaction: Json) -> Iterator[str]:
         return
     if steps := transaction["explanation"]["compensations"]:
         yield "These compensations are called:"
-        none = "none: this step has no compensation"
-        yield from columns([(f"  {printable(step['name'])}", short(step["url"]) or none) for step in steps])
+        no_url = "none: this step has no compensation"
+        yield from columns([(f"  {printable(step['name'])}", short(step["url"]) or no_url) for step in steps])
     else:
         yield "There is nothing to compensate so far."
 
 
 def stop_effect(transaction: Json) -> str:
-    """Describe in a few words what a stop does."""
+    """Summarize the effect of a stop."""
     return "stopped: nothing more is called, and nothing is compensated"
 
 
 def stop_warning(transaction: Json) -> Iterator[str]:
-    """Explain the consequences of ending an unfinished transaction by force."""
+    """Explain the consequences of forcibly stopping an unfinished transaction."""
     yield f"{short(transaction['gid'])} will be stopped. Nothing more is called, and nothing compensated."
     if "explanation" not in transaction:
         yield "What was done stays as it is, and somebody has to clean it up by hand."
@@ -333,16 +332,16 @@ def _split(participant: str) -> tuple[str, str]:
         return participant.removesuffix(method), method
     if grpc_calls.URL.fullmatch(participant):  # etcd:///NAME has a slash, but no path
         return participant, ""
-    scheme, _, rest = participant.partition("://")
-    host, slash, path = rest.partition("/")
+    scheme, _, location = participant.partition("://")
+    host, slash, path = location.partition("/")
     return f"{scheme}://{host}", slash + path
 
 
 def _problem(participant: Json, now: datetime) -> str | None:
-    """Describe what is wrong with a participant; None if nothing is."""
+    """Describe a participant's problem; None if it is healthy."""
     if participant.get("failing_since"):
-        again = until(parse_time(participant["paused_until"]), now)
-        return f"{why_blocked(participant, now)}; next probe {again}"
+        next_probe = until(parse_time(participant["paused_until"]), now)
+        return f"{why_blocked(participant, now)}; next probe {next_probe}"
     if not participant["is_open"]:  # the field means "open for calls"
         return "circuit breaker open"
     return "at its concurrency limit" if participant["running"] >= participant["limit"] else None

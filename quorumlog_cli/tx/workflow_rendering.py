@@ -19,10 +19,10 @@ from quorumlog_cli.tx.client import Json
 
 _STEPS_HEADER: Final = ("STEP", "NAME", "STATE", "BEGUN", "TOOK", "ATTEMPTS", "RESULT")
 _LISTED_MAX: Final = 10
-"""Waits, children and messages in the summary."""
+"""The maximum number of waits, children or messages that the summary lists."""
 _CELL_CHARACTERS_MAX: Final = 80
 _FAILING_SHOWN_MAX: Final = 3
-"""Steps whose failures are printed. `--step` prints those of any other."""
+"""The maximum number of steps whose failures are printed. `--step` shows any other step's failures."""
 _FUNCTION_STEP_TYPES: Final = ("step", "transaction", "undo")
 """The types of steps that are named after a function."""
 _START_OF_MEMBER: Final = re.compile(r"[^\s,:]")
@@ -60,7 +60,7 @@ def _listed(label: str, texts: Sequence[str], total: int) -> Iterator[tuple[str,
 
 
 def format_arguments(arguments: str | None) -> str:
-    """Return `[[1], {"a": 2}]` as `1, a=2`. The arguments of DTM's clients may be any text."""
+    """Return `[[1], {"a": 2}]` as `1, a=2`. DTM's clients may pass arbitrary text."""
     text = arguments or "[[], {}]"
     with suppress(ValueError, RecursionError):
         match json.loads(text):
@@ -72,12 +72,12 @@ def format_arguments(arguments: str | None) -> str:
 
 
 def _members(text: str) -> list[str]:
-    """Split a JSON array into its values, or an object into names and values. Each stays as it is written,
+    """Split a JSON array into its values, or an object into names and values. Each is kept verbatim,
     since parsing would round long numbers."""
     decoder, members, end = json.JSONDecoder(), [], 1
-    while found := _START_OF_MEMBER.search(text, end, len(text) - 1):
-        _, end = decoder.raw_decode(text, found.start())
-        members.append(text[found.start() : end])
+    while match := _START_OF_MEMBER.search(text, end, len(text) - 1):
+        _, end = decoder.raw_decode(text, match.start())
+        members.append(text[match.start() : end])
     return members
 
 
@@ -112,8 +112,8 @@ def _link(link: Json) -> str:
     summary = [link["function"], link.get("shown_status", link["status"])]
     if link["status"] == "failed" and link.get("may_be_committed"):
         summary.append("some work may be committed")
-    known = ", ".join(map(printable, filter(None, summary)))
-    return printable(link["gid"]) + (known and f" ({known})")
+    details = ", ".join(map(printable, filter(None, summary)))
+    return printable(link["gid"]) + (details and f" ({details})")
 
 
 def steps(history: Json, now: datetime) -> Iterator[str]:
@@ -138,7 +138,7 @@ def steps(history: Json, now: datetime) -> Iterator[str]:
 
 
 def step_details(history: Json, now: datetime) -> Iterator[str]:
-    """Describe a step and its compensation, with nothing left out."""
+    """Describe a step and its compensation, in full."""
     yield from columns([_STEPS_HEADER[:-1], *(_row(step, now)[:-1] for step in history["steps"])])
     for step in history["steps"]:
         for label in ("result", "reason", "undo", "child", "worker"):
@@ -183,7 +183,7 @@ def _failures_of(step: Json, now: datetime) -> Iterator[str]:
 
 
 def _failures(failures: Sequence[Json], now: datetime) -> Iterator[str]:
-    """List failed attempts. Consecutive ones with the same traceback share it."""
+    """List failed attempts. Consecutive identical tracebacks are printed once."""
     number = 0
     for traceback, group in groupby(failures, key=lambda failure: failure["traceback"]):
         rows: list[Sequence[str]] = []

@@ -1,1 +1,1 @@
-"""`quorumlog tx`: shows distributed transactions to operators, and lets them intervene."""
+"""`quorumlog tx`: lets operators inspect distributed transactions and intervene."""

@@ -1,6 +1,6 @@
 """tx send, done, rerun, release and accept: interventions whose effect depends on each workflow's journal.
 
-So the coordinator is asked for a dry run of each, before the command lists them and asks for confirmation.
+The command therefore requests a dry run for each workflow before it lists them and asks for confirmation.
 """
 
 from __future__ import annotations
@@ -31,8 +31,7 @@ def _warning(workflow: Json) -> Iterator[str]:
 
 
 def _unless_restored(workflow: Json) -> Json:
-    """Refuse a workflow that is held after a restore: a filter meant for a deploy must not repeat its
-    work."""
+    """Reject a workflow held after a restore, so that a filter meant for a deploy cannot repeat its work."""
     if not (workflow["attention"] or "").startswith((OTHER_STEP, OTHER_END)):
         return workflow
     return {**workflow, "refusal": "it could repeat or undo work from before a restore. Accept it by its id"}
@@ -60,38 +59,38 @@ class WorkflowInterventionRun(InterventionRun):
         if args.type not in (None, "workflow"):
             raise UsageError("filters select only workflows here")
 
-    def _request(self, gid: str, **more: str) -> Json:
-        return self._client.act(gid, self._intervention.name, self._parameters | more, self._value)
+    def _request(self, gid: str, **extra: str) -> Json:
+        return self._client.act(gid, self._intervention.name, self._parameters | extra, self._value)
 
     def _search(self, query: dict[str, str]) -> list[Json]:
-        found = self._with_effects(super()._search(query | {"type": "workflow"}))
-        return [*map(_unless_restored, found)] if self._intervention.name == "accept" else found
+        workflows = self._with_effects(super()._search(query | {"type": "workflow"}))
+        return [*map(_unless_restored, workflows)] if self._intervention.name == "accept" else workflows
 
     def _named(self, gids: Sequence[str]) -> list[Json]:
         return self._with_effects(super()._named(gids))
 
-    def _with_effects(self, found: list[Json]) -> list[Json]:
-        """Add each workflow's effects, or why the coordinator would refuse. Raises RequestError."""
-        existing = {each["gid"]: dict(each) for each in found if each["status"]}
+    def _with_effects(self, workflows: list[Json]) -> list[Json]:
+        """Add each workflow's effects, or the coordinator's reason to reject it. Raises RequestError."""
+        existing = {each["gid"]: dict(each) for each in workflows if each["status"]}
         dry_runs = concurrently(lambda gid: self._request(gid, dry_run="true"), [*existing])
         with Progress() as progress, closing(dry_runs):
-            for number, (gid, answer) in enumerate(dry_runs, 1):
+            for number, (gid, response) in enumerate(dry_runs, 1):
                 progress.update(f"{number} of {len(existing)} checked")
-                if not isinstance(answer, RequestError):
-                    existing[gid]["effects"] = answer["effects"]
-                elif answer.exit_status is Exit.REFUSED:
-                    existing[gid]["refusal"] = self._without_id(answer, gid).removeprefix("refused: ")
+                if not isinstance(response, RequestError):
+                    existing[gid]["effects"] = response["effects"]
+                elif response.exit_status is Exit.REFUSED:
+                    existing[gid]["refusal"] = self._without_id(response, gid).removeprefix("refused: ")
                 else:
                     raise RequestError(
-                        f"a dry run has failed, so nothing was done: {answer}", Exit.UNAVAILABLE
+                        f"a dry run has failed, so nothing was done: {response}", Exit.UNAVAILABLE
                     )
-        return [existing.get(each["gid"], each) for each in found]
+        return [existing.get(each["gid"], each) for each in workflows]
 
     def _skip_reason(self, transaction: Json) -> str | None:
         return transaction.get("refusal") or super()._skip_reason(transaction)
 
-    def _announcement(self, found: Sequence[Json]) -> Iterator[str]:
-        return self._intervention.warning(found[0]) if len(found) == 1 else self._in_groups(found)
+    def _announcement(self, workflows: Sequence[Json]) -> Iterator[str]:
+        return self._intervention.warning(workflows[0]) if len(workflows) == 1 else self._in_groups(workflows)
 
-    def _describe(self, now: Json) -> str:
+    def _describe(self, transaction: Json) -> str:
         return self._intervention.result

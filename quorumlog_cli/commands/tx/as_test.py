@@ -1,6 +1,6 @@
 """Exports a transaction as a Python test, which reruns it under injected faults (`quorumlog.testing`).
 
-The test makes the same calls with the same values. A transaction for which it could not is refused.
+The test makes the same calls with the same values. Transactions that it cannot reproduce are rejected.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from quorumlog._protocol.redaction import MASK
 
 Json = Mapping[str, Any]
 
-_OWN_NAMES: Final = ("testing", "SERVICES", "fresh", "check", "test_it")
-"""The names that the test defines, which would hide a workflow of the same name."""
+_RESERVED_NAMES: Final = ("testing", "SERVICES", "fresh", "check", "test_it")
+"""The names that the test defines, which would shadow a workflow of the same name."""
 
 
 class NotTestable(Exception):
@@ -38,11 +38,11 @@ def as_test(transaction: Json) -> Iterator[str]:
 
 def _workflow_test(workflow: Json) -> Iterator[str]:
     service, function, positional = _call(workflow)
-    name = "workflow" if function in _OWN_NAMES else function
+    name = "workflow" if function in _RESERVED_NAMES else function
     imported = function if name == function else f"{function} as {name}"
-    yield from _head(workflow, "testing")
+    yield from _header(workflow, "testing")
     yield f"from {service if _is_name(service) else 'service'} import {imported}  # or wherever it is"
-    yield from ("", *_parts())
+    yield from ("", *_boilerplate())
     arguments = [name, *map(repr, positional), "fresh=fresh", "check=check", "services=SERVICES"]
     for option, value in _received(workflow).items():
         yield f"    {option} = {value}  # replace each ... with the value that it received"
@@ -51,8 +51,8 @@ def _workflow_test(workflow: Json) -> Iterator[str]:
 
 
 def _received(workflow: Json) -> dict[str, str]:
-    """Return code for the `events` and `messages` that a workflow has received. Their values are not in the
-    export, so the test fails until they are filled in, instead of taking another path."""
+    """Return code for the `events` and `messages` that a workflow received. The export omits their values, so
+    the test fails until they are filled in, rather than taking a different path."""
     names = {call["branch"]: call["url"] for call in workflow["calls"] if call["op"] == "action"}
     waits = [(each["detail"], names.get(each["branch"])) for each in workflow["timeline"]]
     events = {name: "..." for kind, name in waits if kind == "event"}
@@ -68,8 +68,8 @@ def _received(workflow: Json) -> dict[str, str]:
 def _saga_test(saga: Json) -> Iterator[str]:
     if feature := _untestable_feature(saga):
         raise NotTestable(f"{saga['gid']} {feature}, which `testing.everywhere` does not simulate")
-    yield from _head(saga, "Saga, testing")
-    yield from (*_parts(), "    saga = Saga()")
+    yield from _header(saga, "Saga, testing")
+    yield from (*_boilerplate(), "    saga = Saga()")
     for branch, calls in _branches(saga).items():
         action, undo = calls["action"]["url"], calls.get("compensate", {}).get("url", "")
         compensate = f", compensate={undo!r}" if undo else ""
@@ -79,12 +79,12 @@ def _saga_test(saga: Json) -> Iterator[str]:
 
 
 def _untestable_feature(saga: Json) -> str | None:
-    """Return what a saga does that its test would not; None if nothing."""
+    """Describe a feature of the saga that the test cannot reproduce; None if there is none."""
     if not saga["calls"]:
         raise NotTestable(f"the steps of {saga['gid']} are no longer kept")
     try:
         options = json.loads(saga.get("custom_data") or "{}")
-    except ValueError:  # the coordinator also takes a byte order mark
+    except ValueError:  # the coordinator also accepts a byte order mark
         raise NotTestable(f"the custom_data of {saga['gid']} is not JSON") from None
     features = {
         "has follow-up calls (`then`)": any(call["op"] == "then" for call in saga["calls"]),
@@ -100,20 +100,20 @@ def _untestable_feature(saga: Json) -> str | None:
     return next((feature for feature, is_used in features.items() if is_used), None)
 
 
-def _head(transaction: Json, names: str) -> Iterator[str]:
+def _header(transaction: Json, names: str) -> Iterator[str]:
     """Yield the timeline as comments, and the import. User data is quoted, so it can never become code."""
-    # This line comes first: a comment in its place could declare an encoding in which quotes are not quotes.
+    # This line comes first: a comment here could declare a source encoding that defeats the quoting.
     yield '"""Runs an exported transaction under injected faults."""'
     yield f"# {transaction['gid']!r}: {transaction['status']} {transaction['rollback_reason']!r}"
-    called = {f"{call['branch']}/{call['op']}": call["url"] for call in transaction["calls"]}
+    urls = {f"{call['branch']}/{call['op']}": call["url"] for call in transaction["calls"]}
     for attempt in transaction["timeline"]:
-        where = f"{attempt['branch']}/{attempt['op']}" if attempt["branch"] else attempt["op"]
-        what = f"{where} {called.get(where, '')}".strip()
-        yield f"#   {attempt['started']} {what!r}: {attempt['result']} {attempt['detail']!r}"
+        step = f"{attempt['branch']}/{attempt['op']}" if attempt["branch"] else attempt["op"]
+        label = f"{step} {urls.get(step, '')}".strip()
+        yield f"#   {attempt['started']} {label!r}: {attempt['result']} {attempt['detail']!r}"
     yield from ("", f"from quorumlog import {names}", "")
 
 
-def _parts() -> Iterator[str]:
+def _boilerplate() -> Iterator[str]:
     yield "SERVICES = {}  # by URL: functools.partial(answer_call, connect, work)"
     yield from ("", "")
     yield "def fresh():"
@@ -126,22 +126,22 @@ def _parts() -> Iterator[str]:
 
 
 def _branches(transaction: Json) -> dict[str, dict[str, Json]]:
-    found: dict[str, dict[str, Json]] = {}
+    branches: dict[str, dict[str, Json]] = {}
     for call in transaction["calls"]:
-        found.setdefault(call["branch"], {})[call["op"]] = call
-    return dict(sorted(found.items()))
+        branches.setdefault(call["branch"], {})[call["op"]] = call
+    return dict(sorted(branches.items()))
 
 
 def _call(workflow: Json) -> tuple[str, str, list[Any]]:
     """Return the service, the function and the arguments of a workflow. Raises NotTestable."""
     try:
-        known = json.loads(workflow["custom_data"])
-        service, function = known["service"], known["name"]
-        [*positional], named = _exact(known["arguments"], f"the arguments of {workflow['gid']}")
+        data = json.loads(workflow["custom_data"])
+        service, function = data["service"], data["name"]
+        [*positional], keywords = _parse_exact(data["arguments"], f"the arguments of {workflow['gid']}")
     except (ValueError, TypeError, KeyError, ArithmeticError, RecursionError):
-        why = "was not started by the Python library, or its arguments are hidden or no longer kept"
-        raise NotTestable(f"{workflow['gid']} {why}") from None
-    if named:
+        reason = "was not started by the Python library, or its arguments are hidden or no longer kept"
+        raise NotTestable(f"{workflow['gid']} {reason}") from None
+    if keywords:
         raise NotTestable(f"{workflow['gid']} was started with keyword arguments")
     if not _is_name(function):
         raise NotTestable(f"the function of {workflow['gid']} has a name that is not valid in Python")
@@ -150,7 +150,7 @@ def _call(workflow: Json) -> tuple[str, str, list[Any]]:
 
 def _payload(call: Json, branch: str) -> Any:
     try:
-        payload = _exact(call["payload"] or "null", f"the payload of step {branch}")
+        payload = _parse_exact(call["payload"] or "null", f"the payload of step {branch}")
     except (ValueError, ArithmeticError, RecursionError):
         raise NotTestable(f"the payload of step {branch} is not JSON") from None
     if payload is None:
@@ -158,18 +158,18 @@ def _payload(call: Json, branch: str) -> Any:
     return payload
 
 
-def _exact(text: str, what: str) -> Any:
-    """Parse JSON. Raises NotTestable if a Python literal would round one of its numbers, and ValueError."""
+def _parse_exact(text: str, description: str) -> Any:
+    """Parse JSON. Raises ValueError, or NotTestable if a Python literal would round one of its numbers."""
 
     def number(digits: str) -> float:
         value = float(digits)
         if not Decimal(digits).is_finite() or Decimal(repr(value)) != Decimal(digits):
-            raise NotTestable(f"a number in {what} does not fit into a float")
+            raise NotTestable(f"a number in {description} does not fit into a float")
         return value
 
     return json.loads(text, parse_float=number, parse_constant=number)
 
 
 def _is_name(text: object) -> bool:
-    """Return whether a text may appear in the test without quotes."""
+    """Return whether `text` may appear in the test without quotes."""
     return isinstance(text, str) and text.isidentifier() and not iskeyword(text)

@@ -1,4 +1,4 @@
-"""tx: shows distributed transactions to operators, and lets them intervene."""
+"""tx: lets operators inspect distributed transactions and intervene."""
 
 from __future__ import annotations
 
@@ -383,7 +383,7 @@ def _add_repairs(commands: Any) -> None:
             "step", metavar="STEP", help="the call, as `tx show` names it: e.g. 02/action"
         )
         if name == "done":
-            gid.required = step.required = False  # with nargs="?", no option could stand between the two
+            gid.required = step.required = False  # with nargs="?", no option could appear between the two
             options.add_value(parser, "--result", "for a workflow: the result of the step")
             options.add_confirmation(parser)
             options.add_filters(parser, with_ids=False)
@@ -444,9 +444,9 @@ def _add_census(commands: Any) -> None:
 
 
 def _command(
-    commands: Any, name: str, run_it: Any, summary: str, description: str, examples: str
+    commands: Any, name: str, run: Any, summary: str, description: str, examples: str
 ) -> argparse.ArgumentParser:
-    parser = add_command(commands, f"tx {name}", run_it, summary, description, examples, asks_endpoints=False)
+    parser = add_command(commands, f"tx {name}", run, summary, description, examples, asks_endpoints=False)
     options.add_coordinator_options(parser)
     return parser
 
@@ -474,14 +474,14 @@ def run_list(args: argparse.Namespace, client: CoordinatorClient, output: Output
         for row in rows:
             output.line(", ".join(row))
     output.flush()
-    has_both = 0 < len(args.gids) < len(options.filters(args))
+    has_ids_and_filters = 0 < len(args.gids) < len(options.filters(args))
     if any("explanation" not in transaction for transaction in page["transactions"]):
-        ignored = ". With ids, it ignores the filters" if has_both else ""
+        ignored = ". With ids, it ignores the filters" if has_ids_and_filters else ""
         complain("quorumlog tx list", rendering.UNEXPLAINED + ignored)
     missing = set(args.gids) - {transaction["gid"] for transaction in page["transactions"]}
     if missing and not page["next_cursor"]:
-        why = "not found, or not matched by the filters" if has_both else "not found"
-        complain("quorumlog tx list", f"{why}: {', '.join(sorted(missing))}")
+        reason = "not found, or not matched by the filters" if has_ids_and_filters else "not found"
+        complain("quorumlog tx list", f"{reason}: {', '.join(sorted(missing))}")
     if page["next_cursor"]:
         complain("quorumlog tx list", f"there are more: continue with --cursor {page['next_cursor']}")
 
@@ -515,19 +515,19 @@ def run_timeline(args: argparse.Namespace, client: CoordinatorClient, output: Ou
 
 
 def run_lint(args: argparse.Namespace) -> Exit:
-    found = {path: _lint(path) for path in args.files}
+    problems = {path: _lint(path) for path in args.files}
 
     def show(output: Output) -> None:
         if output.is_json:
-            output.json(found)
+            output.json(problems)
         else:
-            output.text_lines(f"{path}: {problem}" for path in found for problem in found[path])
+            output.text_lines(f"{path}: {problem}" for path in problems for problem in problems[path])
 
-    return print_locally(args, show) or (Exit.REFUSED if any(found.values()) else Exit.OK)
+    return print_locally(args, show) or (Exit.REFUSED if any(problems.values()) else Exit.OK)
 
 
 def _lint(path: str) -> list[str]:
-    """Return what is wrong with the request in a file, and what may go wrong later."""
+    """Return the errors and warnings for the request in a file."""
     from coordinator.api.lint import lint
 
     try:
@@ -539,23 +539,23 @@ def _lint(path: str) -> list[str]:
 
 @_with_coordinator
 def run_intervention(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> Exit:
-    """Run retry, rollback or stop."""
+    """Run `retry`, `rollback` or `stop`."""
     from quorumlog_cli.commands.tx import interventions
 
-    what = {each.name: each for each in interventions.ALL}[args.command.removeprefix("tx ")]
-    return interventions.InterventionRun(args, client, output, what).run()
+    intervention = {each.name: each for each in interventions.ALL}[args.command.removeprefix("tx ")]
+    return interventions.InterventionRun(args, client, output, intervention).run()
 
 
 @_with_coordinator
 def run_action(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> Exit:
-    """Run send, rerun, release or accept, or done for workflows."""
+    """Run `send`, `rerun`, `release`, `accept` or `done` on workflows."""
     from quorumlog_cli.commands.tx.actions import WorkflowInterventionRun
 
     return WorkflowInterventionRun(args, client, output).run()
 
 
 def run_done(args: argparse.Namespace) -> Exit:
-    """Run done for one transaction, or for the workflows that filters select. With filters, the only
+    """Run `done` for one transaction, or for the workflows that filters select. With filters, the only
     positional argument is the step."""
     words = [word for word in (args.gid, args.step) if word is not None]
     args.gids = []
@@ -568,19 +568,21 @@ def run_done(args: argparse.Namespace) -> Exit:
 
 @_with_coordinator
 def run_repair(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> None:
-    """Run skip, done or redirect."""
+    """Run `skip`, `done` or `redirect`."""
     from quorumlog_cli.tx import rendering
 
     parameters = {"step": args.step, "reason": args.reason}
     if "url" in args:
         parameters["url"] = args.url
-    now = client.act(args.gid, args.command.removeprefix("tx "), parameters, getattr(args, "value", None))
+    result = client.act(args.gid, args.command.removeprefix("tx "), parameters, getattr(args, "value", None))
     if output.is_json:
-        output.json(now)
-    elif now.get("runs_in"):  # its worker has yet to carry the request out
+        output.json(result)
+    elif result.get("runs_in"):  # its worker has not processed the request yet
         output.line(f"{args.gid}: being completed")
     else:
-        output.line(f"{args.gid}: {rendering.next_event(now, client.now) or rendering.shown_status(now)}")
+        output.line(
+            f"{args.gid}: {rendering.next_event(result, client.now) or rendering.shown_status(result)}"
+        )
 
 
 def run_resume(args: argparse.Namespace) -> Exit:
@@ -616,7 +618,7 @@ def _may_have_workflows(client: CoordinatorClient, cluster: Json) -> bool:
 
     if not cluster["unfinished"]:
         return False
-    if cluster.get("unreadable"):  # a search leaves these out
+    if cluster.get("unreadable"):  # searches omit unreadable records
         return True
     try:
         return bool(client.transactions([("type", "workflow"), ("limit", "1")])["transactions"])
@@ -660,11 +662,11 @@ def run_orphans(args: argparse.Namespace) -> Exit:
     def action(client: CoordinatorClient, output: Output) -> None:
         from quorumlog_cli.commands.tx import orphans
 
-        found = orphans.find(source, client)
+        branches = orphans.find(source, client)
         if output.is_json:
-            output.json(found)
+            output.json(branches)
         else:
-            rows = orphans.rows(found)
+            rows = orphans.rows(branches)
             output.text_lines(columns([orphans.HEADER, *rows]) if rows else ["There is no orphaned branch."])
 
     return _run(args, action)
@@ -677,11 +679,11 @@ def run_schedules(args: argparse.Namespace) -> Exit:
     def action(client: CoordinatorClient, output: Output) -> None:
         from quorumlog_cli.commands.tx import tables
 
-        found = client.change_schedule(args.name, args.how) if args.how else client.schedules()
+        response = client.change_schedule(args.name, args.how) if args.how else client.schedules()
         if output.is_json:
-            output.json(found)
+            output.json(response)
             return
-        rows = [*tables.schedule_rows(found["schedules"], client.now)]
+        rows = [*tables.schedule_rows(response["schedules"], client.now)]
         output.text_lines(columns([tables.SCHEDULES_HEADER, *rows]) if rows else ["There is no schedule."])
 
     return _run(args, action)
@@ -689,18 +691,18 @@ def run_schedules(args: argparse.Namespace) -> Exit:
 
 @_with_coordinator
 def run_census(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> None:
-    """Run workers or functions."""
+    """Run `workers` or `functions`."""
     from quorumlog_cli.commands.tx import tables
 
-    what = args.command.removeprefix("tx ")
-    given = {"service": args.service, "limit": str(args.limit)}
-    given |= {"function": args.function} if what == "workers" else {"unserved": args.unserved and "true"}
-    found = client.census(what, [(name, value) for name, value in given.items() if value])
+    kind = args.command.removeprefix("tx ")
+    parameters = {"service": args.service, "limit": str(args.limit)}
+    parameters |= {"function": args.function} if kind == "workers" else {"unserved": args.unserved and "true"}
+    response = client.census(kind, [(name, value) for name, value in parameters.items() if value])
     if output.is_json:
-        output.json(found)
+        output.json(response)
         return
-    output.text_lines(tables.census_lines(what, found[what], is_table=output.is_table))
-    if found["more"]:
+    output.text_lines(tables.census_lines(kind, response[kind], is_table=output.is_table))
+    if response["more"]:
         output.flush()
         complain(f"quorumlog {args.command}", "there are more: raise --limit, or name a --service")
 

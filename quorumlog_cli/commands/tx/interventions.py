@@ -1,6 +1,6 @@
 """tx retry, rollback and stop: list the affected transactions, ask for confirmation, act, and report.
 
-These commands never act on more transactions than they have listed, even if others match by now.
+These commands act only on the transactions that they listed, even if others match by then.
 """
 
 from __future__ import annotations
@@ -24,34 +24,33 @@ from quorumlog_cli.tx import rendering
 from quorumlog_cli.tx.client import CoordinatorClient, Json, RequestError
 
 CONCURRENT_REQUESTS: Final = 8
-"""Sent one by one, thousands of requests would take minutes. More at once would delay the participants' own
-work."""
+"""Thousands of sequential requests would take minutes; more concurrency would slow down the participants."""
 UNAVAILABLE_MAX: Final = 2 * CONCURRENT_REQUESTS
 """Give up after this many consecutive requests that no node could serve: the rest would fail as well."""
 
 _PAGE: Final = 1_000
 _IDS_IN_URL: Final = 50
 _FIELDS: Final = ("gid", "type", "status", "irreversible", "attention")
-"""The fields to keep of each transaction. There may be 100,000 of them."""
+"""The fields to keep of each transaction. There may be 100,000 transactions."""
 _EXAMPLES: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
 class Intervention:
-    """What one of these commands does."""
+    """The definition of an intervention command."""
 
     name: str
-    """Its name, also in the coordinator's API."""
+    """The name of the command, and of the action in the coordinator's API."""
     statuses: Sequence[str]
-    """The statuses that it applies to. They are in the order in which a transaction passes through them, so
-    searching for one after the other misses no transaction."""
+    """The statuses that the command applies to, in lifecycle order, so that searching them in turn misses no
+    transaction."""
     effect: Callable[[Json], str]
     """Summarizes what happens to a transaction."""
     warning: Callable[[Json], Iterator[str]]
     """Describes what happens to each step of a transaction."""
     result: str
     asks: bool = True
-    """Whether it asks before it changes transactions that the user has named."""
+    """Whether the command asks for confirmation even for transactions selected by id."""
 
 
 _UNFINISHED: Final = ("prepared", "submitted", "aborting")
@@ -87,48 +86,48 @@ class InterventionRun:
         is_confirmed = args.yes or bool(gids and not self._intervention.asks)
         if gids and is_confirmed and not args.dry_run and not can_ask():
             return self._act_on_named(gids)
-        found = self._named(gids) if gids else self._search(dict(query))
-        affected = [transaction for transaction in found if not self._skip_reason(transaction)]
+        selected = self._named(gids) if gids else self._search(dict(query))
+        affected = [transaction for transaction in selected if not self._skip_reason(transaction)]
         if not affected:
-            return self._report_nothing_to_do(found)
+            return self._report_nothing_to_do(selected)
         if args.dry_run or not (is_confirmed or can_ask()):
-            return self._preview(found, affected)
+            return self._preview(selected, affected)
         if is_confirmed:
-            print_warning(self._announcement(found))
-        elif not confirms(self._announcement(found)):
+            print_warning(self._announcement(selected))
+        elif not confirms(self._announcement(selected)):
             return not_confirmed(args)
         return self._act_on_named(gids) if gids else self._act_on_all([each["gid"] for each in affected])
 
-    # --- before ---------------------------------------------------------------------------------------------
+    # --- selection ------------------------------------------------------------------------------------------
 
     def _search(self, query: dict[str, str]) -> list[Json]:
         """Return the matching transactions that can be changed."""
         wanted = query.get("status")
         if wanted in FINAL_STATUSES:
             return []
-        found: dict[str, Json] = {}
+        selected: dict[str, Json] = {}
         with Progress() as progress:
             for status in self._intervention.statuses if wanted is None else [wanted]:
                 cursor, is_last = "", False
                 while not is_last:
                     page = {**query, "status": status, "limit": str(_PAGE), "cursor": cursor}
-                    answer = self._client.transactions(page.items())
-                    found.update((each["gid"], _summary(each)) for each in answer["transactions"])
-                    cursor = answer["next_cursor"]
+                    response = self._client.transactions(page.items())
+                    selected.update((each["gid"], _summary(each)) for each in response["transactions"])
+                    cursor = response["next_cursor"]
                     is_last = not cursor
-                    progress.update(f"{len(found)} found")
-        return [*found.values()]
+                    progress.update(f"{len(selected)} found")
+        return [*selected.values()]
 
     def _named(self, gids: Sequence[str]) -> list[Json]:
         """Return the transactions with these ids, in any status. An unknown id gets an empty status."""
-        found: dict[str, Json] = {gid: {"gid": gid, "status": ""} for gid in gids}
+        selected: dict[str, Json] = {gid: {"gid": gid, "status": ""} for gid in gids}
         for start in range(0, len(gids), _IDS_IN_URL):
-            answer = self._client.transactions([("id", gid) for gid in gids[start : start + _IDS_IN_URL]])
-            found.update((each["gid"], _summary(each)) for each in answer["transactions"])
-        return [*found.values()]
+            response = self._client.transactions([("id", gid) for gid in gids[start : start + _IDS_IN_URL]])
+            selected.update((each["gid"], _summary(each)) for each in response["transactions"])
+        return [*selected.values()]
 
     def _skip_reason(self, transaction: Json) -> str | None:
-        """Describe why nothing would happen to a transaction; None if something would."""
+        """Return why the command would skip a transaction, or None."""
         status = transaction["status"]
         if not status:
             return "there is no such transaction"
@@ -136,38 +135,38 @@ class InterventionRun:
             return "it is being rolled back already" if status == "aborting" else "it has ended already"
         return (printable(transaction["no_rollback"]) or None) if self._intervention is ROLLBACK else None
 
-    def _announcement(self, found: Sequence[Json]) -> Iterator[str]:
+    def _announcement(self, selected: Sequence[Json]) -> Iterator[str]:
         """Describe what would happen: step by step for a single transaction, in groups for several."""
-        if len(found) == 1:
-            return self._intervention.warning(self._client.transaction(found[0]["gid"]))
-        return self._in_groups(found)
+        if len(selected) == 1:
+            return self._intervention.warning(self._client.transaction(selected[0]["gid"]))
+        return self._in_groups(selected)
 
-    def _in_groups(self, found: Sequence[Json]) -> Iterator[str]:
+    def _in_groups(self, selected: Sequence[Json]) -> Iterator[str]:
         groups = _Groups("WHAT HAPPENS")
-        for transaction in found:
+        for transaction in selected:
             reason = self._skip_reason(transaction)
             effect = f"{transaction['type']}: {self._intervention.effect(transaction)}" if not reason else ""
             groups.add(transaction["gid"], effect or f"nothing: {reason}")
         return groups.lines()
 
-    def _report_nothing_to_do(self, found: Sequence[Json]) -> Exit:
-        """Describe why there is nothing to do."""
-        if not found:
+    def _report_nothing_to_do(self, selected: Sequence[Json]) -> Exit:
+        """Report why there is nothing to do."""
+        if not selected:
             complain(self._command, "no unfinished transaction matches")
         elif not self._args.gids:
-            print_warning(self._in_groups(found))
-        for transaction in found if self._args.gids else ():
+            print_warning(self._in_groups(selected))
+        for transaction in selected if self._args.gids else ():
             complain(self._command, f"{short(transaction['gid'])}: {self._skip_reason(transaction)}")
-        is_done = self._intervention is ROLLBACK and all(each["status"] == "aborting" for each in found)
+        is_done = self._intervention is ROLLBACK and all(each["status"] == "aborting" for each in selected)
         return Exit.OK if is_done or not self._args.gids else Exit.REFUSED
 
-    def _preview(self, found: Sequence[Json], affected: Sequence[Json]) -> Exit:
+    def _preview(self, selected: Sequence[Json], affected: Sequence[Json]) -> Exit:
         """Print what would happen. Without --dry-run, the missing confirmation is a usage error."""
         if self._output.is_json:
             for transaction in affected:
                 self._output.json(transaction)
         else:
-            self._output.text_lines(self._announcement(found))
+            self._output.text_lines(self._announcement(selected))
         if self._args.dry_run:
             return Exit.OK
         self._output.flush()
@@ -175,33 +174,33 @@ class InterventionRun:
         complain(self._command, f"nothing was changed: {reason}")
         return Exit.USAGE
 
-    # --- doing it -------------------------------------------------------------------------------------------
+    # --- execution ------------------------------------------------------------------------------------------
 
     def _request(self, gid: str) -> Json:
         return self._client.intervene(gid, self._intervention.name, getattr(self._args, "reason", ""))
 
-    def _describe(self, now: Json) -> str:
-        """Describe what has become of a transaction."""
+    def _describe(self, transaction: Json) -> str:
+        """Describe a transaction's state after the intervention."""
         if self._intervention is RETRY:
-            return rendering.next_event(now, self._client.now) or self._intervention.result
-        return rendering.describe_state(now)
+            return rendering.next_event(transaction, self._client.now) or self._intervention.result
+        return rendering.describe_state(transaction)
 
     @staticmethod
     def _without_id(error: RequestError, gid: str) -> str:
-        """Return an error in a form that is the same for all transactions."""
+        """Return the error message without the transaction id, so that errors can be grouped."""
         return str(error).replace(f"transaction {short(gid)}", "it").replace(f"workflow {short(gid)} ", "it ")
 
     def _act_on_named(self, gids: Sequence[str]) -> Exit:
-        """Print a line for each transaction."""
+        """Act on the transactions selected by id, and print a line for each."""
         status = Exit.OK
-        for gid, now in concurrently(self._request, gids):
-            if isinstance(now, RequestError):
-                complain(self._command, str(now))  # the others may succeed
-                status = max(status, now.exit_status)
+        for gid, result in concurrently(self._request, gids):
+            if isinstance(result, RequestError):
+                complain(self._command, str(result))  # the others may succeed
+                status = max(status, result.exit_status)
             elif self._output.is_json:
-                self._output.json(now)
+                self._output.json(result)
             else:
-                self._output.line(f"{printable(gid)}: {self._describe(now)}")
+                self._output.line(f"{printable(gid)}: {self._describe(result)}")
         return status
 
     def _act_on_all(self, gids: Sequence[str]) -> Exit:
@@ -210,19 +209,19 @@ class InterventionRun:
         status, done, unavailable, stop_reason = Exit.OK, 0, 0, ""
         try:
             with Progress() as progress, closing(concurrently(self._request, gids)) as attempts:
-                for gid, now in attempts:
+                for gid, result in attempts:
                     done += 1
                     progress.update(f"{done} of {len(gids)}")
-                    if isinstance(now, RequestError):
-                        status = max(status, now.exit_status)
-                        unavailable = unavailable + 1 if now.exit_status is Exit.UNAVAILABLE else 0
-                        groups.add(gid, self._without_id(now, gid))
-                        now = {"gid": gid, "error": str(now)}
+                    if isinstance(result, RequestError):
+                        status = max(status, result.exit_status)
+                        unavailable = unavailable + 1 if result.exit_status is Exit.UNAVAILABLE else 0
+                        groups.add(gid, self._without_id(result, gid))
+                        result = {"gid": gid, "error": str(result)}
                     else:
                         unavailable = 0
                         groups.add(gid, self._intervention.result)
                     if self._output.is_json:
-                        self._output.json(now)
+                        self._output.json(result)
                     if unavailable >= UNAVAILABLE_MAX:
                         stop_reason = "gave up, because no node can serve"
                         break
@@ -232,15 +231,15 @@ class InterventionRun:
             self._output.text_lines(groups.lines())
         if stop_reason and done < len(gids):
             self._output.flush()
-            rest = f"{len(gids) - done} more were left alone, except perhaps the next {CONCURRENT_REQUESTS}"
-            complain(self._command, f"{stop_reason}: {rest}")
+            note = f"{len(gids) - done} more were left alone, except perhaps the next {CONCURRENT_REQUESTS}"
+            complain(self._command, f"{stop_reason}: {note}")
         return status
 
 
 def concurrently(
     request: Callable[[str], Json], gids: Sequence[str]
 ) -> Generator[tuple[str, Json | RequestError]]:
-    """Make a request for several transactions at a time. Yield each id, in this order, with its answer."""
+    """Run `request` concurrently for the ids. Yield each id, in order, with its response or error."""
 
     def attempt(gid: str) -> tuple[str, Json | RequestError]:
         try:
@@ -262,7 +261,7 @@ def _summary(transaction: Json) -> Json:
 
 
 class _Groups:
-    """Counts the transactions to which the same text applies."""
+    """Groups and counts transactions by a descriptive text."""
 
     def __init__(self, title: str) -> None:
         self._header = ("TRANSACTIONS", "IDS", title)

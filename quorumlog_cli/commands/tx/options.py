@@ -1,4 +1,4 @@
-"""The options of `quorumlog tx`, the values that they accept, and the help of the actions on workflows."""
+"""The options of `quorumlog tx`, their value parsers, and the help text for workflow actions."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ TOKEN_VARIABLE: Final = "QUORUMLOG_COORDINATOR_TOKEN"  # noqa: S105 - the name o
 
 _TOKEN_CHARACTERS_MAX: Final = 4096
 _TOKEN_FILE_BYTES_MAX: Final = 4 * _TOKEN_CHARACTERS_MAX
-"""The size of such a file in UTF-16, with line ends."""
+"""Large enough for the longest token in UTF-16, with line endings."""
 FINAL_STATUSES: Final = ("succeeded", "rolled back", "stopped", "succeed", "failed")
 _STATUSES: Final = (
     *("running", "being rolled back", "needs attention", "prepared", "submitted", "aborting"),
@@ -129,12 +129,12 @@ def add_coordinator_options(parser: argparse.ArgumentParser) -> None:
 
 def coordinator_urls(args: argparse.Namespace) -> str:
     """Return the addresses as given, from the option, the environment, or the default. Raises UsageError."""
-    given = args.coordinator or plain_setting(os.environ, COORDINATOR_VARIABLE)
-    return given or ",".join(default_coordinator_urls(os.environ))
+    urls = args.coordinator or plain_setting(os.environ, COORDINATOR_VARIABLE)
+    return urls or ",".join(default_coordinator_urls(os.environ))
 
 
 def token(args: argparse.Namespace) -> str:
-    """Return the token, or "". No message shows it. Raises UsageError."""
+    """Return the token, or "". Error messages never include it. Raises UsageError."""
     path: str | None = args.token_file
     if path is None:
         text, source = os.environ.get(TOKEN_VARIABLE, ""), TOKEN_VARIABLE
@@ -204,7 +204,7 @@ def add_filters(
 
 
 def filter_text(text: str) -> str:
-    """Refuse an empty value, as from a shell variable that is not set. It would select everything."""
+    """Reject an empty value, such as an unset shell variable, which would select everything."""
     if not text or not text.isprintable():
         raise argparse.ArgumentTypeError(f"{text!r} is not a name")
     return text
@@ -236,7 +236,7 @@ def _time(text: str) -> str:
 
 
 def transaction_id(text: str) -> str:
-    gid = plain(text)  # no id has blanks
+    gid = plain(text)  # ids never contain whitespace
     try:
         if gid.encode():
             return gid
@@ -247,7 +247,7 @@ def transaction_id(text: str) -> str:
 
 def filters(args: argparse.Namespace) -> list[tuple[str, str]]:
     """Return the query for the options of `add_filters`."""
-    given = {
+    values = {
         "status": args.status,
         "type": args.type,
         "service": args.service,
@@ -259,7 +259,7 @@ def filters(args: argparse.Namespace) -> list[tuple[str, str]]:
         "stuck": args.stuck and f"{args.stuck}s",
         "attention": args.attention and "true",
     }
-    return [*((name, value) for name, value in given.items() if value), *(("id", gid) for gid in args.gids)]
+    return [*((name, value) for name, value in values.items() if value), *(("id", gid) for gid in args.gids)]
 
 
 def add_send_options(parser: argparse.ArgumentParser) -> None:
@@ -305,7 +305,7 @@ def add_selection(parser: argparse.ArgumentParser) -> None:
 
 
 def _json_text(text: str) -> str:
-    """Return valid JSON as it is written. No message quotes it."""
+    """Validate JSON, and return it verbatim. Error messages never quote it."""
     import json
 
     try:

@@ -19,34 +19,34 @@ HEADER: Final = ("PREPARED", "AGE", "DATABASE", "WHY", "LOCKS")
 def find(source: Source, client: CoordinatorClient) -> list[Json]:
     """Return the orphans as JSON. Raises RequestError.
 
-    A branch is registered with the coordinator before it is prepared. So the coordinator, asked after the
-    database, knows every branch that is still in progress. Querying the database a second time filters out
+    A branch is registered with the coordinator before it is prepared, so querying the coordinator after the
+    database reveals every branch that is still in progress. Querying the database a second time filters out
     the branches that finished in between.
     """
-    reasons = {waiting.name: _reason(waiting.name, client) for waiting in _prepared(source)}
+    reasons = {branch.name: _reason(branch.name, client) for branch in _prepared(source)}
     if not any(reasons.values()):
         return []
-    still = [waiting for waiting in _prepared(source) if reasons.get(waiting.name)]
-    return [waiting._asdict() | {"why": reasons[waiting.name]} for waiting in still]
+    remaining = [branch for branch in _prepared(source) if reasons.get(branch.name)]
+    return [branch._asdict() | {"why": reasons[branch.name]} for branch in remaining]
 
 
 def _prepared(source: Source) -> list[InDoubt]:
     """List the database's prepared transactions. Raises RequestError."""
 
     async def query() -> Any:
-        found = use(source, list_prepared)
-        return await found if inspect.isawaitable(found) else found
+        result = use(source, list_prepared)
+        return await result if inspect.isawaitable(result) else result
 
     try:
-        found: list[InDoubt] = asyncio.run(query())
+        branches: list[InDoubt] = asyncio.run(query())
     except Exception as error:  # every driver has its own exceptions
         text = str(error) or type(error).__name__
         raise RequestError(f"cannot query the database: {text}", Exit.REFUSED) from None
-    return found
+    return branches
 
 
 def _reason(name: str, client: CoordinatorClient) -> str | None:
-    """Describe why nobody will end a prepared transaction; None if the coordinator will."""
+    """Return why a prepared transaction is orphaned; None if the coordinator will finish it."""
     gid, _, _ = name.rpartition("-")
     if not gid:
         return "another program prepared it"

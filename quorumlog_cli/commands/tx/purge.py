@@ -1,6 +1,6 @@
 """tx purge: count the finished transactions that match, ask for confirmation, and remove them.
 
-It removes none that has finished since the count began.
+Transactions that finish after the count starts are never removed.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _WARNING: Final = "Their steps, payloads and timelines are deleted for good. The
 
 @dataclass(slots=True)
 class _Tally:
-    """What one pass over the matching transactions has found so far."""
+    """The running totals of one pass over the matching transactions."""
 
     is_dry_run: bool
     finished_before: str = ""
@@ -36,9 +36,9 @@ class _Tally:
     def sentence(self) -> str:
         examples = ", ".join(map(short, self.examples))
         more = ", ..." if self.purged > len(self.examples) else ""
-        what = f"{self.purged} finished transaction{'s' if self.purged != 1 else ''}"
-        done = f"{'would purge' if self.is_dry_run else 'purged'} {what}"
-        return f"{done}: {examples}{more}" if examples else done
+        subject = f"{self.purged} finished transaction{'s' if self.purged != 1 else ''}"
+        summary = f"{'would purge' if self.is_dry_run else 'purged'} {subject}"
+        return f"{summary}: {examples}{more}" if examples else summary
 
 
 def run(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> Exit:
@@ -69,13 +69,13 @@ def run(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> 
     except RequestError as error:
         if not done.purged:
             raise
-        rest = f"purged {done.purged} before that: run it again to purge the rest"
-        raise RequestError(f"{error}; {rest}", Exit.UNKNOWN) from None
+        advice = f"purged {done.purged} before that: run it again to purge the rest"
+        raise RequestError(f"{error}; {advice}", Exit.UNKNOWN) from None
     return _report(args, done, output)
 
 
 def _sweep(args: argparse.Namespace, client: CoordinatorClient, tally: _Tally) -> None:
-    """Send the requests for all pages, and add up their answers."""
+    """Request all pages, and add the results to `tally`."""
     ids = [("id", gid) for gid in dict.fromkeys(args.gids)]
     queries = [ids[start : start + _IDS_IN_URL] for start in range(0, len(ids), _IDS_IN_URL)]
     with Progress() as progress:
@@ -98,8 +98,8 @@ def _report(args: argparse.Namespace, tally: _Tally, output: Output) -> Exit:
     )
     output.flush()
     if tally.kept:
-        why = "have a call in flight or an unfinished parent, or could not be removed"
-        complain(_COMMAND, f"{tally.kept} more match, but {why}: try again later")
+        reason = "have a call in flight or an unfinished parent, or could not be removed"
+        complain(_COMMAND, f"{tally.kept} more match, but {reason}: try again later")
     missing = max(len({*args.gids}) - tally.purged - tally.kept, 0)
     if missing:
         complain(_COMMAND, f"{missing} of the ids are unknown, unfinished or removed already")

@@ -1,4 +1,4 @@
-"""Formats the workers, the functions and the schedules of workflows as tables."""
+"""Formats workflow workers, functions and schedules as tables."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SCHEDULES_HEADER: Final = ("SCHEDULE", "SERVICE", "WORKFLOW", "WHEN", "NEXT")
 
 
 def census_lines(what: str, found: Sequence[Json], *, is_table: bool) -> Iterable[str]:
-    """Format the "workers" or the "functions"."""
+    """Format a listing of "workers" or "functions"."""
     header, row = (_WORKERS_HEADER, _worker_row) if what == "workers" else (_FUNCTIONS_HEADER, _function_row)
     if not is_table:
         return (", ".join(row(each)) for each in found)
@@ -43,6 +43,6 @@ def _remark(function: Json) -> str:
 
 def schedule_rows(schedules: Sequence[Json], now: datetime) -> Iterator[Sequence[str]]:
     for each in schedules:
-        then = until(parse_time(each["next"]), now) if each["next"] else f"paused by {each['paused_by']}"
+        next_run = until(parse_time(each["next"]), now) if each["next"] else f"paused by {each['paused_by']}"
         when = f"{each['cron']} ({each['zone']})"
-        yield tuple(map(printable, (each["name"], each["service"], each["workflow"], when, then)))
+        yield tuple(map(printable, (each["name"], each["service"], each["workflow"], when, next_run)))

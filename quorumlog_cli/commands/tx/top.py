@@ -23,21 +23,21 @@ from quorumlog_cli.tx.rendering import (
 )
 
 _ROWS_MAX: Final = 10
-"""Rows of each table. Those that have waited longest come first."""
+"""The maximum number of rows per table. The longest-waiting transactions come first."""
 
 _SLOW_S: Final = 10
-"""Transactions that take longer are shown. Most take milliseconds."""
+"""The age at which a transaction is shown as slow. Most take milliseconds."""
 
 _RATE_WINDOW_S: Final = 60
 
 
 def snapshot(client: CoordinatorClient) -> Json:
     """Fetch everything that a screen shows. Raises RequestError."""
-    first = [("order", "oldest"), ("limit", str(_ROWS_MAX))]
+    oldest_first = [("order", "oldest"), ("limit", str(_ROWS_MAX))]
     return {
         "status": client.status(),
-        "attention": client.transactions([("attention", "true"), *first])["transactions"],
-        "slow": client.transactions([("stuck", f"{_SLOW_S}s"), *first])["transactions"],
+        "attention": client.transactions([("attention", "true"), *oldest_first])["transactions"],
+        "slow": client.transactions([("stuck", f"{_SLOW_S}s"), *oldest_first])["transactions"],
         "newest": client.transactions([("limit", "100")])["transactions"],
     }
 
@@ -56,7 +56,7 @@ def watch(client: CoordinatorClient, output: Output, interval_s: float) -> None:
 
 
 def frame(data: Json, address: str, now: datetime) -> Iterator[str]:
-    """Return the lines of one screen, most important first."""
+    """Yield the lines of one screen, most important first."""
     status = data["status"]
     executors = printable(", ".join(status["executors"]) or "nobody")
     yield f"{clock(now, now)}  node {printable(status['node'])} at {address}, executors: {executors}"
@@ -83,12 +83,12 @@ def frame(data: Json, address: str, now: datetime) -> Iterator[str]:
 
 
 def _rate(newest: list[Json], now: datetime) -> str:
-    """Describe how many transactions begin per second, and what has become of the last ones."""
+    """Describe the rate of new transactions, and the statuses of the latest ones."""
     ages_s = [(now - parse_time(transaction["created"])).total_seconds() for transaction in newest]
     recent = [each for each, age_s in zip(newest, ages_s, strict=True) if age_s < _RATE_WINDOW_S]
     if not recent:
         return "none begun in the last minute"
     window_s = _RATE_WINDOW_S if len(recent) < 100 else max(ages_s[-1] - ages_s[0], 0.001)
     counts = Counter(map(shown_status, recent))
-    ended = ", ".join(f"{count} {status}" for status, count in counts.most_common())
-    return f"{len(recent) / window_s:.1f} new per second (of the last {len(recent)}: {ended})"
+    breakdown = ", ".join(f"{count} {status}" for status, count in counts.most_common())
+    return f"{len(recent) / window_s:.1f} new per second (of the last {len(recent)}: {breakdown})"
