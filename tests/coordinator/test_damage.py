@@ -230,6 +230,8 @@ def test_any_field_of_any_record(caplog):
         if is_packed(populated_value(key)):
             continue
         for number, value in enumerate(map(encoding.encode, variants(json.loads(populated()[0][key].value)))):
+            if b'"release":%d' % 10**18 in value:  # a coordinator of a distant release stops new work
+                continue
             if not schema.problem(key, value) and not schema.has_newer_version(value):
                 caplog.set_level(logging.CRITICAL, "coordinator.execution.executor")
                 damage(Write(puts={key: value}), key, caplog, while_running=number % 2 == 0)

@@ -266,7 +266,7 @@ def xa_branch(
 
     Args:
         connect: The service's database: a function that opens a connection, such as
-            `lambda: sqlite3.connect(path)`; a SQLAlchemy engine or sessionmaker; a psycopg or asyncpg pool;
+            `lambda: psycopg.connect(url)`; a SQLAlchemy engine or sessionmaker; a psycopg or asyncpg pool;
             or `django.db.connection`.
         query: The query parameters of the request. With signed calls, the result of `verify_call`.
         urls: The base URLs of the coordinator's nodes, separated by commas, for registering the branch.

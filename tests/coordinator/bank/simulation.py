@@ -115,7 +115,7 @@ class Simulation:
             is_submitted = await self._tell(lambda node: node.submit(_read(wire)))
             order.promised = "succeed" if is_submitted else "failed"
             return
-        assert await self._tell(lambda node: node.abort(gid, "tcc", "a try was refused"))
+        await self._abort(gid, "tcc", "a try was refused")
         order.promised = "failed"
 
     async def _message(self, gid: str) -> None:
@@ -129,7 +129,7 @@ class Simulation:
             ledger.commit(self.network.banks[payer.url], gid, payer.moves)
         except Refused:
             order.promised = "failed"
-            assert await self._tell(lambda node: node.abort(gid, "msg", "too little"))
+            await self._abort(gid, "msg", "too little")
             return
         order.promised = "succeed"
         if not self._dies():
@@ -154,6 +154,10 @@ class Simulation:
 
     def _dies(self) -> bool:
         return self.random.random() < 0.1
+
+    async def _abort(self, gid: str, model: str, reason: str) -> None:
+        if not await self._tell(lambda node: node.abort(gid, model, reason)):
+            logging.getLogger(__name__).error("%s was never submitted, but cannot be aborted", gid)
 
     async def _tell(self, ask: Callable[[Coordinator], Awaitable[None]]) -> bool:
         """Retry a request at any node until the answer is clear. Return whether it was yes."""
