@@ -1,7 +1,7 @@
 """Draws the table of `quorumlog bench` as an SVG image.
 
-Each number of requests in flight gets two bar charts side by side: throughput and median latency. A bar
-stands for all rounds together, and a dot for one round. Each chart has its own scale, which starts at zero.
+Each concurrency level gets two bar charts side by side: throughput and median latency. A bar represents all
+rounds together, and a dot a single round. Each chart has its own scale, which starts at zero.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ class _Metric(NamedTuple):
 
 
 _METRICS: Final = (
-    _Metric("requests per second (more is better)", 360, lambda one: one.throughput_per_s, "{:,.0f}"),
-    _Metric("median latency (less is better)", 690, lambda one: one.p50_ms, "{:,.1f} ms"),
+    _Metric("requests per second (more is better)", 360, lambda result: result.throughput_per_s, "{:,.0f}"),
+    _Metric("median latency (less is better)", 690, lambda result: result.p50_ms, "{:,.1f} ms"),
 )
 
 
@@ -83,7 +83,7 @@ def _bars(row: Row, section: Sequence[Row], y: int, colour: str) -> Iterator[str
 
 
 def _text(x: float, y: int, text: str, weight: str = "normal", anchor: str = "start") -> str:
-    """Draw text whose middle is at the height `y`."""
+    """Draw text, vertically centred on `y`."""
     return (
         f'<text x="{x:.0f}" y="{y + 4}" font-weight="{weight}" text-anchor="{anchor}">{escape(text)}</text>'
     )

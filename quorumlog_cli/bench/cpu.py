@@ -6,7 +6,7 @@ import psutil
 
 
 class MemberDied(Exception):
-    """A measured process died, so further figures would be those of a smaller system."""
+    """A measured process died, so further figures would describe a smaller system."""
 
 
 def cpu_s(pid: int, *, with_ended_children: bool = False) -> float:

@@ -22,8 +22,8 @@ CHANNEL_OPTIONS = [
     ("grpc.max_receive_message_length", -1),
 ]
 NO_EFFECT = frozenset({"INVALID_ARGUMENT", "PERMISSION_DENIED", "UNAUTHENTICATED", "UNIMPLEMENTED"})
-"""With these codes a store rejects a request before it does anything. After any other code the outcome of a
-write is unknown, unless a trailer says that it was not applied."""
+"""Status codes with which a store rejects a request before executing it. After any other code, a write's
+outcome is unknown, unless a trailer reports that it was not applied."""
 
 
 class DriverError(Exception):
@@ -72,7 +72,7 @@ async def connect(
     channels = [client.insecure_channel(endpoint, options=CHANNEL_OPTIONS) for endpoint in endpoints]
     try:
         try:
-            await asyncio.wait_for(asyncio.gather(*(one.channel_ready() for one in channels)), timeout_s)
+            await asyncio.wait_for(asyncio.gather(*(chan.channel_ready() for chan in channels)), timeout_s)
         except (TimeoutError, OSError):
             listed = ", ".join(dict.fromkeys(endpoints))
             raise DriverError(f"no connection within {timeout_s:g} s to {listed}") from None

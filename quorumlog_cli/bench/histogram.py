@@ -1,13 +1,13 @@
 """Counts latencies in bounded memory, with a known error.
 
-A list of all latencies grows with the run, and a sample loses the rare slow ones, which matter most. So this
-histogram rounds each value to its leading bits and counts it, as HdrHistogram (Gil Tene) does, but in a few
-lines.
+A list of all latencies grows with the run, and sampling misses the rare slow ones, which matter most. Like
+HdrHistogram (Gil Tene), but in a few lines, this histogram rounds each value to its leading bits and counts
+the rounded values.
 
 Values are whole microseconds. Each value below 2**SUB_BITS has its own counter, and is exact. Above that,
-2**(SUB_BITS - 1) counters of equal width share every power of two. So a value differs from the bounds of its
-counter by less than one part in 2**(SUB_BITS - 1), which is 0.2 %. A quantile is the *upper* bound of its
-counter, or the largest value seen if that is less. So it is never too small, and at most 0.2 % too large.
+each power of two is split into 2**(SUB_BITS - 1) counters of equal width. A value therefore differs from its
+counter's bounds by less than one part in 2**(SUB_BITS - 1), or 0.2 %. A quantile is its counter's *upper*
+bound, capped at the largest value seen, so it is never too small and at most 0.2 % too large.
 Minimum, maximum, count and sum are exact.
 """
 
@@ -20,7 +20,7 @@ from typing import Any
 SUB_BITS = 10
 VALUE_BITS = 36
 VALUE_MAX_US = (1 << VALUE_BITS) - 1
-"""Nineteen hours. Larger values count as this one, but `max_us` is still exact."""
+"""Nineteen hours. Larger values are clamped to this limit, but `max_us` is still exact."""
 
 _HALF = 1 << (SUB_BITS - 1)
 COUNTERS = _HALF * (VALUE_BITS - SUB_BITS + 2)
@@ -41,7 +41,7 @@ class Histogram:
         self.max_us = 0
 
     def record(self, value_us: int) -> None:
-        """Count one value. A negative one, from a clock that stepped back, counts as 0."""
+        """Count one value. A negative value, from a clock that stepped back, counts as 0."""
         value_us = max(0, value_us)
         self._counters[_index(value_us)] += 1
         self.sum_us += value_us
@@ -62,8 +62,8 @@ class Histogram:
         self.count += other.count
 
     def quantile(self, share: float) -> int:
-        """Return the microseconds that at least this share of the values do not exceed (nearest rank), or 0
-        without values. The module's docstring states the error."""
+        """Return the nearest-rank quantile for `share` in microseconds, or 0 if the histogram is empty. See
+        the module docstring for the error bound."""
         if not self.count:
             return 0
         rank = max(1, min(self.count, -int(-share * self.count // 1)))
@@ -96,7 +96,7 @@ def _index(value_us: int) -> int:
 
 
 def _upper(index: int) -> int:
-    """Return the largest value that the counter at `index` counts."""
+    """Return the largest value that maps to the counter at `index`."""
     if index < 2 * _HALF:
         return index
     shift = index // _HALF - 1

@@ -1,7 +1,7 @@
 """HTTP/1.1 for load generators: prebuilt requests, and just enough parsing to find the end of a message.
 
-A general-purpose client takes more CPU time for a transaction than the coordinator does, and so would be
-measured instead of it. Each message must have a Content-Length, unless it has no body.
+A general-purpose client uses more CPU time per transaction than the coordinator does, and would dominate
+the measurement. Every message with a body must have a Content-Length.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def message_bytes(received: bytes) -> int | None:
 
 
 def post(path: str, body: bytes) -> bytes:
-    """Return a whole request to a server on this machine."""
+    """Build a complete POST request for a local server."""
     head = f"POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\n"
     return f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body
 

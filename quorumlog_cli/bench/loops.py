@@ -1,15 +1,15 @@
-"""The closed loop that loads a server, and the tally of results. It does not depend on the transport.
+"""The closed-loop load generator, and its tally of results. Both are independent of the transport.
 
 In a closed loop, a fixed number of requests is always in flight, and each reply triggers the next request. It
-measures what the server can do. But when the server stalls, so does the load. It sends none of the requests
-that independent clients would have sent during the stall, and the percentiles hardly show it (coordinated
-omission). bench/open_loop.py in the source tree has the alternative.
+measures the server's capacity. When the server stalls, however, so does the load: the requests that
+independent clients would have sent during the stall are never sent, and the percentiles barely reflect it
+(coordinated omission). For the alternative, see bench/open_loop.py in the source tree.
 
 A loop measures a window that follows the warm-up:
-* Throughput counts the successes that *ended* in the window. Those that began in the warm-up balance those
-  that ended after the window.
-* Latencies are those of successes that *began* (open loop: were due) in the window, even if they ended later.
-* Failures are requests that began or ended in the window. Failures of the warm-up are counted separately.
+* Throughput counts the successes that *completed* in the window. Requests that started during the warm-up
+  offset those that completed after the window.
+* Latency covers the successes that *started* (open loop: were due) in the window, whenever they completed.
+* Failures are requests that started or failed in the window. Warm-up failures are counted separately.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from quorumlog_cli.bench.workload import Request
 
 Now = Callable[[], int]
 Send = Callable[[Request], Awaitable[None]]
-"""Sends a request and returns when it has succeeded. Raises RequestFailed."""
+"""Sends a request and returns once it succeeds. Raises RequestFailed."""
 
 FAILURE_BACKOFF_S = 0.01
 """The backoff after a failure. Without it, refused connections would cause a busy loop."""
@@ -46,12 +46,12 @@ class RequestFailed(Exception):
 
 @dataclass(slots=True)
 class Tally:
-    """The counted results. Tallies of several processes can be added up."""
+    """The results of a load. Tallies from several processes can be merged."""
 
     ok: Counter[str] = field(default_factory=Counter)
     """Successes in the window, by operation."""
     latency: dict[str, Histogram] = field(default_factory=dict)
-    """By operation."""
+    """Latencies by operation."""
     errors: Counter[str] = field(default_factory=Counter)
     """Failed requests that were reads or certainly had no effect, by reason."""
     unknown: Counter[str] = field(default_factory=Counter)
@@ -61,7 +61,7 @@ class Tally:
     """Open loop: the time from when a request was due until it was sent. This part of a latency is caused by
     the driver or `outstanding_max`."""
     begin_ns: int = 0
-    """The window begins here, and ends at `end_ns`."""
+    """The start of the window, which ends at `end_ns`."""
     end_ns: int = FOREVER_NS
     last_end_ns: int = 0
 
@@ -126,8 +126,8 @@ async def run_closed(
         nonlocal left
         while left:
             left -= 1
-            begun_ns = now_ns()
-            if begun_ns >= tally.end_ns:
+            start_ns = now_ns()
+            if start_ns >= tally.end_ns:
                 return
             request = next_request()
             try:
@@ -136,7 +136,7 @@ async def run_closed(
                 tally.failed(failure, now_ns())
                 await asyncio.sleep(FAILURE_BACKOFF_S)
             else:
-                tally.succeeded(request.op, begun_ns, now_ns())
+                tally.succeeded(request.op, start_ns, now_ns())
 
     async with asyncio.TaskGroup() as group:
         for send in sends:

@@ -1,8 +1,8 @@
-"""What `quorumlog bench` measures, and in which order.
+"""The measurement plan of `quorumlog bench`: its steps and their order.
 
 A round starts each cluster in turn, runs every step on it, and removes it. Every round has new clusters,
-so that rounds are independent samples: a cluster that was kept would carry its leader and its growing store
-into all of them. Whatever is compared swaps places in every other round, so that neither side always has the
+so that rounds are independent samples: a reused cluster would carry its leader and its growing store into
+every round. Steps that are compared swap places in alternate rounds, so that neither always benefits from the
 warmer cache or the smaller store.
 """
 
@@ -22,8 +22,8 @@ _LONG_ROUND_S: Final = 2.0
 _LONG_ROUND_BYTES: Final = 1024 * 1024
 """With more than this in flight, a single put may take as long as a short round."""
 _BURSTS_MIN: Final = 20
-"""Responses that wait for delayed messages arrive in bursts. Among this many, one burst more or less
-changes the throughput by 5%."""
+"""The minimum number of bursts per round. Responses that wait for delayed messages arrive in bursts, and at
+this count a difference of one burst changes the throughput by 5%."""
 _WARMUP_S_MIN: Final = 0.1
 _WARMUP_S_MAX: Final = 0.3
 
@@ -47,7 +47,7 @@ class Step(NamedTuple):
     workload: Workload
     in_flight: int
     target: Target | None = None
-    """The nodes that get the requests, if the leader and the followers are measured separately."""
+    """The nodes that receive the requests, if the leader and the followers are measured separately."""
 
     def __str__(self) -> str:
         return f"{self.heading}, {self.workload}, {self.in_flight} in flight"
@@ -59,8 +59,8 @@ class Step(NamedTuple):
 
     @property
     def ack_policy(self) -> AckSettings:
-        """Semi-sync waits for all followers, and fails rather than degrades: a degraded policy would be
-        measured as if it were met."""
+        """The step's ack policy. Semi-sync waits for all followers, and fails rather than degrades: a
+        degraded policy would be measured as if it were met."""
         replicas = self.topology.nodes - 1 if self.workload == "semi-sync put" else 0
         return AckSettings(replicas=replicas, on_timeout="fail")
 
@@ -68,7 +68,7 @@ class Step(NamedTuple):
 @dataclass(frozen=True, slots=True)
 class Settings:
     sizes: Sequence[int]
-    """The numbers of nodes. The others are compared with the first."""
+    """The cluster sizes. The first is the baseline for comparisons."""
     in_flight: Sequence[int]
     rounds: int
     duration_s: float
@@ -130,9 +130,9 @@ class Settings:
         return list(dict.fromkeys(step.heading for step in self.steps))
 
     def schedule(self, round_index: int) -> dict[Topology, list[int]]:
-        """Return the clusters of a round in their order, each with the indices of its `steps` in theirs.
+        """Return a round's clusters in running order, each with the ordered indices of its `steps`.
 
-        The two kinds of put are neighbours, since they are compared. Sagas come last, so that their records
+        The two kinds of put run back to back, since they are compared. Sagas come last, so that their records
         and their cleanup affect no other workload.
         """
         steps, direction = self.steps, -1 if round_index % 2 else 1

@@ -80,18 +80,18 @@ def _star(*rows: Row) -> str:
 
 
 def differences(rows: Sequence[Row]) -> Iterator[str]:
-    """Yield a table for each kind of comparison, and then the rule that tells differences from noise."""
+    """Yield a table for each kind of comparison, and then the rule for distinguishing changes from noise."""
     if not (comparisons := compare(rows)):
         return
     if len(rows[0].rounds) < ROUNDS_MIN:
         yield from ("", f"The rows are not compared: estimating the noise takes {ROUNDS_MIN} or more rounds.")
         return
-    for title, group in groupby(comparisons, lambda one: one.title):
+    for title, group in groupby(comparisons, lambda pair: pair.title):
         yield from ("", f"{title}:", _DIFFERENCE.format("WORKLOAD", "IN FLIGHT", "REQUESTS/S", "P50 LATENCY"))
-        for one in group:
-            step = one.row.step
-            cells = _verdict(one.throughput, "{:+,.1%}"), _verdict(one.p50_ms, "{:+,.2f}", " ms")
-            yield _DIFFERENCE.format(step.workload, step.in_flight, *cells) + _star(one.row, one.baseline)
+        for pair in group:
+            step = pair.row.step
+            cells = _verdict(pair.throughput, "{:+,.1%}"), _verdict(pair.p50_ms, "{:+,.2f}", " ms")
+            yield _DIFFERENCE.format(step.workload, step.in_flight, *cells) + _star(pair.row, pair.baseline)
     yield ""
     yield "In parentheses is the 99% confidence interval of the change, from a paired t-test over the rounds."
     yield '"Within noise" means that it includes zero. To detect smaller changes, raise --rounds.'
@@ -106,7 +106,7 @@ def _verdict(change: Change | None, number: str, unit: str = "") -> str:
 
 
 def notes(settings: Settings) -> Iterator[str]:
-    """Yield the lines below the tables that say what was measured."""
+    """Yield the notes below the tables, which explain what was measured."""
     workloads = {step.workload for step in settings.steps}
     yield "A put is acknowledged when a majority of the nodes has synced it to disk. Gets are linearizable."
     if "semi-sync put" in workloads:
@@ -134,7 +134,7 @@ def warning_lines(warned: Sequence[str]) -> list[str]:
 
 
 def setup_warnings(conditions: dict[str, Any], why_grpcio: str | None) -> Iterator[str]:
-    """Yield the reasons not to trust the figures that are known before the run.
+    """Yield warnings about the setup that make the figures unreliable.
 
     `why_grpcio` is `ngrpc.WHY_GRPCIO`.
     """
@@ -152,7 +152,7 @@ def setup_warnings(conditions: dict[str, Any], why_grpcio: str | None) -> Iterat
 
 
 def run_warnings(settings: Settings, rows: Sequence[Row]) -> Iterator[str]:
-    """Yield the reasons not to trust the figures that the run has shown."""
+    """Yield warnings about the completed run that make the figures unreliable."""
     if settings.duration_s < (needed_s := settings.shortest_duration_s):
         yield f"with this delay, such short rounds make throughput inaccurate. Use --duration {needed_s:g}s"
     elif any(row.total.p50_ms / 1000 > settings.round_s / 2 for row in rows):
@@ -167,19 +167,19 @@ def run_warnings(settings: Settings, rows: Sequence[Row]) -> Iterator[str]:
 def as_json(
     settings: Settings, conditions: dict[str, Any], rows: Sequence[Row], warned: Sequence[str]
 ) -> dict[str, Any]:
-    """Return the whole report. The names are API: bench/README.md documents them."""
+    """Return the whole report. The field names are a public interface: bench/README.md documents them."""
     runs = [
         {**_step_json(row.step), **_result_json(row.total), "rounds": list(map(_result_json, row.rounds))}
         for row in rows
     ]
     comparisons = [
         {
-            "run": _step_json(one.row.step),
-            "baseline": _step_json(one.baseline.step),
-            "throughput_change": _change_json(one.throughput),
-            "p50_change_ms": _change_json(one.p50_ms),
+            "run": _step_json(comparison.row.step),
+            "baseline": _step_json(comparison.baseline.step),
+            "throughput_change": _change_json(comparison.throughput),
+            "p50_change_ms": _change_json(comparison.p50_ms),
         }
-        for one in compare(rows)
+        for comparison in compare(rows)
     ]
     return {
         "schema": SCHEMA,

@@ -3,7 +3,7 @@
 Two rows are compared if they differ in one respect: cluster size, distant replica, target or semi-sync. Each
 round gives one sample of their difference, so a slowdown of the machine that affects both cancels out. A
 difference is significant if the 99% confidence interval of its mean excludes zero (a paired t-test). The
-level is not the usual 95% because a report has dozens of intervals, of which one in 20 would then be wrong.
+level is not the usual 95% because a report has dozens of intervals, and one in 20 would then be wrong.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from quorumlog_cli.bench.plan import Step
 DRIVER_BUSY_SHARE = 0.85
 """If the load generator uses more than this share of its cores, it may be the bottleneck."""
 ROUNDS_MIN: Final = 3
-"""Fewer rounds say next to nothing about the noise."""
+"""With fewer rounds, the noise cannot be estimated usefully."""
 _T_99: Final = {2: 9.925, 3: 5.841, 4: 4.604, 5: 4.032, 6: 3.707, 7: 3.499, 9: 3.25, 11: 3.106, 19: 2.861}
-"""Two-sided critical values of Student's t, by degrees of freedom. Those that are missing use the entry
-before them, which makes the interval slightly wider."""
+"""Two-sided critical values of Student's t, by degrees of freedom. A missing value falls back to the
+preceding entry, which makes the interval slightly wider."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,13 +33,13 @@ class Result:
     seconds: float
     ok: int
     latencies: Histogram
-    """Of the requests that succeeded."""
+    """The latencies of the successful requests."""
     errors: Counter[str]
-    """Requests that failed or whose outcome is unknown, by reason. Includes those of the warm-up."""
+    """Requests that failed or whose outcome is unknown, by reason. Includes the warm-up."""
     driver_cores: float
     """The cores that the load generator kept busy, on average."""
     server_cores: Sequence[float]
-    """The same for each node."""
+    """The cores that each node kept busy, on average."""
 
     @property
     def throughput_per_s(self) -> float:
@@ -51,13 +51,13 @@ class Result:
 
     @property
     def is_empty(self) -> bool:
-        """Whether there is no throughput or no latency: no successful request ended, or none began."""
+        """Whether there is no throughput or no latency: no successful request completed, or none started."""
         return not (self.ok and self.latencies.count)
 
     @property
     def is_driver_bound(self) -> bool:
-        """Whether the load generator, which has one thread, was the bottleneck. Where cores are scarce it
-        never gets a whole one, so it also counts as the bottleneck if it was busier than every node."""
+        """Whether the single-threaded load generator was the bottleneck. When cores are scarce it never gets
+        a full core, so it also counts as the bottleneck if it was busier than every node."""
         return self.driver_cores > min(DRIVER_BUSY_SHARE, max(self.server_cores))
 
 
@@ -105,18 +105,18 @@ class Change(NamedTuple):
 
 
 class Comparison(NamedTuple):
-    """How a row differs from its baseline. The changes are None if the rounds do not allow an estimate."""
+    """The difference between a row and its baseline. The changes are None if they cannot be estimated."""
 
     title: str
     row: Row
     baseline: Row
     throughput: Change | None
-    """Relative: -0.25 is a quarter less."""
+    """The relative change: -0.25 means 25% lower."""
     p50_ms: Change | None
 
 
 def compare(rows: Sequence[Row]) -> list[Comparison]:
-    """Return all comparisons between the rows. Those with the same title are adjacent."""
+    """Return all comparisons between the rows, grouped by title."""
     by_step = {row.step: row for row in rows}
     return [
         Comparison(title, by_step[step], by_step[baseline], *_changes(by_step[step], by_step[baseline]))
@@ -146,7 +146,7 @@ def _pairs(steps: Sequence[Step]) -> Iterator[tuple[str, Step, Step]]:
 
 def _changes(row: Row, baseline: Row) -> tuple[Change, Change] | tuple[None, None]:
     pairs = list(zip(row.rounds, baseline.rounds, strict=True))
-    if len(pairs) < ROUNDS_MIN or any(one.errors or one.is_empty for pair in pairs for one in pair):
+    if len(pairs) < ROUNDS_MIN or any(result.errors or result.is_empty for pair in pairs for result in pair):
         return None, None
     # As logarithms, half and double the throughput are changes of the same size.
     log_ratio = Change.estimate([math.log(a.throughput_per_s / b.throughput_per_s) for a, b in pairs])

@@ -1,7 +1,7 @@
 """Runs `quorumlog bench`: starts the temporary clusters, measures, shows the results, and cleans up.
 
 All measurements are closed loops from this one process. Unless a step has a target, puts and gets go to the
-leader, and sagas to all nodes except a distant replica, since each node executes those that it accepts.
+leader, and sagas to all nodes except a distant replica, since each node executes the sagas it accepts.
 """
 
 from __future__ import annotations
@@ -52,13 +52,13 @@ T = TypeVar("T")
 
 _COMMAND: Final = "quorumlog bench"
 _ON_DISK: Final = Path("/var/tmp")  # noqa: S108 (only the parent of a private directory)
-"""For temporary files that survive a reboot, so it is on a disk even where the default directory is not."""
+"""The fallback directory. Its files survive a reboot, so it is on a disk even if the default one is not."""
 _PROGRESS_DELAY_S: Final = 0.25
 """`Progress` shows nothing during its first 0.2 s."""
 
 
 class Suite:
-    """Runs the steps on a cluster that belongs to the benchmark alone."""
+    """Runs the steps on a dedicated cluster."""
 
     def __init__(self, settings: Settings, nodes: Nodes) -> None:
         self._settings = settings
@@ -67,7 +67,7 @@ class Suite:
         self._distant: Node | None = None
 
     async def start(self, topology: Topology) -> None:
-        """Start the nodes, write every key once, and then delay the links that are to be slow.
+        """Start the nodes, write every key once, and then apply the link delays.
 
         Raises ClusterError, DriverError.
         """
@@ -89,9 +89,9 @@ class Suite:
             await client.ack_set(step.ack_policy)
         await self._wait_caught_up()  # otherwise this step would pay for the backlog of the previous one
         targets = self._targets(step, leader)
-        begun_s, before = time.monotonic(), self._cpu_times()
+        start_s, before = time.monotonic(), self._cpu_times()
         counts = await (self._sagas if step.workload == "saga" else self._puts_or_gets)(step, targets)
-        elapsed_s = time.monotonic() - begun_s
+        elapsed_s = time.monotonic() - start_s
         cores = [(end - start) / elapsed_s for end, start in zip(self._cpu_times(), before, strict=True)]
         if self._distant:
             await self._leader()  # fails if the distant replica was elected meanwhile
@@ -103,7 +103,7 @@ class Suite:
 
     async def _wait_caught_up(self) -> None:
         """Wait until every node answers a linearizable read. Raises ClusterError."""
-        # One wait per node, so that a node that exits is reported at once, not its peers after the timeout.
+        # Wait per node, so that a node that exits is reported immediately, rather than its peers' timeouts.
         indices = range(len(self._nodes.members))
         await asyncio.gather(*(self._nodes.wait_serving([index], SETUP_TIMEOUT_S) for index in indices))
 
@@ -116,7 +116,7 @@ class Suite:
         return leader
 
     def _targets(self, step: Step, leader: Node) -> list[Node]:
-        """Return the nodes that get the requests of a step."""
+        """Return the nodes that receive a step's requests."""
         if step.target == "followers":
             return [node for node in self._nodes.members if node != leader]
         if step.target is None and step.workload == "saga":
@@ -124,7 +124,7 @@ class Suite:
         return [leader]
 
     def _cpu_times(self) -> list[float]:
-        """Return the CPU seconds of this process, then those of each node. Raises MemberDied."""
+        """Return the CPU seconds of this process, followed by each node's. Raises MemberDied."""
         times = [time.process_time()]
         for node in self._nodes.members:
             pid, state = node.process()
@@ -160,7 +160,7 @@ class Suite:
 
 
 async def _delay(requests: faults.Requests) -> None:
-    """Tell nodes to delay their messages. Raises ClusterError."""
+    """Inject message delays into the nodes. Raises ClusterError."""
     answers = await asyncio.to_thread(faults.ask, requests, SETUP_TIMEOUT_S)
     for node in requests:
         answer = answers.get(node, "it has exited")
@@ -213,7 +213,7 @@ async def _run(settings: Settings, parent: Path, chart_file: Path | None, output
     if output.is_json:
         output.json(report.as_json(settings, final, rows, warnings))
         output.flush()
-    if chart_file:  # last, so that a full disk does not cost the figures
+    if chart_file:  # last, so that a full disk cannot lose the report
         svg = chart.as_svg(settings, rows, [*introduction, *report.caveats(rows, warnings)])
         try:
             await asyncio.to_thread(chart_file.write_text, svg, encoding="utf-8")
@@ -225,21 +225,21 @@ async def _run(settings: Settings, parent: Path, chart_file: Path | None, output
 
 
 async def _measure(settings: Settings, parent: Path, show: Callable[[str], None]) -> list[Row]:
-    """Run all rounds, with one cluster at a time. Show each result of the first round at once, since no row
-    of the table is complete before the last round."""
+    """Run all rounds, one cluster at a time. Show the first round's results as they arrive, since no table
+    row is complete until the last round."""
     steps = settings.steps
     results: list[list[Result]] = [[] for _ in steps]
     for round_index in range(settings.rounds):
-        at = f"round {round_index + 1} of {settings.rounds}"
+        label = f"round {round_index + 1} of {settings.rounds}"
         for topology, indices in settings.schedule(round_index).items():
             with scratch_directory(parent) as directory, Nodes(directory, topology.nodes) as nodes:
                 suite = Suite(settings, nodes)
-                await _with_progress(f"{at}: starting {topology}", suite.start(topology))
+                await _with_progress(f"{label}: starting {topology}", suite.start(topology))
                 if not any(results):
                     show(report.first_round_heading(settings))
                 for index in indices:
                     step = steps[index]
-                    results[index].append(await _with_progress(f"{at}: {step}", suite.measure(step)))
+                    results[index].append(await _with_progress(f"{label}: {step}", suite.measure(step)))
                     if round_index == 0:
                         show(report.first_result(settings, step, results[index][0]))
     return [Row(step, rounds) for step, rounds in zip(steps, results, strict=True)]

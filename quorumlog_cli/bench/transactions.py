@@ -1,6 +1,6 @@
-"""Transactions of two steps as a client sends them, and the closed loop that keeps some of them in flight.
+"""A client for two-step transactions, and the closed loop that keeps a number of them in flight.
 
-All requests are built beforehand, and only the id of the transaction changes.
+All requests are prebuilt; only the transaction id changes.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from quorumlog_cli.bench.histogram import Histogram
 from quorumlog_cli.bench.http1 import Connection, post, status
 
 GID = b"0" * 16
-"""Stands for the transaction id in the prebuilt requests. Real ids have the same length."""
+"""A placeholder for the transaction id in the prebuilt requests. Real ids have the same length."""
 SCATTER = 0x9E3779B97F4A7C15
-"""Spreads the ids as evenly as UUIDs, which costs a large store more than ascending ones. It is odd, so no
-two are equal."""
+"""A multiplier that spreads ids as evenly as UUIDs, which cost a large store more than ascending ids do. It
+is odd, so the ids stay unique."""
 
 TOO_EARLY = 425
-"""The transaction is still running after the coordinator has waited some seconds. The client retries."""
+"""The HTTP status if the transaction is still running after a few seconds' wait. The client retries."""
 
 FAILURE_BACKOFF_S = 0.01
 """The backoff after a failure. Without it, refused connections would cause a busy loop."""
 
 DRAIN_TIMEOUT_S = 60
-"""How long transactions may still run after the end of a load. If a node died, another one takes over its
-transactions, but retries their calls only after they have timed out."""
+"""The time allowed for transactions to finish after a load ends. If a node dies, another takes over its
+transactions, but retries their calls only after they time out."""
 
 
 class Request(NamedTuple):
@@ -55,7 +55,7 @@ class Failed(Exception):
 
 
 class Client:
-    """Sends transactions to coordinators. Its connections are spread over them, and used in turn."""
+    """Sends transactions to coordinators. Connections are spread across them and used round-robin."""
 
     def __init__(self, requests: Sequence[Request]) -> None:
         """Prepare to send `requests` for each transaction."""
@@ -64,7 +64,7 @@ class Client:
         """Connections to a coordinator and to the participant."""
 
     async def connect(self, coordinators: Sequence[int], participant: int, in_flight: int) -> None:
-        """Connect to servers at these ports of this machine, for `in_flight` concurrent transactions."""
+        """Connect to the servers on these local ports, for `in_flight` concurrent transactions."""
         for number in range(max(in_flight, len(coordinators))):
             ports = coordinators[number % len(coordinators)], participant
             self._idle.append((await Connection.to(ports[0]), await Connection.to(ports[1])))
@@ -75,8 +75,8 @@ class Client:
         pair = self._idle.popleft()
         try:
             for request in self._requests:
-                whole = request.message.replace(GID, gid)
-                while status(response := await pair[request.is_for_participant].exchange(whole)) != 200:
+                message = request.message.replace(GID, gid)
+                while status(response := await pair[request.is_for_participant].exchange(message)) != 200:
                     if status(response) != TOO_EARLY:
                         _, _, text = response.decode(errors="replace").partition("\r\n\r\n")
                         raise Failed(f"HTTP {status(response)}: {text[:100]}")
@@ -120,17 +120,17 @@ async def keep_in_flight(
     """Call `work` with each of the numbers, keeping `in_flight` calls running. Start no new call after
     `seconds`."""
     outcome = Outcome()
-    begun = now_s()
+    start_s = now_s()
 
     async def keep_one_in_flight() -> None:
-        while (at := now_s()) < begun + seconds and (number := next(numbers, None)) is not None:
+        while (call_start_s := now_s()) < start_s + seconds and (number := next(numbers, None)) is not None:
             try:
                 await work(number)
             except (Failed, OSError) as error:
                 outcome.errors[str(error)] += 1
                 await asyncio.sleep(FAILURE_BACKOFF_S)
             else:
-                outcome.latencies.record(round((now_s() - at) * 1e6))
+                outcome.latencies.record(round((now_s() - call_start_s) * 1e6))
 
     tasks = [asyncio.create_task(keep_one_in_flight()) for _ in range(in_flight)]
     done, late = await asyncio.wait(tasks, timeout=seconds + DRAIN_TIMEOUT_S, return_when=FIRST_EXCEPTION)
@@ -140,5 +140,5 @@ async def keep_in_flight(
         task.result()
     if late:
         outcome.errors[f"still in flight {DRAIN_TIMEOUT_S} s after the end"] = len(late)
-    outcome.seconds = now_s() - begun
+    outcome.seconds = now_s() - start_s
     return outcome

@@ -63,6 +63,6 @@ class Requests:
         return self._value_bytes_max
 
     def _put(self, number: int) -> PutRequest:
-        # The pool has random bytes, which do not compress. Making new ones would cost more than sending them.
+        # Slice incompressible random bytes from a pool. Generating them would cost more than sending them.
         begin = self._rng.randrange(_POOL_BYTES)
         return PutRequest(key=key(number), value=self._pool[begin : begin + self._value_bytes()])

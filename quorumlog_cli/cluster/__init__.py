@@ -1,12 +1,12 @@
-"""A cluster on this machine, to try things out: `quorumlog cluster`, and cluster.sh in a source tree.
+"""A local cluster for experiments: `quorumlog cluster`, or cluster.sh in a source tree.
 
-All files are in one directory. `cluster` has the ports, the token and the numbers of the nodes. nI/data,
-nI/log and nI/pid belong to node I. A pid file has the process id and its start time in kernel ticks. A signal
-goes only to a process of which both match, so it never hits another one with a recycled id.
+All files are in one directory. The file `cluster` holds the ports, the token and the node numbers. nI/data,
+nI/log and nI/pid belong to node I. A pid file holds the process id and its start time in kernel ticks. Both
+must match before a process is signalled, so a signal never reaches a process with a recycled id.
 
 No process supervises the nodes. If a command is killed, the next one finds the
 running nodes by their pid files, and the members by their peer URLs. Injected faults exist only in the memory
 of the nodes.
 
-`operations` has the commands, and `temporary` the clusters of tests, demos and the benchmark.
+`operations` implements the commands; `temporary` provides clusters for tests, demos and the benchmark.
 """

@@ -1,8 +1,8 @@
-"""Starts processes that do not outlive this one, however it ends.
+"""Starts child processes that never outlive their parent, however it exits.
 
 This also runs in users' tests, whose process may use grpcio. On macOS its fork handlers can abort a child
 before the exec (grpc/grpc#43062). `subprocess` avoids them with posix_spawn, but only without `close_fds`,
-`pass_fds`, `cwd` and `start_new_session`. So the guard closes the descriptors and starts the session.
+`pass_fds`, `cwd` and `start_new_session`. The guard therefore closes the descriptors and starts the session.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ def start_child(
 ) -> subprocess.Popen[bytes]:
     """Start `command`, and append its output to `log_path`. The process dies with this one.
 
-    `is_piped`: its standard input and output are pipes to the caller, and only its errors go to the file.
+    `is_piped`: its standard input and output are pipes to the caller, and only stderr goes to the log.
 
-    Returns once the process is guarded, after about 20 ms, so the caller may stop it (SIGSTOP) at once."""
+    Returns once the process is guarded (about 20 ms), so the caller may stop it (SIGSTOP) immediately."""
     ready, ready_child = os.pipe()
     lifeline = _lifeline(os.getpid())
     arguments = (os.getpid(), lifeline, ready_child, int(has_session))
@@ -50,7 +50,7 @@ def start_child(
             )
         os.close(ready_child)
         ready_child = -1
-        os.read(ready, 1)  # returns when the guard has become the command or has died
+        os.read(ready, 1)  # returns once the guard execs the command or dies
     finally:
         os.close(ready)
         if ready_child >= 0:
@@ -60,8 +60,8 @@ def start_child(
 
 @cache
 def _lifeline(process_id: int) -> int:
-    """Return the reading end of a pipe whose other end stays open until this process ends. A forked child
-    has another id, and so gets a pipe of its own."""
+    """Return the read end of a pipe whose write end stays open until this process exits. The cache is keyed
+    by process id, so a forked child gets its own pipe."""
     reading, writing = os.pipe()
     os.set_inheritable(reading, True)
     close_on_fork(writing)

@@ -1,7 +1,7 @@
-"""Where a command sends its requests if the user names no address.
+"""The default addresses for commands that are run without one.
 
-It goes to the first port of the local cluster, whoever listens there. The other nodes are added only if
-nobody does: a client would also fail over from a node that answers, and so hide what a partition does to it.
+Requests go to the local cluster's first port, whichever process listens there. The other nodes are added only
+if that port is closed: otherwise a client could fail over from a live node and hide a partition's effects.
 """
 
 from __future__ import annotations

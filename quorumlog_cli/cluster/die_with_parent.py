@@ -3,14 +3,14 @@
     python die_with_parent.py PARENT_PID LIFELINE_FD READY_FD HAS_SESSION COMMAND ARGS...
 
 A killed test run cannot clean up after itself, so on Linux this program uses PR_SET_PDEATHSIG. That setting
-survives exec, and the command keeps the process id. The signal comes when the *thread* that forked ends, so
-start members from the main thread. Other systems get a watchdog process instead. It waits for the end of
-LIFELINE_FD, a pipe whose other end only the parent has.
+survives exec, and the command keeps the process id. The signal is sent when the forking *thread* exits, so
+start members from the main thread. Other systems use a watchdog process instead, which waits for EOF on
+LIFELINE_FD, a pipe whose write end only the parent holds.
 
 This is a separate program because a preexec_fn would run Python between fork and exec, in a process with
-threads of gRPC. The command inherits only the standard streams, and gets a new session if HAS_SESSION is 1.
+gRPC threads. The command inherits only the standard streams, and gets a new session if HAS_SESSION is 1.
 
-exec closes READY_FD. This tells the process at the other end that the command is guarded. Without it, a
+exec closes READY_FD. This signals to the parent that the command is guarded. Without it, a
 test could stop a member (SIGSTOP) too early, and that process would survive the test run.
 """
 
@@ -39,26 +39,26 @@ def main() -> None:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG)")
     if os.getppid() != parent:
         sys.exit("the parent exited before the command was started")
-    os.execv(command[0], command)  # noqa: S606 (that there is no shell is the point)
+    os.execv(command[0], command)  # noqa: S606 (deliberately without a shell)
 
 
 def _close_descriptors_except(*kept: int) -> None:
     for descriptor in map(int, os.listdir("/dev/fd")):
         if descriptor not in kept:
-            os.closerange(descriptor, descriptor + 1)  # unlike `close`, it accepts that of the listing
+            os.closerange(descriptor, descriptor + 1)  # unlike `close`, tolerates the listing's closed fd
 
 
 def _start_watchdog(lifeline_fd: int, ready_fd: int) -> None:
-    """Fork a process that kills this one at the end of the lifeline, and exits once this one has ended."""
+    """Fork a watchdog that kills this process on EOF from the lifeline, and exits when this process does."""
     guarded = os.getpid()
     if os.fork():
         return
     try:
-        os.setsid()  # Ctrl-C is for the others
+        os.setsid()  # so that Ctrl-C does not reach the watchdog
         os.dup2(lifeline_fd, 0)
-        for descriptor in (1, 2, ready_fd):  # their readers wait for the end
+        for descriptor in (1, 2, ready_fd):  # their readers wait for EOF
             os.close(descriptor)
-        while os.getppid() == guarded:  # afterwards, the id may be another process's
+        while os.getppid() == guarded:  # after that, the pid may be reused
             if select.select([0], [], [], POLL_S)[0] and os.getppid() == guarded:
                 os.kill(guarded, signal.SIGKILL)
                 break

@@ -1,8 +1,8 @@
 """The files of a temporary cluster: their directory, the space that they need, and their removal.
 
-The process that makes a scratch directory locks a file in it, and the kernel releases the lock when the
-process ends. So after a SIGKILL, the next demo or benchmark can remove the directory. One without such a file
-is left alone.
+The process that creates a scratch directory locks a file in it, and the kernel releases the lock when the
+process exits. After a SIGKILL, the next demo or benchmark can therefore remove the directory. Directories
+without a lock file are left alone.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_server.files import disk_reserve
 
 RESERVE_BYTES: Final = 32 << 20
-"""The server's default suits gigabytes of data. With it, each node would preallocate 86 MiB."""
+"""The nodes' disk reserve. The default suits gigabytes of data, and would preallocate 86 MiB per node."""
 RESERVE_FLAG: Final = f"--disk-reserve-bytes={RESERVE_BYTES}"
 NODE_BYTES: Final = 16 << 20
-"""What a node with little data takes: its log, and a ballast file of a third of the reserve."""
+"""The disk usage of a nearly empty node: its log, plus a ballast file of a third of the reserve."""
 PREFIX: Final = "quorumlog-scratch-"
 LOCK: Final = "quorumlog-scratch.lock"
 
@@ -39,7 +39,7 @@ def check_space(directory: Path, size: int, flags: Sequence[str]) -> None:
 
 
 def shortage(directory: Path, new_nodes: int = 0) -> str | None:
-    """Return a message if the disk of `directory` is too full for its nodes, and for that many new ones."""
+    """Return a message if the disk is too full for the nodes in `directory` plus `new_nodes` more."""
     existing = next(path for path in (directory, *directory.parents) if path.exists())
     free_bytes = disk_reserve.free_bytes(str(existing))
     needed_bytes = 2 * RESERVE_BYTES + new_nodes * NODE_BYTES
@@ -52,27 +52,27 @@ def shortage(directory: Path, new_nodes: int = 0) -> str | None:
 
 
 def remove_ballast(nodes: Iterable[Node]) -> None:
-    """Remove the files with which stopped nodes reserve space. A node makes its file again when it starts."""
+    """Remove the ballast files of stopped nodes. A node recreates its file on startup."""
     for node in nodes:
-        with suppress(OSError):  # it has none, or a test has damaged its directory
+        with suppress(OSError):  # there is no ballast, or a test damaged the directory
             (node.data_dir / disk_reserve.FILE_NAME).unlink()
 
 
 def remove_data(nodes: Iterable[Node]) -> None:
-    """Remove the data directories of stopped nodes. Their logs stay."""
+    """Remove the data directories of stopped nodes. Their logs are kept."""
     for node in nodes:
         shutil.rmtree(node.data_dir, ignore_errors=True)
 
 
 @contextlib.contextmanager
 def scratch_directory(parent: Path | None = None) -> Iterator[Path]:
-    """Make an empty directory in `parent`, by default the system's temporary directory, and remove it at the
-    end. Also remove those that killed processes have left there."""
+    """Create an empty directory in `parent` (default: the system's temporary directory) and remove it on
+    exit. Also remove any scratch directories that killed processes left there."""
     parent = parent or Path(tempfile.gettempdir())
     remove_leftovers(parent)
     directory, creator = Path(tempfile.mkdtemp(prefix=PREFIX, dir=parent)), os.getpid()
     try:
-        # Lock it before it gets its name, or another process could take the directory for a leftover.
+        # Lock the file before renaming it, or another process could mistake the directory for a leftover.
         unlocked = directory / f"{LOCK}.new"
         with unlocked.open("xb") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
@@ -84,17 +84,17 @@ def scratch_directory(parent: Path | None = None) -> Iterator[Path]:
 
 
 def remove_leftovers(parent: Path) -> None:
-    """Remove the scratch directories in `parent` whose processes are gone."""
+    """Remove the scratch directories in `parent` whose processes have exited."""
     for directory in parent.glob(f"{PREFIX}*"):
-        with contextlib.suppress(OSError):  # its owner still runs, or another process is removing it
-            _remove_if_left(directory)
+        with contextlib.suppress(OSError):  # its owner is alive, or another process is removing it
+            _remove_if_abandoned(directory)
 
 
-def _remove_if_left(directory: Path) -> None:
-    """Remove one such directory. Raises OSError if it is not ours, or if its process still runs."""
-    # Anybody may put anything there: a link, or a directory of theirs.
-    found = directory.lstat()
-    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid():
+def _remove_if_abandoned(directory: Path) -> None:
+    """Remove a scratch directory if this user owns it. Raises OSError if its process is still running."""
+    # The parent may be world-writable, so this could be a symlink or another user's directory.
+    info = directory.lstat()
+    if not stat.S_ISDIR(info.st_mode) or info.st_uid != os.geteuid():
         return
     lock = os.open(directory / LOCK, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     try:

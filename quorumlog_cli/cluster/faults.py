@@ -1,6 +1,6 @@
 """Injects faults into the links between the nodes, and forces log compactions.
 
-A cut is set at both ends of a link, so it holds even if one end is unreachable, or restarts and so forgets
+A cut is applied at both ends of a link, so it holds even if one end is unreachable, or restarts and loses
 its own faults.
 """
 
@@ -39,7 +39,7 @@ def _set_request(*links: dict[str, Any]) -> Request:
 
 
 def groups_of(text: str, cluster: Cluster) -> list[list[Node]]:
-    """Return the groups of "1,2|3,4,5". Nodes that are not named form another group. Raises UsageError."""
+    """Parse groups such as "1,2|3,4,5". Unlisted nodes form one more group. Raises UsageError."""
     named_groups = [split_list(group) or [""] for group in text.split("|")]
     _check_size({name for names in named_groups for name in names}, cluster)
     groups = [[node_called(name, cluster) for name in names] for names in named_groups]
@@ -47,15 +47,15 @@ def groups_of(text: str, cluster: Cluster) -> list[list[Node]]:
     for node in named:
         if named.count(node) > 1:
             raise UsageError(f"node {node.number} occurs twice in {text!r}")
-    rest = [node for node in cluster.nodes if node not in named]
-    groups += [rest] if rest else []
+    unlisted = [node for node in cluster.nodes if node not in named]
+    groups += [unlisted] if unlisted else []
     if len(groups) < 2:
         raise UsageError(f"{text!r} is a single group of all nodes: there is nothing to cut")
     return groups
 
 
 def _check_size(names: set[str], cluster: Cluster) -> None:
-    """Raise UsageError, with the commands that grow the cluster, if the names are those of a larger one."""
+    """Check that the names fit the cluster's size. The UsageError lists the commands that grow it."""
     size = max((n for n in range(1, SIZE_MAX + 1) if names & {f"{n}", f"n{n}"}), default=0)
     if size > max(cluster.numbers):
         program = cluster.program
@@ -107,7 +107,7 @@ def slow_links(cluster: Cluster, one_way_ms: int) -> Requests:
 
 
 def flaky(_: Cluster, node: Node, share: str) -> Requests:
-    """Drop a share of the messages to and from a node. Raises UsageError."""
+    """Drop a percentage of the messages to and from a node. Raises UsageError."""
     try:
         return {node: _set_request({"peers": "all", "loss_percent": loss_percent(share)})}
     except ValueError as error:
@@ -123,7 +123,7 @@ def show(cluster: Cluster) -> Requests:
 
 
 def ask(requests: Mapping[Node, Request], timeout_s: float | None = None) -> Answers:
-    """Ask all running nodes at once. Return their answers."""
+    """Send the requests to all running nodes concurrently, and return the responses."""
     pending: dict[Node, PendingRequest] = {}
     answers: Answers = {}
     for node, request in requests.items():
@@ -141,7 +141,7 @@ def ask(requests: Mapping[Node, Request], timeout_s: float | None = None) -> Ans
 
 
 def active(cluster: Cluster) -> dict[int, str]:
-    """Return the faults of each node that answers, as one word: "none" or e.g. cut=n2;slow=100ms:n3."""
+    """Return the faults of each responding node, as one word: "none" or e.g. cut=n2;slow=100ms:n3."""
     return {
         node.number: describe_links(answer["links"])
         for node, answer in ask(show(cluster)).items()
@@ -152,22 +152,21 @@ def active(cluster: Cluster) -> dict[int, str]:
 def send_and_report(requests: Requests, output: Output, program: str, *, first_line: str = "") -> int:
     """Send the requests, print each node's result, and return the exit status.
 
-    0: every running node accepted its request. 1: one did not. 6 or 141: all did, and only the output
-    failed."""
-    answers = ask(requests)  # and only then report: the reader may be gone, or the disk full
-    asks_only = all(request["op"] == "show" for request in requests.values())
+    0: every running node accepted its request. 1: some node did not. 6 or 141: only the output failed."""
+    answers = ask(requests)  # before printing: stdout may be closed, or the disk full
+    is_query = all(request["op"] == "show" for request in requests.values())
     report = _Report(output, program)
     if first_line:
         report.line(first_line)
     for node in sorted(requests, key=lambda node: node.number):
         answer, state = answers.get(node), node.state
         if isinstance(answer, dict) and answer.get("ok"):
-            counters = f"  ({describe_counters(answer['counters'])})" if asks_only else ""
+            counters = f"  ({describe_counters(answer['counters'])})" if is_query else ""
             links = describe_links(answer["links"]) if answer["links"] else "no faults"
             report.line(f"{node.name}  {links}{counters}")
         elif answer is not None:
             reason = answer if isinstance(answer, AskError) else answer.get("error")
-            report.refuse(f"{node.name} could not be {'asked' if asks_only else 'told'}: {reason}")
+            report.refuse(f"{node.name} could not be {'asked' if is_query else 'told'}: {reason}")
         elif state == "paused":
             report.refuse(f"{node.name} is paused, and keeps its faults")
         else:

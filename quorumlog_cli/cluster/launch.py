@@ -1,4 +1,4 @@
-"""Starts the process of a node, checks that its file system suits it, and reads its log."""
+"""Starts a node's process, checks that the file system is suitable, and reads the node's log."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from quorumlog_server.faults.client import socket_path
 LAST_LINES_MAX: Final = 12
 _STARTING: Final = " quorumlog.cluster: starting "
 _UNSUPPORTED: Final = (errno.EOPNOTSUPP, errno.ENOTSUP, errno.EPERM)
-"""WSL reports the first for a Windows drive, and Linux the last for a file system without special files."""
+"""EOPNOTSUPP comes from Windows drives in WSL, and EPERM from Linux file systems without special files."""
 
 
 def launch(cluster: Cluster, node: Node, environ: Mapping[str, str]) -> None:
@@ -30,7 +30,7 @@ def launch(cluster: Cluster, node: Node, environ: Mapping[str, str]) -> None:
     with node.log.open("ab") as log:
         log.write(f"{_first_line(node)}\n".encode())
         log.flush()
-        # In a session of its own, the node survives Ctrl-C and the end of the terminal.
+        # In its own session, the node survives Ctrl-C and a terminal hangup.
         process = subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,
@@ -43,7 +43,7 @@ def launch(cluster: Cluster, node: Node, environ: Mapping[str, str]) -> None:
 
 
 def last_log_lines(node: Node) -> list[str]:
-    """Return the last lines that this node has written since its last start."""
+    """Return the last lines that the node logged since it was last started."""
     lines = node.log.read_text(errors="replace").splitlines() if node.log.exists() else []
     starts = [number for number, line in enumerate(lines) if _STARTING in line]
     return lines[starts[-1] + 1 if starts else 0 :][-LAST_LINES_MAX:]
@@ -60,8 +60,8 @@ def _first_line(node: Node) -> str:
 
 
 def serve_command(cluster: Cluster, node: Node) -> list[str]:
-    """Return the command line that makes a process this node."""
-    # The first nodes always get the original members, and nodes that were added later the current ones.
+    """Return the command line that runs this node."""
+    # Initial nodes always get the original member list; nodes added later get the current list.
     joins = node.number in cluster.joined
     members = cluster.nodes if joins else [cluster.node(number) for number in range(1, cluster.size + 1)]
     flags = {
@@ -69,7 +69,7 @@ def serve_command(cluster: Cluster, node: Node) -> list[str]:
         "--listen-coordinator-urls": node.coordinator_url,
         "--participant-allow": "127.0.0.0/8,[::1]",
     }
-    # -P: a directory called quorumlog, where the user is, is not this program.
+    # -P keeps a directory named quorumlog in the working directory from shadowing the package.
     program = [sys.executable, "-P", "-m", "quorumlog", "serve", "--enable-fault-injection"]
     return [*program, *(word for flag in flags.items() for word in flag)]
 
@@ -90,7 +90,7 @@ def member_flags(member: Node, members: Iterable[Node], token: str, *, joins: bo
 
 
 def labels_of(node: Node, environ: Mapping[str, str]) -> list[str]:
-    """Return the flag for the labels of this node, if the user gave it any: one word for each node."""
+    """Return the node's --labels flag, if any. QUORUMLOG_CLUSTER_LABELS holds one word per node."""
     words = (plain_setting(environ, "QUORUMLOG_CLUSTER_LABELS") or "").split()
     return ["--labels", words[node.number - 1]] if node.number <= len(words) else []
 

@@ -1,4 +1,4 @@
-"""The members that a local cluster lists, and their changes."""
+"""Lists and changes the members of a local cluster."""
 
 from __future__ import annotations
 
@@ -41,21 +41,21 @@ def request(cluster: Cluster, action: Callable[[Client], Awaitable[T]], failed: 
 
 def member_of(cluster: Cluster, node: Node) -> int | None:
     """Return the id of the member with this node's peer URL; None if there is none. Raises ClusterError."""
-    found = request(
+    response = request(
         cluster,
         lambda client: client.member_list(),
         f"cannot list the members; is there a majority? {cluster.program} ctl doctor says more",
     )
-    return next((one.member_id for one in found.members if node.peer_url in one.peer_urls), None)
+    return next((member.member_id for member in response.members if node.peer_url in member.peer_urls), None)
 
 
 def voters(cluster: Cluster) -> list[Node]:
-    """Return the nodes with a vote, or all nodes if none can list the members."""
+    """Return the voting nodes, or all nodes if the member list is unavailable."""
     try:
-        found = request(cluster, lambda client: client.member_list(linearizable=False), "no list")
+        response = request(cluster, lambda client: client.member_list(linearizable=False), "no list")
     except ClusterError:
         return cluster.nodes
-    voting = {url for member in found.members if not member.is_learner for url in member.peer_urls}
+    voting = {url for member in response.members if not member.is_learner for url in member.peer_urls}
     return [node for node in cluster.nodes if node.peer_url in voting]
 
 
@@ -68,7 +68,7 @@ def promote(cluster: Cluster, node: Node, timeout_s: float) -> None:
             request(cluster, lambda client: client.member_promote(member or 0), f"{node.name} has no vote")
             return
         except ClusterError as error:
-            lags = "in sync with leader" in str(error) or isinstance(error.__cause__, Unavailable)
-            if not lags or time.monotonic() >= deadline:
+            is_lagging = "in sync with leader" in str(error) or isinstance(error.__cause__, Unavailable)
+            if not is_lagging or time.monotonic() >= deadline:
                 raise
         time.sleep(RETRY_INTERVAL_S)

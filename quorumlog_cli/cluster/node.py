@@ -61,13 +61,13 @@ class Node:
         return f"http://127.0.0.1:{self.coordinator_port}"
 
     def process(self) -> tuple[int, State]:
-        """Return the process id and the state; 0 if it is stopped."""
+        """Return the process id and the state. The id is 0 if the node is stopped."""
         try:
             pid, started = map(int, self.pid_file.read_text().split())
         except (OSError, ValueError):  # never started, or the disk was full
             return 0, "stopped"
-        state, now = process_state(pid)
-        if now != started or state == "stopped":
+        state, actual_start = process_state(pid)
+        if actual_start != started or state == "stopped":
             return 0, "stopped"
         return pid, state
 
@@ -80,7 +80,7 @@ class Node:
         return self.process()[1]
 
     def signal(self, number: int) -> bool:
-        """Send a signal. Return False if the node does not run."""
+        """Send a signal. Return False if the node is not running."""
         pid, _ = self.process()
         try:
             if pid:
@@ -102,17 +102,17 @@ class Node:
 def process_state(pid: int) -> tuple[State, int]:
     """Return the state of a process, and its start time, which is 0 if there is no such process.
 
-    A process becomes a zombie as soon as its first thread ends, while its other threads may still hold its
-    files and its lock. Until they have ended, it counts as running."""
-    import psutil  # imported late: most commands look at no process
+    A process becomes a zombie as soon as its main thread exits, while other threads may still hold its
+    files and its lock. It counts as running until all threads have exited."""
+    import psutil  # imported late: most commands inspect no processes
 
     try:
         process = psutil.Process(pid)
         status = process.status()
-        has_ended = status in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD) and process.num_threads() <= 1
-        # Setting the clock must not change it. Linux records it relative to the boot, and macOS as a date.
+        has_exited = status in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD) and process.num_threads() <= 1
+        # The start time must survive clock changes. Linux records it relative to boot, and macOS as a date.
         started_s = process.create_time() - (psutil.boot_time() if psutil.LINUX else 0)
     except (psutil.Error, ValueError, OverflowError):  # it is gone or another user's, or the id is invalid
         return "stopped", 0
     started = round(started_s * os.sysconf("SC_CLK_TCK"))
-    return "stopped" if has_ended else "paused" if status == psutil.STATUS_STOPPED else "running", started
+    return "stopped" if has_exited else "paused" if status == psutil.STATUS_STOPPED else "running", started

@@ -1,4 +1,4 @@
-"""The ports of the nodes of a local cluster. This imports little, since `quorumlog get` needs it."""
+"""Port numbering for a local cluster. Keep the imports light: `quorumlog get` loads this module."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from quorumlog_cli.console.exits import UsageError
 from quorumlog_server.environment import plain_setting
 
 SIZE_MAX: Final = 9
-"""The most nodes that a local cluster can have: node numbers are single digits."""
+"""The maximum size of a local cluster: node numbers are single digits."""
 
 FIRST_PORT: Final = 2379
 FIRST_COORDINATOR_PORT: Final = 36789
@@ -23,9 +23,9 @@ _TIMEOUT_S: Final = 1.0
 
 
 def chosen_port(environ: Mapping[str, str], name: str) -> int | None:
-    """Return the first port that this variable chooses, if it does. Raises UsageError."""
+    """Return the base port in the variable `name`, or None if it is unset. Raises UsageError."""
     text = plain_setting(environ, name)
-    if text is None or text.startswith("tcp://"):  # Kubernetes sets that for a service of the same name
+    if text is None or text.startswith("tcp://"):  # Kubernetes sets this for a service of the same name
         return None
     above = PORTS_PER_NODE * SIZE_MAX
     if not re.fullmatch(r"[1-9][0-9]{0,4}", text, re.ASCII) or int(text) + above > 65535:
@@ -34,12 +34,12 @@ def chosen_port(environ: Mapping[str, str], name: str) -> int | None:
 
 
 def usual_coordinator_port(client_port: int) -> int:
-    """Return the first port for distributed transactions, for a user who has chosen none."""
+    """Return the default base port for distributed transactions."""
     return FIRST_COORDINATOR_PORT if client_port == FIRST_PORT else client_port + 2
 
 
 def is_listening(port: int) -> bool:
-    """Return whether a process listens at this port of 127.0.0.1. Nothing is sent to it."""
+    """Return whether a process is listening on this port of 127.0.0.1. Nothing is sent to it."""
     with socket.socket() as probe:
         probe.settimeout(_TIMEOUT_S)
         try:

@@ -1,4 +1,4 @@
-"""What the commands of a local cluster do. Each prints its result, and raises ClusterError if it fails."""
+"""The local cluster's commands. Each prints its result, and raises ClusterError on failure."""
 
 from __future__ import annotations
 
@@ -24,34 +24,34 @@ from quorumlog_server.compiled import CONSEQUENCE, local_remedy
 from quorumlog_server.source_tree import SOURCE_TREE
 
 START_S: Final = 60.0
-"""Enough to replay a long log. If a node dies, the wait ends at once."""
+"""The startup timeout, long enough to replay a large log. If a node dies, the wait ends immediately."""
 LOST_DATA: Final = "quorumlog member replace"
-"""The last log line of a node that lost its data, and that the others reject, names this command."""
+"""Appears in the last log line of a node that its peers reject because it lost its data."""
 STOP_S: Final = 20.0
 
 _ROW: Final = "{:<5} {:<8} {:<8} {:<23} {:<23} {:<11} {:>5} {:>9} {}"
 _HEADER: Final = ("NODE", "STATE", "PID", "CLIENT", "PEER", "ROLE", "TERM", "APPLIED", "FAULTS")
 _FIELDS: Final = ("name", "state", "pid", "client_url", "peer_url", "role", "term", "applied_index", "faults")
-"""The names of those columns in JSON."""
+"""The JSON keys for the columns of `_HEADER`."""
 
 
 def start(cluster: Cluster, output: Output, size: int | None = None) -> None:
-    """Start the nodes, and say what to do next."""
+    """Start the nodes, and print the next steps."""
     is_new = cluster.size == 0
     start_nodes(cluster, output, size)
-    if sys.stderr is not None:  # standard output has only the table, for programs
-        with suppress(OSError):  # the cluster runs, even if nobody reads this
+    if sys.stderr is not None:  # stdout is reserved for the table, which scripts parse
+        with suppress(OSError):  # the cluster is up even if stderr is closed
             print("", *map(printable, _next_steps(cluster, is_new)), sep="\n", file=sys.stderr)
     _warn_if_slow(cluster)
 
 
 def start_nodes(cluster: Cluster, output: Output, size: int | None) -> None:
-    """Start a new cluster, or everything that does not run in an existing one."""
+    """Start a new cluster, or the stopped and paused nodes of an existing cluster."""
     is_new = cluster.size == 0
     if is_new:
         _plan(cluster, size)
     elif size not in (None, len(cluster.numbers)):
-        raise ClusterError(_how_to_resize(cluster, size))
+        raise ClusterError(_resize_hint(cluster, size))
     if moved := list(filter(stale.has_moved, cluster.nodes)):
         complain(cluster.name, f"restarting {_names(moved)}, since the cluster's directory has moved")
         _stop_nodes(moved, output)
@@ -69,7 +69,7 @@ def start_nodes(cluster: Cluster, output: Output, size: int | None) -> None:
     status(cluster, output)
 
 
-def _how_to_resize(cluster: Cluster, size: int) -> str:
+def _resize_hint(cluster: Cluster, size: int) -> str:
     now, program = len(cluster.numbers), cluster.program
     change = f"add {size - now}" if size > now else f"remove {now - size}"
     command = f"{program} add" if size > now else f"{program} remove NODE"
@@ -100,7 +100,7 @@ def _warn_if_slow(cluster: Cluster) -> None:
 
 
 def _update_steps(cluster: Cluster) -> str:
-    """Say how to restart the nodes with the current code. In a clone, only cluster.sh also compiles it."""
+    """Return instructions for restarting with the current code. In a clone, only cluster.sh recompiles."""
     program = cluster.program
     if SOURCE_TREE is not None:
         program = shlex.quote(str(SOURCE_TREE / "cluster.sh"))
@@ -116,7 +116,7 @@ def _client(cluster: Cluster) -> str:
 
 
 def _plan(cluster: Cluster, size: int | None) -> None:
-    """Decide what a new cluster will be. Raises ClusterError if it cannot run here."""
+    """Choose a new cluster's size and token. Raises ClusterError if it cannot run here."""
     cluster.size = size or 3
     cluster.numbers = list(range(1, cluster.size + 1))
     cluster.token = os.urandom(8).hex()
@@ -132,7 +132,7 @@ def restore(
     *,
     bump_revision: int | None = None,
 ) -> None:
-    """Start a new cluster that begins with the content of a backup."""
+    """Start a new cluster from a backup."""
     from coordinator.storage.keys import FORMAT
     from quorumlog_cli.cluster.probe import may_have_key
     from quorumlog_cli.cluster.restore import restore_nodes
@@ -159,7 +159,7 @@ def restore(
 
 
 def status(cluster: Cluster, output: Output) -> int:
-    """Print the nodes, as a table or as JSON. Return 0 if all of them run, and 1 otherwise."""
+    """Print the nodes, as a table or as JSON. Return 0 if all are running, and 1 otherwise."""
     from quorumlog_cli.cluster.probe import PROBE_TIMEOUT_S, Serving, ask
 
     processes = {node: node.process() for node in cluster.nodes}
@@ -213,18 +213,17 @@ def stop(cluster: Cluster, output: Output, node: Node | None = None) -> None:
 
 
 def _stop_nodes(nodes: Sequence[Node], output: Output) -> None:
-    """Stop those of the nodes that run, and say nothing if all goes well."""
+    """Stop the running nodes among `nodes`. Print nothing on success."""
     # Signal all nodes before waiting for any, or a leader that stops last would lose its followers first.
-    signalled = [one for one in nodes if one.signal(signal.SIGTERM)]
-    for one in signalled:
-        one.signal(signal.SIGCONT)
-    for one in signalled:
-        _await_exit(one, output)
+    signalled = [node for node in nodes if node.signal(signal.SIGTERM)]
+    for node in signalled:
+        node.signal(signal.SIGCONT)
+    for node in signalled:
+        _await_exit(node, output)
 
 
 def _await_exit(node: Node, output: Output) -> None:
-    """Wait for a node that got SIGTERM. It gets no second one, which would make it exit without cleaning
-    up."""
+    """Wait for a node to exit after SIGTERM. A second SIGTERM would make it skip its cleanup."""
     if not node.wait_for("stopped", STOP_S):
         node.signal(signal.SIGKILL)
         _print(output, f"{node.name} did not stop within {STOP_S:g} s: killed")
@@ -237,7 +236,7 @@ def _await_kill(node: Node) -> None:
 
 
 def send(output: Output, node: Node, number: int, expected: State) -> None:
-    """Signal a node that runs, and wait until the signal has taken effect."""
+    """Signal a running node, and wait for the signal to take effect."""
     if not node.signal(number):
         raise ClusterError(f"{node.name} is not running")
     if not node.wait_for(expected, STOP_S):
@@ -253,7 +252,7 @@ def restart(cluster: Cluster, output: Output, node: Node) -> None:
     launch(cluster, node, os.environ)
     wait_until_serving(cluster, [node], linearizable=False)
     voting = voters(cluster)
-    running = sum(one.state == "running" for one in voting)
+    running = sum(voter.state == "running" for voter in voting)
     has_majority = 2 * running > len(voting)
     if not has_majority:
         _print(
@@ -266,19 +265,19 @@ def restart(cluster: Cluster, output: Output, node: Node) -> None:
 
 
 def add(cluster: Cluster, output: Output, option: str | None = None) -> None:
-    """Add a node and start it. It gets a vote, unless the option is --learner."""
+    """Add a node and start it. It becomes a voter unless `option` is --learner."""
     from quorumlog_cli.cluster.members import member_of, promote, request
 
     if option not in (None, "--learner"):
         raise UsageError("add takes nothing but --learner")
-    number = next((one for one in range(1, SIZE_MAX + 1) if one not in cluster.numbers), None)
+    number = next((n for n in range(1, SIZE_MAX + 1) if n not in cluster.numbers), None)
     if number is None:
         raise ClusterError(f"there are {SIZE_MAX} nodes already, which is the limit")
     node = cluster.node(number)
     check_ports([node])
     check_unused(node)
-    # The member exists already if an earlier call was killed after adding it. A new member has no vote at
-    # first, since it must catch up.
+    # The member already exists if an earlier call was killed after adding it. A new member starts as a
+    # learner, since it must catch up.
     if member_of(cluster, node) is None:
         request(
             cluster,
@@ -296,7 +295,7 @@ def add(cluster: Cluster, output: Output, option: str | None = None) -> None:
 
 
 def remove(cluster: Cluster, output: Output, node: Node) -> None:
-    """Remove a node from the cluster, with its data but not its log."""
+    """Remove a node from the cluster. Delete its data, but keep its log."""
     from quorumlog_cli.cluster.members import member_of, request
 
     if len(cluster.numbers) == 1:
@@ -304,7 +303,7 @@ def remove(cluster: Cluster, output: Output, node: Node) -> None:
     member = member_of(cluster, node)
     if member is not None:  # None if an earlier call was killed after removing it
         request(cluster, lambda client: client.member_remove(member), f"{node.name} was not removed")
-    _stop_nodes([node], output)  # most removed nodes exit by themselves as soon as they learn of it
+    _stop_nodes([node], output)  # a removed node usually exits once it learns of its removal
     check_unused(node)
     cluster.leaves(node.number)
     _remove(node.data_dir)
@@ -313,7 +312,7 @@ def remove(cluster: Cluster, output: Output, node: Node) -> None:
 
 
 def replace(cluster: Cluster, output: Output, node: Node) -> None:
-    """Put a new, empty member in the place of a node."""
+    """Replace a node with a new, empty member."""
     from quorumlog_cli.cluster.members import member_of, request
 
     member = member_of(cluster, node)
@@ -343,18 +342,18 @@ def replace(cluster: Cluster, output: Output, node: Node) -> None:
 
 
 def wipe(cluster: Cluster, output: Output, node: Node | None = None) -> None:
-    """Delete the data of a node that is stopped, or end all nodes and delete the cluster."""
+    """Delete a stopped node's data, or kill all nodes and delete the cluster."""
     if node is not None:
         _wipe_node(cluster, output, node)
         return
-    for one in cluster.nodes:
-        if one.state == "stopped":
-            check_unused(one)
-    for one in cluster.nodes:
-        one.signal(signal.SIGKILL)
-    for one in (*cluster.nodes, *map(cluster.node, cluster.gone)):
-        _await_kill(one)
-        _remove(one.home)
+    for member in cluster.nodes:
+        if member.state == "stopped":
+            check_unused(member)
+    for member in cluster.nodes:
+        member.signal(signal.SIGKILL)
+    for member in (*cluster.nodes, *map(cluster.node, cluster.gone)):
+        _await_kill(member)
+        _remove(member.home)
     _remove(cluster.restoring)
     (cluster.directory / "cluster").unlink()
     if not any(cluster.directory.iterdir()):  # other files in it are not ours
@@ -376,7 +375,7 @@ def _wipe_node(cluster: Cluster, output: Output, node: Node) -> None:
 
 
 def _print(output: Output, text: str) -> None:
-    """Print at once: a command may take a while."""
+    """Print a line and flush it, since a command may take a while."""
     output.line(text)
     output.flush()
 
@@ -387,7 +386,7 @@ def _remove(directory: os.PathLike[str]) -> None:
 
 
 def has_faults(cluster: Cluster, output: Output) -> bool:
-    """Say so if a running node has faults. Linearizable reads may then be slow or impossible."""
+    """Return whether a running node has faults, and warn if so: linearizable reads may be slow or fail."""
     if all(links == "none" for links in faults.active(cluster).values()):
         return False
     _print(
@@ -399,8 +398,7 @@ def has_faults(cluster: Cluster, output: Output) -> bool:
 
 
 def wait_until_serving(cluster: Cluster, nodes: Sequence[Node], *, linearizable: bool) -> None:
-    """Wait until the nodes serve requests. If one does not, print its last log lines and raise
-    ClusterError."""
+    """Wait until the nodes serve requests. On failure, print their last log lines and raise ClusterError."""
     from quorumlog_cli.cluster.probe import NotServing, ask
 
     failed = []
@@ -427,7 +425,7 @@ def wait_until_serving(cluster: Cluster, nodes: Sequence[Node], *, linearizable:
 
 
 def _advice(program: str, failed: Sequence[Node]) -> str:
-    """Return what to do about nodes that do not serve. Those that still run may only lack the others."""
+    """Return advice for nodes that do not serve. A running node may just be waiting for its peers."""
     if exited := [node for node in failed if node.state == "stopped"]:
         return (
             f"{_names(exited)} exited. Remove the cause, and run {program} start again; "

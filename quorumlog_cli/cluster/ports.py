@@ -1,12 +1,12 @@
-"""Who holds a port, and which ports are free.
+"""Finds free ports, and identifies the process that holds a busy port.
 
 Before a node starts, `check_ports` names any process that holds one of its ports.
 
-`port_block` finds free ports, and claims them for this process. Asking the kernel for a port, closing it and
-passing its number on is a race: the kernel takes ports for outgoing connections from the same range, and
-gives a closed one to whoever asks next. So these ports are below that range (32768 and up on Linux:
-ip_local_port_range). Each block is claimed by the UDP port with its first number, which only one process can
-have, and which the kernel frees however that process ends.
+`port_block` finds free ports and claims them for this process. Binding port 0, closing the socket and
+passing the number on is racy: the kernel assigns ports for outgoing connections from the same range, and
+may reuse a closed port immediately. Blocks therefore lie below that range (32768 and up on Linux:
+ip_local_port_range). A block is claimed by binding the UDP port with its first number. Only one process can
+hold that port, and the kernel frees it however the process exits.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from quorumlog_cli.cluster.numbering import COORDINATOR_PORT_VARIABLE, PORT_VARI
 COMMAND_CHARACTERS_MAX: Final = 150
 
 BLOCK_PORTS: Final = 100
-"""The ports in a block: as many as a local cluster may use."""
+"""The number of ports in a block, which is enough for any local cluster."""
 RANGE: Final = range(10_000, 32_000)
 
 
 def check_ports(nodes: Iterable[Node]) -> None:
-    """Check that no other process listens at a port of these nodes. Raises ClusterError."""
+    """Check that no other process is listening on these nodes' ports. Raises ClusterError."""
     for node in nodes:
         for port, variable in (
             (node.client_port, PORT_VARIABLE),
@@ -43,29 +43,29 @@ def check_ports(nodes: Iterable[Node]) -> None:
 
 
 def _holder(port: int) -> str:
-    """Return "pid 4711: command" of the process that listens at the port."""
+    """Describe the process listening on `port`, as "pid 4711: command"."""
     import psutil
 
     for process in psutil.process_iter():  # on macOS, only root may list all connections at once
-        with suppress(psutil.Error):  # it has ended, or belongs to another user
+        with suppress(psutil.Error):  # it exited, or belongs to another user
             sockets = process.net_connections("tcp")
-            if any(one.status == psutil.CONN_LISTEN and one.laddr.port == port for one in sockets):
+            if any(sock.status == psutil.CONN_LISTEN and sock.laddr.port == port for sock in sockets):
                 return f"pid {process.pid}: {' '.join(process.cmdline())[:COMMAND_CHARACTERS_MAX]}"
     return "a process of another user"
 
 
 def port_block() -> int:
-    """Return the first of BLOCK_PORTS free ports in a row, which stay claimed until this process ends."""
+    """Return the first of BLOCK_PORTS consecutive free ports, which stay claimed until this process exits."""
     first, claim = claim_port_block()
     claim.detach()
     return first
 
 
 def claim_port_block() -> tuple[int, socket.socket]:
-    """Return the first of BLOCK_PORTS free loopback ports in a row, and a socket to close to release them."""
+    """Return the first of BLOCK_PORTS consecutive free loopback ports, and the socket that claims them."""
     for first in random.SystemRandom().sample(RANGE[::BLOCK_PORTS], len(RANGE) // BLOCK_PORTS):
         claim = socket.socket(type=socket.SOCK_DGRAM)
-        with suppress(OSError):  # it is claimed already
+        with suppress(OSError):  # already claimed
             claim.bind(("127.0.0.1", first))
             if all(is_free(port) for port in range(first, first + BLOCK_PORTS)):
                 return first, claim
@@ -75,7 +75,7 @@ def claim_port_block() -> tuple[int, socket.socket]:
 
 def is_free(port: int) -> bool:
     with socket.socket() as probe:
-        # As servers do: connections of a former process that linger do not count.
+        # Like a server, ignore lingering connections from an earlier process.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind(("127.0.0.1", port))

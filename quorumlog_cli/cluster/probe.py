@@ -1,7 +1,7 @@
 """Checks whether nodes serve requests, and finds the leader.
 
-This needs no credentials: whoever owns the processes can start them and see their state. A node that requires
-a login is asked through its health checks and metrics, which are open.
+No credentials are needed: the owner of the processes can always start them and see their state. A node that
+requires a login is probed through its health checks and metrics, which are unauthenticated.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_server.compiled import MISSING_METRIC
 
 ATTEMPT_S_MAX: Final = 2.0
-"""A starting node may drop a call, and answer the next one."""
+"""The timeout for one attempt. A starting node may drop a call but answer the next."""
 RETRY_INTERVAL_S: Final = 0.1
 PROBE_TIMEOUT_S: Final = 5.0
 """The timeout for nodes that should already be serving. An election takes a second or two."""
@@ -43,7 +43,7 @@ def ask(nodes: Sequence[Node], timeout_s: float, *, linearizable: bool) -> dict[
 async def ask_all(
     nodes: Sequence[Node], timeout_s: float, *, linearizable: bool
 ) -> dict[int, Serving | NotServing]:
-    """Read from all nodes at once, until each answers or the timeout expires. Return the answers by number.
+    """Read from all nodes concurrently, until each responds or times out. Return the results by node number.
 
     A learner need only answer a serializable read. A node whose process has exited fails immediately, so that
     the user need not wait for the timeout to learn why it did not start."""
@@ -65,7 +65,7 @@ async def ask_node(node: Node, deadline: float, linearizable: bool) -> Serving |
             role = _role(status.is_learner, status.is_leader, has_leader=bool(status.leader))
             return Serving(role, status.raft_term, status.raft_applied_index)
         except AuthenticationFailed:
-            answer = await asyncio.to_thread(_ask_without_login, node, linearizable)
+            answer = await asyncio.to_thread(_probe_without_login, node, linearizable)
             if isinstance(answer, Serving):
                 return answer
             reason = answer.reason
@@ -77,7 +77,7 @@ async def ask_node(node: Node, deadline: float, linearizable: bool) -> Serving |
     return NotServing(reason)
 
 
-def _ask_without_login(node: Node, linearizable: bool) -> Serving | NotServing:
+def _probe_without_login(node: Node, linearizable: bool) -> Serving | NotServing:
     try:
         metrics = _metrics(node)
         if linearizable and not metrics["etcd_server_is_learner"]:
@@ -110,7 +110,7 @@ def _metrics(node: Node) -> dict[str, float]:
 
 
 def _get(node: Node, path: str) -> str:
-    """Return a page of the client port. Raises OSError and HTTPException."""
+    """Fetch a page from the client port. Raises OSError or HTTPException."""
     with closing(
         HTTPConnection(node.client_url.removeprefix("http://"), timeout=PROBE_TIMEOUT_S)
     ) as connection:
@@ -134,12 +134,12 @@ def leader(nodes: Sequence[Node]) -> Node:
 
 
 async def find_leader(nodes: Sequence[Node]) -> Node:
-    """Return the node that leads. Wait for an election if there may be one. Raises ClusterError."""
+    """Return the leader, waiting for an election if a majority is running. Raises ClusterError."""
     deadline = time.monotonic() + PROBE_TIMEOUT_S
     while True:
         running = [node for node in nodes if node.state == "running"]
         answers = await ask_all(running, ATTEMPT_S_MAX, linearizable=False)
-        # A leader that was cut off may not know yet that there is a new one, with a higher term.
+        # A partitioned leader may not yet be aware of its successor, which has a higher term.
         leaders = {
             answer.term: number
             for number, answer in answers.items()
@@ -157,7 +157,7 @@ async def find_leader(nodes: Sequence[Node]) -> Node:
 
 
 def may_have_key(node: Node, key: str) -> bool:
-    """Return whether a node has a key, or does not tell without a login. No answer counts as no."""
+    """Return True if a node has `key`, or requires a login to read it. Return False on other errors."""
 
     async def get() -> bool:
         async with Client(node.client_url, timeout_s=PROBE_TIMEOUT_S) as client:

@@ -1,7 +1,7 @@
-"""Where a local cluster is, which nodes it has, and what users call them.
+"""A local cluster's location, its nodes and their names.
 
-The environment chooses the directory. The file `cluster` in it has the ports and the nodes. That file
-outlives an upgrade, so its format must not change.
+The environment selects the directory. The file `cluster` in it lists the ports and the nodes. That file
+survives upgrades, so its format must not change.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from quorumlog_server.environment import plain_setting, read_variable, unexpande
 from quorumlog_server.source_tree import SOURCE_TREE
 
 PROGRAM: Final = "./cluster.sh" if SOURCE_TREE else "quorumlog cluster"
-"""The command that reports tell their readers to type."""
+"""The command name to show in hints."""
 LOCK_S: Final = 120
 
 
@@ -58,7 +58,7 @@ def settings_of(environ: Mapping[str, str], program: str) -> Settings:
 
 
 def default_directory(environ: Mapping[str, str], source_tree: Path | None = SOURCE_TREE) -> Path:
-    """Return `.cluster` in a source tree, as cluster.sh does, and otherwise a directory of the user's.
+    """Return `.cluster` in a source tree, as cluster.sh does, or else a per-user state directory.
     Raises UsageError if the user has no home."""
     if source_tree is not None:
         return source_tree / ".cluster"
@@ -80,15 +80,15 @@ class Cluster:
     """The first port for distributed transactions."""
     token: str = ""
     size: int = 0
-    """The number of nodes that the cluster began with; 0 if there is no cluster yet."""
+    """The initial number of nodes; 0 if there is no cluster yet."""
     numbers: list[int] = field(default_factory=list)
     """The current nodes."""
     joined: list[int] = field(default_factory=list)
-    """The current nodes that were added later, or replace another."""
+    """The current nodes that were added later, or that replaced a member."""
     gone: list[int] = field(default_factory=list)
     """Removed nodes, whose logs remain."""
     login: Credentials = field(default_factory=Credentials)
-    """For the requests of the current command. It is never saved."""
+    """The credentials for the current command's requests. They are never saved."""
 
     @property
     def name(self) -> str:
@@ -97,7 +97,7 @@ class Cluster:
 
     @property
     def restoring(self) -> Path:
-        """Where nodes are built from a backup. Its content is deleted, so the name must be ours alone."""
+        """The staging directory for restores. It gets deleted, so its name must not clash with a user's."""
         return self.directory / "cluster.restoring"
 
     @property
@@ -105,20 +105,20 @@ class Cluster:
         return [self.node(number) for number in self.numbers]
 
     def node(self, number: int) -> Node:
-        above = PORTS_PER_NODE * (number - 1)
-        return Node(number, self.directory / f"n{number}", self.port + above, self.coordinator_port + above)
+        offset = PORTS_PER_NODE * (number - 1)
+        return Node(number, self.directory / f"n{number}", self.port + offset, self.coordinator_port + offset)
 
     def joins(self, number: int) -> None:
         """Record that a node was added."""
         self.numbers = sorted({*self.numbers, number})
         self.joined = sorted({*self.joined, number})
-        self.gone = [one for one in self.gone if one != number]
+        self.gone = [other for other in self.gone if other != number]
         self.save()
 
     def leaves(self, number: int) -> None:
         """Record that a node was removed."""
-        self.numbers = [one for one in self.numbers if one != number]
-        self.joined = [one for one in self.joined if one != number]
+        self.numbers = [other for other in self.numbers if other != number]
+        self.joined = [other for other in self.joined if other != number]
         self.gone = sorted({*self.gone, number})
         self.save()
 
@@ -140,7 +140,7 @@ def name_of(program: str) -> str:
 
 
 def load(settings: Settings) -> Cluster:
-    """Return the cluster in this directory, or one of size 0 if there is none. Raises ClusterError."""
+    """Return the cluster in this directory, or a cluster of size 0 if there is none. Raises ClusterError."""
     path = settings.directory / "cluster"
     try:
         text = path.read_text(errors="replace")
@@ -153,9 +153,9 @@ def load(settings: Settings) -> Cluster:
 
 def parse(text: str, settings: Settings) -> Cluster:
     """Parse the file `cluster`. Raises ClusterError."""
-    found = dict(line.partition("=")[::2] for line in text.splitlines())
+    fields = dict(line.partition("=")[::2] for line in text.splitlines())
     path = settings.directory / "cluster"
-    size, port, token = (found.get(name, "") for name in ("size", "port", "token"))
+    size, port, token = (fields.get(name, "") for name in ("size", "port", "token"))
     if not (re.fullmatch("[1-9]", size) and re.fullmatch("[0-9]{1,5}", port) and token):
         raise ClusterError(f"{path} is damaged: size, port or token is missing")
     if settings.port not in (None, int(port)):
@@ -163,16 +163,16 @@ def parse(text: str, settings: Settings) -> Cluster:
             f"the cluster in {settings.directory} uses first port {port}, not {settings.port}; wipe it, or "
             "choose another directory"
         )
-    lists = [found.get(name, "") for name in ("nodes", "joined", "gone")]
-    made = found.get("coordinator_port") or usual_coordinator_port(int(port))
-    if not re.fullmatch("[1-9 ]*", "".join(lists)) or not re.fullmatch("[0-9]{1,5}", str(made)):
+    lists = [fields.get(name, "") for name in ("nodes", "joined", "gone")]
+    saved_port = fields.get("coordinator_port") or usual_coordinator_port(int(port))
+    if not re.fullmatch("[1-9 ]*", "".join(lists)) or not re.fullmatch("[0-9]{1,5}", str(saved_port)):
         raise ClusterError(f"{path} is damaged: the number of a node or a port is invalid")
-    numbers, joined, gone = (list(map(int, one.split())) for one in lists)
+    numbers, joined, gone = (list(map(int, words.split())) for words in lists)
     return Cluster(
         settings.directory,
         settings.program,
         int(port),
-        settings.coordinator_port or int(made),
+        settings.coordinator_port or int(saved_port),
         token,
         int(size),
         numbers or list(range(1, int(size) + 1)),
@@ -183,7 +183,7 @@ def parse(text: str, settings: Settings) -> Cluster:
 
 @contextlib.contextmanager
 def locked(directory: Path) -> Iterator[None]:
-    """Let only one command at a time change the cluster. Raises ClusterError."""
+    """Lock the cluster against changes by other commands. Raises ClusterError."""
     try:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -214,8 +214,8 @@ def _try_lock(handle: int) -> bool:
 def check_unused(node: Node) -> None:
     """Check that no process without a pid file uses the node's data. Raises ClusterError.
 
-    Such a process is left if a command is killed, or the disk is full, after the node has started and before
-    its pid file is written.
+    Such a process is left behind if a command is killed, or the disk fills up, between starting the node and
+    writing its pid file.
     """
     try:
         with (node.data_dir / "LOCK").open("rb") as lock:
@@ -234,7 +234,7 @@ def _words(numbers: Iterable[int]) -> str:
 
 
 def node_called(text: str, cluster: Cluster) -> Node:
-    """Return the node for "2", "n2" or "leader". Raises UsageError, and ClusterError if nobody leads."""
+    """Resolve "2", "n2" or "leader" to a node. Raises UsageError, or ClusterError if there is no leader."""
     word = text.strip().lower()
     if word == "leader":
         from quorumlog_cli.cluster.probe import leader  # imported late: it loads the client
@@ -260,7 +260,7 @@ def numbers(cluster: Cluster) -> str:
 
 
 def cluster_at(endpoints: Collection[str], environ: Mapping[str, str] = os.environ) -> Cluster | None:
-    """Return the local cluster if it has a running node, and if one of `endpoints` is or was its own.
+    """Return the local cluster if it has a running node, and one of `endpoints` is or was a member's.
 
     A stopped cluster does not count: it leaves its record behind, and its ports may belong to another store
     by now.
@@ -269,15 +269,14 @@ def cluster_at(endpoints: Collection[str], environ: Mapping[str, str] = os.envir
         cluster = load(settings_of(environ, PROGRAM))
     except (ClusterError, UsageError, OSError):  # `quorumlog cluster status` explains it
         return None
-    own = {cluster.node(number).endpoint for number in (*cluster.numbers, *cluster.gone)}
-    if own.isdisjoint(_numeric(endpoints)) or all(node.state == "stopped" for node in cluster.nodes):
+    members = {cluster.node(number).endpoint for number in (*cluster.numbers, *cluster.gone)}
+    if members.isdisjoint(_numeric(endpoints)) or all(node.state == "stopped" for node in cluster.nodes):
         return None
     return cluster
 
 
 def other_local_nodes(endpoints: Collection[str], environ: Mapping[str, str] = os.environ) -> list[str]:
-    """Return the endpoints of the local cluster's other running nodes, if one of `endpoints` belongs to
-    it."""
+    """If one of `endpoints` is in the local cluster, return the endpoints of its other running nodes."""
     cluster = cluster_at(endpoints, environ)
     running = [node.endpoint for node in cluster.nodes if node.state == "running"] if cluster else []
     return [endpoint for endpoint in running if endpoint not in _numeric(endpoints)]

@@ -1,6 +1,6 @@
 """A TCP relay on loopback that can delay or break its connections. It leaves no socket or task behind.
 
-Forked children do not inherit its sockets, or they would keep open what the relay closes.
+Forked children do not inherit its sockets, or they would keep open connections that the relay closes.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from ngrpc.sockets.forks import close_socket_on_fork
 
 
 class Splice:
-    """A relayed connection: the client's to the relay (`near`), and the relay's to the target (`far`)."""
+    """A relayed pair of connections: client to relay (`near`), and relay to target (`far`)."""
 
     def __init__(self, near: asyncio.StreamWriter, far: asyncio.StreamWriter) -> None:
         self.near = near
@@ -37,7 +37,7 @@ class Relay:
         self._target = target_host, target_port
         self._bound = bound
         self.port = 0
-        """Where it listens. If this is 0, `listen` chooses a port."""
+        """The listening port. If it is 0, `listen` chooses a free port."""
         self.splices: set[Splice] = set()
         self._server: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
@@ -80,7 +80,7 @@ class Relay:
             self.close()
 
     def tear(self) -> None:
-        """End all connections, which both sides see."""
+        """Abort all connections, on both the client's and the target's side."""
         for splice in self.splices:
             splice.tear()
 
@@ -92,7 +92,7 @@ class Relay:
         return data
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        # Not a coroutine: its task must be known before it starts.
+        # Not a coroutine, because the task must be registered before it starts.
         if self._is_closed:
             writer.transport.abort()
             return
@@ -106,7 +106,7 @@ class Relay:
         try:
             far_reader, far = await asyncio.open_connection(*self._target)
         except OSError:
-            # The target refuses, but the client is connected already.
+            # The target is unreachable, but the client has already connected.
             near.transport.abort()
             return
         except asyncio.CancelledError:

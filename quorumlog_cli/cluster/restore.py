@@ -1,7 +1,7 @@
-"""Makes the nodes of a new cluster from a backup.
+"""Creates the nodes of a new cluster from a backup.
 
-    DIR/cluster.restoring/nI/     the nodes are built here, which takes as long as the backup is large
-    DIR/nI/                       then they move here
+    DIR/cluster.restoring/nI/     the nodes are built here, in time proportional to the backup's size
+    DIR/nI/                       and then moved here
 
 If the command is killed before the nodes move, there is no cluster yet, and the next `restore` starts over.
 """
@@ -30,10 +30,10 @@ def restore_nodes(
     bump_revision: int | None = None,
     warn: Callable[[str], None] = lambda warning: None,
 ) -> tuple[SnapshotSummary, int]:
-    """Give all nodes of a cluster that never ran the content of a backup. Return a summary of it, and the
-    new revision. `warn` is told beforehand if the disk may be too small.
+    """Restore a backup to every node of a cluster that has never run. Return the backup's summary and the
+    new revision. `warn` is called beforehand if the disk may be too small.
 
-    Raises ClusterError, and then has changed nothing."""
+    On failure, raises ClusterError and changes nothing."""
     for node in cluster.nodes:
         if os.path.lexists(node.home):
             raise ClusterError(

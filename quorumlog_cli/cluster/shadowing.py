@@ -1,8 +1,8 @@
-"""An application's modules that have the names of our packages, such as its own `coordinator.py`.
+"""Handles application modules that shadow our packages, such as a user's own `coordinator.py`.
 
-A test's process imports neither `coordinator` nor `raft`, so those names are the application's there. Nodes
-need all our packages, so they get neither the working directory (`python -P`) nor an entry of PYTHONPATH that
-shadows one.
+A test process imports neither `coordinator` nor `raft`, so the application may use those names there. Nodes
+need all our packages, so their path excludes the working directory (`python -P`) and any PYTHONPATH entry
+that shadows a package.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from quorumlog_cli.cluster.node import ClusterError
 
 CLIENT_PACKAGES: Final = ("kvstore", "ngrpc")
 SERVER_PACKAGES: Final = (*CLIENT_PACKAGES, "coordinator", "raft")
-"""Those whose names do not begin with quorumlog."""
+"""The server's packages whose names do not start with "quorumlog"."""
 
 
 def without_shadowing_paths(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment without the entries of PYTHONPATH that shadow a package of the server."""
+    """Return the environment without the PYTHONPATH entries that shadow a server package."""
     result = dict(environ)
     if paths := result.pop("PYTHONPATH", ""):
         if kept := [path for path in map(os.path.abspath, paths.split(os.pathsep)) if not _shadows(path)]:

@@ -25,22 +25,22 @@ _CODE_SUFFIXES: Final = (".py", ".pyx", ".pxi", ".so")
 
 
 def has_moved(node: Node) -> bool:
-    """Return whether a node runs, but its data is no longer at the path that it was started with.
+    """Return whether a node is running, but its data is no longer at the path it was started with.
 
     Such a node serves from its open files, and fails when it next creates one."""
-    import psutil  # imported late: most commands look at no process
+    import psutil  # imported late: most commands inspect no processes
 
     pid, _ = node.process()
     try:
         flags = dict(pairwise(psutil.Process(pid).cmdline())) if pid else {}
-    except psutil.Error:  # it has just ended
+    except psutil.Error:  # it just exited
         return False
     return "--data-dir" in flags and node.data_dir.exists() and not Path(flags["--data-dir"]).exists()
 
 
 def with_older_code(nodes: Iterable[Node]) -> list[Node]:
-    """Return the nodes that have run since before the last change of the code, such as a `git pull`."""
-    now_s = time.time()  # a later date comes from another clock, and no restart would end the warning
+    """Return the running nodes that were started before the last code change, such as a `git pull`."""
+    now_s = time.time()  # ignore future mtimes (clock skew): no restart would clear the warning
     changed_s = max((each for each in map(_modified_s, _code_files()) if each <= now_s), default=0)
     return [node for node in nodes if _modified_s(node.pid_file) < changed_s and node.state != "stopped"]
 

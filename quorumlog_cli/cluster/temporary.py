@@ -1,4 +1,4 @@
-"""A temporary local cluster for a test or the benchmark. Its processes end when this one does."""
+"""A temporary local cluster for a test or the benchmark. Its processes die with the parent process."""
 
 from __future__ import annotations
 
@@ -30,8 +30,7 @@ def usable_cpus() -> int:
 
 
 def clean_environment() -> dict[str, str]:
-    """Return this process's environment without the settings of the user's own cluster, and without
-    the paths to modules that shadow ours."""
+    """Return this process's environment without the user's cluster settings or any shadowing paths."""
     environ = {name: value for name, value in os.environ.items() if not name.startswith(ENV_PREFIX)}
     return without_shadowing_paths(without_etcd_variables(environ))
 
@@ -71,7 +70,7 @@ class Nodes:
         disk.remove_ballast(self.members)
 
     def start(self, index: int, flags: Sequence[str] = ()) -> None:
-        """Start a node that is not running. It is killed when the calling thread ends."""
+        """Start a node that is not running. It is killed when the calling thread exits."""
         node = self.members[index]
         node.home.mkdir(parents=True, exist_ok=True)
         if index in self._processes:
@@ -93,5 +92,5 @@ class Nodes:
                 raise ClusterError(f"{node.name} does not serve: {answer.reason}; {' '.join(log[-1:])}")
 
     async def leader(self) -> int:
-        """Return the index of the node that leads. Raises ClusterError."""
+        """Return the leader's index. Raises ClusterError."""
         return self.members.index(await probe.find_leader(self.members))

@@ -1,8 +1,8 @@
-"""Demonstrations: a real cluster on this machine, a fault, and what its clients see meanwhile.
+"""Demos that inject a fault into a real local cluster, and show what its clients observe.
 
-`quorumlog demo NAME` runs one. Each says what it does before it does it, shows live who answers, and leaves
-one HTML file with a picture of what happened. Somebody who has never read about Raft should understand both.
+`quorumlog demo NAME` runs a demo. It announces each step, shows live which nodes respond, and writes an HTML
+report with a timeline. Both should make sense to a reader who knows nothing about Raft.
 
-Begin with `run`. The scenarios `partition`, `failover` and `semisync` share `harness`. `saga`, `three_phase`
+Start at `run`. The scenarios `partition`, `failover` and `semisync` share `harness`. `saga`, `three_phase`
 and `patterns` are about distributed transactions.
 """

@@ -1,9 +1,8 @@
-"""The clients of a demo. At each node, one writes, one makes linearizable reads, one makes stale
-(serializable) reads, and one polls the node's role.
+"""The demo clients. Each node gets a writer, a linearizable reader, a stale (serializable) reader, and a
+poller for its role.
 
-Their responses go into two places: into the recording, for people, and into a history, for the
-checkers. Each client waits for its answer before it asks again, so a node that refuses slowly is asked less
-often.
+Responses go into both the recording, for the report, and the history, for the checkers. Each client waits for
+a response before its next request, so a node that is slow to reject requests receives fewer of them.
 """
 
 from __future__ import annotations
@@ -28,22 +27,21 @@ from quorumlog_cli.history.rpc import Rpc, perform
 
 KEYS = 12
 THINK_TIMES_S: dict[Kind, float] = {"write": 0.04, "read": 0.08, "stale read": 0.12}
-"""How long each client pauses after an answer. There are a few hundred calls a second in all, so that even on
-a small machine the nodes have the CPUs to themselves."""
+"""Each client's pause after a response. This keeps the total at a few hundred calls per second, which leaves
+the CPUs to the nodes even on a small machine."""
 AFTER_ERROR_S = 0.15
 MET_TRAILER = "quorumlog-ack-met"
 CONNECT_TIMEOUT_S = 5.0
-"""Right after five nodes were started, the first connection may take this long. That says nothing about the
-nodes."""
+"""The first connection may take this long just after five nodes start, even if they are healthy."""
 POLL_INTERVAL_S = 0.1
 ACKNOWLEDGED_TIMEOUT_S = 30.0
 POLL_TIMEOUT_S = 0.5
 UNREACHED = "failed to connect to all addresses"
-"""Part of grpcio's message if nobody listens: the call was never sent."""
+"""Part of grpcio's error message when nothing is listening, meaning that the call was never sent."""
 
 
 class TrailerRpc(Rpc):
-    """Keeps the trailers of the answer to the last write."""
+    """An Rpc that keeps the trailers of the last write's response."""
 
     trailers: Mapping[str, str] = MappingProxyType({})
 
@@ -55,26 +53,26 @@ class TrailerRpc(Rpc):
 
 
 class Clients:
-    """Three clients at each node, which work from `start` to `stop`. Times count from the construction."""
+    """Three clients per node, which run from `start` to `stop`. Times are relative to construction."""
 
     def __init__(
         self, nodes: Sequence[Node], recording: Recording, *, deadline_s: float, prefix: bytes = b""
     ) -> None:
-        """All their keys begin with `prefix`."""
+        """Create clients whose keys all start with `prefix`."""
         self.history = recording.history
         self.deadline_s = deadline_s
         self.token = ""
-        """For a cluster with authentication. It may be replaced at any time."""
+        """The auth token, if the cluster needs one. It may be replaced at any time."""
         self._nodes = nodes
         self._prefix = prefix
         self._recording = recording
-        self._begun_s = time.monotonic()
+        self._start_s = time.monotonic()
         self._processes = 0
         self._tasks: list[asyncio.Task[None]] = []
         self._stopping = asyncio.Event()
 
     def now_s(self) -> float:
-        return time.monotonic() - self._begun_s
+        return time.monotonic() - self._start_s
 
     def start(self) -> None:
         for index in range(len(self._nodes)):
@@ -82,30 +80,30 @@ class Clients:
             self._tasks += [asyncio.create_task(self._run(index, kind)) for kind in THINK_TIMES_S]
 
     async def stop(self) -> None:
-        """Let each client finish its call. If one of them raised an error, raise that."""
+        """Let each client finish its call. Re-raise any client's error."""
         self._stopping.set()
         tasks, self._tasks = self._tasks, []
         await asyncio.gather(*tasks)
 
     async def abandon(self) -> None:
-        """End all clients at once, because the demonstration was interrupted."""
+        """Cancel all clients immediately, as when the demo is interrupted."""
         tasks, self._tasks = self._tasks, []
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def raise_failed(self) -> None:
-        """Raise the error of a client that has failed, if any."""
+        """Re-raise the error of a failed client, if any."""
         for task in self._tasks:
             if task.done():
                 task.result()
 
     async def wait_acknowledged(self, *, since_s: float, at: Collection[str] = ()) -> None:
-        """Return when a write that began after `since_s` was acknowledged, by one of the nodes in `at` if
-        that is given. If this takes too long, return all the same."""
+        """Wait until a write that started after `since_s` is acknowledged, by a node in `at` if given. On a
+        timeout, return without raising."""
         answers = self._recording.answers
 
-        async def is_there() -> bool:
+        async def is_acknowledged() -> bool:
             self.raise_failed()
             return any(
                 (answer.kind, answer.outcome) == ("write", "acknowledged")
@@ -115,7 +113,7 @@ class Clients:
             )
 
         with contextlib.suppress(ClusterError):
-            await wait_until(is_there, "a write is acknowledged", ACKNOWLEDGED_TIMEOUT_S)
+            await wait_until(is_acknowledged, "a write is acknowledged", ACKNOWLEDGED_TIMEOUT_S)
 
     def new_process(self) -> int:
         self._processes += 1
@@ -131,8 +129,7 @@ class Clients:
         return operation
 
     async def write_at_once(self, index: int, number: int) -> None:
-        """Send this many writes to a node at once, each from a client of its own. They count like all
-        others."""
+        """Send `number` concurrent writes to a node, each from its own client, and record them as usual."""
         async with TrailerRpc(self._nodes[index].endpoint) as rpc:
 
             async def write(process: int, key: int) -> None:
@@ -147,8 +144,8 @@ class Clients:
         self, operation: Operation, kind: Kind, begin_s: float, trailers: Mapping[str, str]
     ) -> Outcome:
         """Add the answer to the recording."""
-        words, outcome = _classify(operation, trailers)
-        self._recording.answers.append(Answer(operation.node, kind, begin_s, self.now_s(), outcome, words))
+        message, outcome = _classify(operation, trailers)
+        self._recording.answers.append(Answer(operation.node, kind, begin_s, self.now_s(), outcome, message))
         return outcome
 
     async def _run(self, index: int, kind: Kind) -> None:
@@ -191,7 +188,7 @@ class Clients:
 
 
 async def role_and_term(rpc: Rpc) -> tuple[Role, int]:
-    """Ask a node for its role and term. This is only what the node itself believes."""
+    """Query a node for its role and term, which reflect only the node's own view."""
     try:
         status = await rpc.status()
     except grpc.aio.AioRpcError:
@@ -202,22 +199,21 @@ async def role_and_term(rpc: Rpc) -> tuple[Role, int]:
 
 
 def _classify(operation: Operation, trailers: Mapping[str, str]) -> tuple[str, Outcome]:
-    """Return the error that the client got, or "", and the outcome. `trailers` are those of a successful
-    write."""
+    """Return the client's error message, or "", and the outcome. `trailers` apply to successful writes."""
     if operation.outcome == "ok" and not is_reported_applied(operation):
         is_met = not isinstance(operation.request, Put) or trailers.get(MET_TRAILER, "yes") == "yes"
         return "", "acknowledged" if is_met else "degraded"
-    words = operation.error.rpartition(" (applied: ")[0]
+    message = operation.error.rpartition(" (applied: ")[0]
     if is_reported_applied(operation):
         # Remove the revision, so that the report groups these errors into one row.
-        return re.sub(r"revision \d+", "revision ...", words), "unmet"
-    if UNREACHED in words:
+        return re.sub(r"revision \d+", "revision ...", message), "unmet"
+    if UNREACHED in message:
         return "connection failed: nothing is listening", "unreached"
-    return words, "refused" if operation.outcome == "fail" else "unknown"
+    return message, "refused" if operation.outcome == "fail" else "unknown"
 
 
 def is_reported_applied(operation: Operation) -> bool:
-    """Whether the client got an error which says that the write was done."""
+    """Return whether the client's error reports that the write was applied."""
     return operation.error.endswith(" (applied: yes)")
 
 

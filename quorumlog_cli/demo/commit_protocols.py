@@ -1,12 +1,12 @@
-"""Two-phase and three-phase commit as a model for teaching: a coordinator C, participants A and B, one fault.
+"""A teaching model of two-phase and three-phase commit: a coordinator C, participants A and B, and one fault.
 
-quorumlog's own coordinator works differently. A majority of the nodes has each decision in its log, so
-another node can continue, and no two nodes can decide differently.
+quorumlog's own coordinator works differently. Each decision is logged on a majority of the nodes, so another
+node can take over, and no two nodes can decide differently.
 
-The nodes are state machines: a message or a timeout goes in, messages come out. `play` delivers one message
-after the other. A timeout comes only when no message is in flight, and the coordinator's comes first: this
-is what three-phase commit expects of a network, and what a cut breaks. Nobody refuses here: with a refusal,
-all that remains is to abort.
+The nodes are state machines that turn a message or a timeout into outgoing messages. `play` delivers the
+messages one at a time. Timeouts fire only when no message is in flight, the coordinator's first. Three-phase
+commit assumes this of the network, and a cut breaks the assumption. No participant refuses here, since a
+refusal always leads to an abort.
 """
 
 from __future__ import annotations
@@ -18,16 +18,15 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
 State = Literal["working", "waiting", "ready", "pre-commit", "commit", "abort"]
-"""working: has promised nothing yet. waiting: the coordinator has not decided. ready: can do either, and
-keeps its locks. pre-commit: the same, and knows that all are ready."""
+"""working: has not voted yet. waiting: the coordinator has not decided. ready: can commit or abort, and holds
+its locks. pre-commit: ready, and knows that all participants are ready."""
 
 
 class Protocol(NamedTuple):
     name: str
     has_pre_commit: bool
     asks_others: bool
-    """Whether a participant asks the others after a timeout, before it decides (the termination
-    protocol)."""
+    """Whether a participant that times out queries the others before deciding (the termination protocol)."""
 
 
 TWO_PHASE: Final = Protocol("two-phase commit", has_pre_commit=False, asks_others=True)
@@ -51,7 +50,7 @@ class Node(ABC):
     protocol: Protocol
     state: State
     answers: dict[str, State] | None = None
-    """The states that the others have reported since this node asked. None: it has not asked."""
+    """The states that the other nodes reported to this node's query, or None if no query is pending."""
 
     @abstractmethod
     def time_out(self) -> list[Message]: ...
@@ -71,14 +70,13 @@ class Node(ABC):
         return self.broadcast("state?")
 
     def decide(self) -> None:
-        """Follow somebody who has decided. If nobody is known to have decided, decide alone, if the protocol
-        allows that."""
-        known = {self.state, *(self.answers or {}).values()}
+        """Adopt another node's decision. If none is known, decide unilaterally if the protocol allows it."""
+        states = {self.state, *(self.answers or {}).values()}
         self.answers = None
-        if "commit" in known or "abort" in known:
-            self.state = "commit" if "commit" in known else "abort"
+        if "commit" in states or "abort" in states:
+            self.state = "commit" if "commit" in states else "abort"
         elif self.protocol.has_pre_commit:
-            self.state = "commit" if "pre-commit" in known else "abort"
+            self.state = "commit" if "pre-commit" in states else "abort"
 
 
 class Participant(Node):
@@ -141,11 +139,10 @@ FaultKind = Literal["crash", "cut"]
 
 class Fault(NamedTuple):
     kind: FaultKind
-    """`cut`: the node runs, but gets no messages, and its own do not arrive."""
+    """With `cut`, the node keeps running, but can neither send nor receive messages."""
     node: str
     after: int
-    """The fault begins when this many messages have arrived. It ends when further timeouts change
-    nothing."""
+    """The number of messages delivered before the fault, which lasts until timeouts have no more effect."""
 
 
 class Step(NamedTuple):
@@ -158,8 +155,7 @@ class Run(NamedTuple):
     steps: tuple[Step, ...]
     """The fault, and every event that changed a state."""
     blocked: tuple[str, ...]
-    """Participants that were running, but could not decide until the fault had ended. They kept their
-    locks."""
+    """Running participants that could not decide, and so held their locks, until the fault ended."""
     when_broken: tuple[State, ...]
     later: tuple[State, ...]
     end: tuple[State, ...]
@@ -180,13 +176,13 @@ def faults(protocol: Protocol) -> Iterator[Fault]:
 
 
 def play(protocol: Protocol, fault: Fault, participants: Sequence[str] = ("A", "B")) -> Run:
-    """Run one transaction, with the fault, until nothing changes any more."""
+    """Run one transaction, with the fault, until it reaches a steady state."""
     return _World(protocol, fault, participants).play()
 
 
 _TIMEOUTS: Final = 4
-"""How many timeouts each node has during the fault, and again after it. A node needs one to ask and one to
-decide. Then the others can ask again, and learn the decision."""
+"""The number of timeouts per node during the fault, and again after it. A node needs one to query and one to
+decide. The others can then query again and learn the decision."""
 
 
 class _World:
@@ -200,7 +196,7 @@ class _World:
         self._in_flight = deque(self._coordinator.broadcast("prepare"))
         self._arrived = 0
         self._silent = ""
-        """The node that no message reaches or leaves."""
+        """The node that can neither send nor receive messages."""
         self._dead = ""
         self._steps: list[Step] = []
 
@@ -237,10 +233,10 @@ class _World:
                 while self._in_flight:
                     self._deliver()
                 if name != self._dead:
-                    state, heard = node.state, node.answers
+                    state, answers = node.state, node.answers
                     self._in_flight += node.time_out()
                     if node.state != state:
-                        self._record(f"{name} times out{_in_words(heard)}")
+                        self._record(f"{name} times out{_describe_answers(answers)}")
 
     def _deliver(self) -> None:
         message = self._in_flight.popleft()
@@ -258,8 +254,8 @@ class _World:
         self._steps.append(Step(event, tuple(states)))
 
 
-def _in_words(heard: dict[str, State] | None) -> str:
-    """Describe what a node has learnt from the others before it decides."""
-    if heard is None:
+def _describe_answers(answers: dict[str, State] | None) -> str:
+    """Describe the states that a node learned from the others before deciding."""
+    if answers is None:
         return ""
-    return "; " + (", ".join(f"{name} says {state}" for name, state in heard.items()) or "nobody answers")
+    return "; " + (", ".join(f"{name} says {state}" for name, state in answers.items()) or "nobody answers")

@@ -64,8 +64,8 @@ def _summarize(harness: Harness, killed_s: float) -> None:
     dead = harness.name(LEADER)
     alive = [node for node in recording.nodes if node != dead]
     (absence,) = recording.absences
-    successor = next((one for one in leaderships(recording.samples) if one.begin_s > killed_s), None)
-    # Until some time after the election: a later pause of the machine is another matter.
+    successor = next((period for period in leaderships(recording.samples) if period.begin_s > killed_s), None)
+    # Stop shortly after the election, so that a later, unrelated stall is not counted.
     until_s = absence.end_s if successor is None else min(absence.end_s, successor.begin_s + SETTLED_S)
     gap = longest_gap(acknowledged_s(recording.answers, alive), killed_s, until_s)
     gap_s = gap[1] - gap[0]

@@ -1,7 +1,7 @@
 """The harness of a demo: starts and stops its cluster, and checks the history of its clients.
 
-The nodes use free ports and a temporary directory, so a cluster of `quorumlog cluster` is not touched.
-However a demonstration ends, its processes end, too: the kernel kills them if this process dies.
+The nodes use free ports and a temporary directory, so they do not affect a `quorumlog cluster`. They never
+outlive the demo: the kernel kills them if this process dies.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from quorumlog_cli.testing import LocalCluster
 CHECK_TIMEOUT_S = 10.0
 VIOLATIONS_SHOWN = 3
 FULL_LOG = (f"--log-bytes-max={512 << 20}", f"--log-segment-bytes={64 << 20}")
-"""The most that a server keeps by default: the demos show how a node catches up from the log."""
+"""The server's largest default log size, so that nodes in the demos catch up from the log."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +46,7 @@ class Times:
 
 
 SHORT = Times(before_s=0.6, fault_s=3.5, after_s=1.0, deadline_s=0.8)
-"""For tests: everything happens, but nobody watches."""
+"""Shortened phases, for tests."""
 
 
 @dataclass(slots=True)
@@ -62,19 +62,18 @@ class Harness:
     times: Times
     cut: Cut | None = None
     killed_at_s: dict[str, float] = field(default_factory=dict)
-    """The nodes whose processes are gone, and since when."""
+    """The time at which each currently dead node was killed."""
 
     def name(self, index: int) -> str:
         return self.members[index].name
 
     def mark(self, text: str, *, is_fault: bool = False) -> None:
-        """Record that something is being done now, for the picture of the report and for that of the
-        history."""
+        """Mark the current moment in both the report's timeline and the history."""
         self.recording.moments.append(Moment(self.clients.now_s(), text, is_fault))
         self.recording.history.marks.append(Mark(time.monotonic_ns(), text))
 
     async def watch(self, seconds: float) -> None:
-        """Let the clients work for this long, and show it."""
+        """Let the clients run for `seconds` while showing the live table."""
         async with self.screen.live(self.recording, self.clients.now_s()):
             await asyncio.sleep(seconds)
         self.clients.raise_failed()
@@ -105,7 +104,7 @@ class Harness:
         self.recording.absences.append(Absence(self.killed_at_s.pop(name), self.clients.now_s(), name))
 
     async def move_leader(self, target: int) -> None:
-        """Hand leadership over to `target`, so that the scenario is always about the same node."""
+        """Hand leadership over to `target`, so that the scenario always involves the same node."""
         await asyncio.to_thread(self.cluster.move_leader, self.cluster.nodes[target])
 
     async def partition(self, *sides: Sequence[int]) -> None:
@@ -120,7 +119,7 @@ class Harness:
 async def running_harness(
     recording: Recording, screen: Screen, times: Times, subtitle: str
 ) -> AsyncIterator[Harness]:
-    """Announce the demo, start its cluster, and stop that afterwards, whatever happens."""
+    """Announce the demo, start its cluster, and always stop the cluster on exit."""
     size = {3: "three", 5: "five"}[len(recording.nodes)]
     screen.title(f"{recording.title}: {subtitle}")
     screen.say(f"Starting {size} nodes on this machine, on free ports, in a temporary directory ...")
@@ -135,7 +134,7 @@ async def running_harness(
 
 
 def conditions() -> str:
-    """Return the conditions under which the figures were measured. Nothing here names the machine."""
+    """Return the conditions under which the figures were measured. They do not identify the machine."""
     date = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
     return (
         f"{date}; Python {platform.python_version()}, {platform.system()} {platform.release()}, "
@@ -144,15 +143,15 @@ def conditions() -> str:
 
 
 async def check(harness: Harness) -> bool:
-    """Check the clients' history, and compare the nodes, which must all run. Add a section to the
-    report for each check. Return whether all is well."""
-    equal = await _check_equality(harness)
-    right = await _check_history(harness)
-    return equal and right
+    """Check the clients' history, and compare the nodes, which must all be running. Add a report section for
+    each check. Return whether both checks passed."""
+    are_equal = await _check_equality(harness)
+    is_correct = await _check_history(harness)
+    return are_equal and is_correct
 
 
 async def _last_read(harness: Harness) -> int:
-    """Read all keys as one more client. Return the revision."""
+    """Read all keys as an additional client. Return the revision."""
     async with Rpc(harness.members[0].endpoint) as rpc:
         process = harness.clients.new_process()
         harness.clients.deadline_s = CHECK_TIMEOUT_S
@@ -179,8 +178,8 @@ async def _check_equality(harness: Harness) -> bool:
             await wait_until(reached, f"{member.name} has reached revision {revision}", CHECK_TIMEOUT_S)
             rows.append((member.name, f"{(await rpc.hash_kv(revision)).hash:08x}"))
     is_equal = len({hashed for _, hashed in rows}) == 1
-    words = "all nodes have the same data" if is_equal else "the nodes DIFFER"
-    harness.screen.result(f"{words}: hash of everything at revision {revision:,}", is_good=is_equal)
+    summary = "all nodes have the same data" if is_equal else "the nodes DIFFER"
+    harness.screen.result(f"{summary}: hash of everything at revision {revision:,}", is_good=is_equal)
     harness.recording.sections.append(
         Section(
             "Are all nodes equal?",
@@ -207,18 +206,18 @@ async def _check_history(harness: Harness) -> bool:
         )
     except Undecided as error:
         violations = [Violation("undecided", str(error))]
-    found = {value for changed in records.values() for value in changed.values()}
+    stored_values = {value for changed in records.values() for value in changed.values()}
     # A write whose error named its revision is recorded as successful, so the checker has verified it.
     ambiguous_writes = [
-        (one, one.outcome == "ok" or one.request.value in found)
-        for one in history.operations
-        if isinstance(one.request, Put) and (one.outcome == "info" or is_reported_applied(one))
+        (op, op.outcome == "ok" or op.request.value in stored_values)
+        for op in history.operations
+        if isinstance(op.request, Put) and (op.outcome == "info" or is_reported_applied(op))
     ]
-    unmet = [is_present for one, is_present in ambiguous_writes if is_reported_applied(one)]
-    unknown = [is_present for one, is_present in ambiguous_writes if not is_reported_applied(one)]
+    unmet = [is_present for op, is_present in ambiguous_writes if is_reported_applied(op)]
+    unknown = [is_present for op, is_present in ambiguous_writes if not is_reported_applied(op)]
     if not all(unmet):
         violations.append(Violation("told-and-missing", "a write that was said to be committed is not there"))
-    is_right = not violations
+    is_correct = not violations
     paragraphs: tuple[str, ...] = (
         f"{len(history.operations):,} calls on {KEYS} keys were recorded with their times, and checked "
         "afterwards. They are linearizable: there is one order of all calls that agrees with the times "
@@ -227,16 +226,16 @@ async def _check_history(harness: Harness) -> bool:
     paragraphs += describe_failed_writes(unmet=unmet, unknown=unknown)
     if violations:
         paragraphs = tuple(str(violation) for violation in violations[:VIOLATIONS_SHOWN])
-    words = "the history is linearizable, and nothing that was acknowledged is lost"
-    words = words if is_right else f"the history is WRONG: {violations[0].kind}"
-    harness.screen.result(f"{words} ({len(history.operations):,} calls checked)", is_good=is_right)
+    summary = "the history is linearizable, and nothing that was acknowledged is lost"
+    summary = summary if is_correct else f"the history is WRONG: {violations[0].kind}"
+    harness.screen.result(f"{summary} ({len(history.operations):,} calls checked)", is_good=is_correct)
     harness.recording.sections.append(Section("Was every answer correct?", paragraphs))
-    return is_right
+    return is_correct
 
 
 def describe_failed_writes(*, unmet: Sequence[bool], unknown: Sequence[bool]) -> tuple[str, ...]:
-    """Return a paragraph about each kind of write that failed but may have been applied. The lists say for
-    each write whether it was."""
+    """Return a paragraph about each kind of write that failed but may have been applied. Each list item is
+    True if that write was applied."""
     paragraphs = []
     if unmet:
         paragraphs.append(

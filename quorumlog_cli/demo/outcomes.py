@@ -1,8 +1,7 @@
-"""Runs one order with each pattern while the same thing breaks at the same step, and compares the
-results.
+"""Runs one order with each pattern, injecting the same fault at the same step, and compares the outcomes.
 
-Nothing is invented: every outcome comes from a run. XA, TCC, sagas and messages run on quorumlog's own
-coordinator (`shop`), and the textbook's two-phase and three-phase commit in a model (`commit_protocols`).
+Every outcome comes from an actual run. XA, TCC, sagas and messages run on quorumlog's own coordinator
+(`shop`), and textbook two-phase and three-phase commit run in a model (`commit_protocols`).
 """
 
 from __future__ import annotations
@@ -21,10 +20,10 @@ from quorumlog_cli.demo.commit_protocols import Fault, Protocol, State
 from quorumlog_cli.demo.shop import SERVICES, Outage, Part, Progress, Shop
 
 LATER_S: Final = 10.0
-"""How long the fault lasts. By then, another node calls the services, and all timeouts are over."""
+"""The fault's duration, long enough for another node to take over and for all timeouts to expire."""
 
 UNBROKEN_S: Final = 1.0
-"""If nothing breaks, everything is done after this time."""
+"""The time in which a transaction finishes if there is no fault."""
 END_S_MAX: Final = 3600.0
 
 BREAKABLE: Final = ("coordinator", *SERVICES)
@@ -34,8 +33,8 @@ STEPS: Final = {
     3: "all three have done their parts",
     4: "order has learned that all are prepared",
 }
-"""When the fault begins: after this many operations of the services. Sagas and messages are finished after
-three, because the services need not be told a decision."""
+"""The points at which a fault can start, keyed by the number of service operations so far. Sagas and messages
+finish after three, because the services need not be notified of a decision."""
 
 Parts = tuple[Part, ...]
 """The states of order, stock and payment."""
@@ -46,26 +45,26 @@ Verdict = Literal["torn", "locked", "half done", "reserved", "undone", "done"]
 class Outcome(NamedTuple):
     when_broken: Parts
     later: Parts
-    """While the fault lasts."""
+    """The states during the fault."""
     end: Parts
-    """After the repair, when the transaction has finished."""
+    """The states after the repair, once the transaction has finished."""
 
     @property
     def verdict(self) -> Verdict:
-        """Return the worst that others can see, during the fault or permanently."""
-        if 0 < _done(self.end) < len(self.end):
+        """Return the worst state visible to others, during the fault or permanently."""
+        if 0 < _count_done(self.end) < len(self.end):
             return "torn"
         visible = {part.has for part in self.later if part.trouble != "down"}
         if "locked" in visible:
             return "locked"
-        if 0 < _done(self.later) < len(self.later):
+        if 0 < _count_done(self.later) < len(self.later):
             return "half done"
         if "reserved" in visible:
             return "reserved"
-        return "done" if _done(self.end) else "undone"
+        return "done" if _count_done(self.end) else "undone"
 
 
-def _done(parts: Parts) -> int:
+def _count_done(parts: Parts) -> int:
     return sum(part.has == "done" for part in parts)
 
 
@@ -102,7 +101,7 @@ async def _begin_saga(shop: Shop) -> None:
 
 
 async def _begin_two_phase(model: str, promise: str, shop: Shop) -> None:
-    """Do what the client library does: submit if all services have promised their parts, else abort."""
+    """Mimic the client library: submit if the first phase succeeds at every service, or else abort."""
     await shop.coordinator.prepare(_transaction(model))
     forward, back = TWO_PHASE[model]
     for name, branch in _branches(back, forward).items():
@@ -114,11 +113,11 @@ async def _begin_two_phase(model: str, promise: str, shop: Shop) -> None:
 
 
 async def _begin_message(shop: Shop) -> None:
-    """The order service commits, and sends a message to the others."""
+    """Commit in the order service, and send a message to the other services."""
     _, *others = _branches("action").values()
     await shop.coordinator.prepare(_transaction("msg", *others, query_prepared="http://order"))
     shop.do("order", _GID, "msg", "00", "msg")
-    if shop.unreachable != "order":  # else the coordinator asks it later
+    if shop.unreachable != "order":  # otherwise the coordinator checks back later
         await shop.coordinator.submit(_transaction("msg", *others, query_prepared="http://order"))
 
 
@@ -141,8 +140,7 @@ def _run(begin: Callable[[Shop], Awaitable[None]], fault: Fault) -> Outcome:
 
 @contextmanager
 def _without_coordinator_warnings() -> Iterator[None]:
-    """Keep the simulated nodes from warning about the faults that the demo injects. Errors are still
-    logged."""
+    """Suppress the simulated nodes' warnings about the injected faults. Errors are still logged."""
     logger = logging.getLogger("coordinator")
     level = logger.level
     logger.setLevel(logging.ERROR)

@@ -32,32 +32,32 @@ NODES = ("n1", "n2", "n3", "n4", "n5")
 LEADER = 0
 MINORITY, MAJORITY = (0, 1), (2, 3, 4)
 BURST = 8
-"""How many writes are sent at once, right after the cut. The old leader still adds them to its log."""
+"""The number of concurrent writes sent just after the cut. The old leader still appends them to its log."""
 AGREE_TIMEOUT_S = 10.0
 SETTLED_S = 1.0
 
 
 @dataclass(slots=True)
 class Observations:
-    """What the scenario measured."""
+    """The scenario's measurements."""
 
     cut_s: float = 0.0
     heal_begun_s: float = 0.0
     healed_s: float = 0.0
-    """When the last member had removed its cuts."""
+    """The time at which the last member removed its cuts."""
     stale: tuple[int, int] = (0, 0)
-    """The revision that a stale read got from the old leader, and that of the majority at the same time."""
+    """The revisions that stale reads returned from the old leader and from the majority at the same time."""
     tail: list[tuple[int, int]] = field(default_factory=list)
     """Index and term of the uncommitted entries in the old leader's log."""
     afterwards: dict[int, int] = field(default_factory=dict)
-    """The terms at the same indexes of that log at the end."""
+    """The terms at the same indexes when the scenario ends."""
 
     def replaced(self) -> list[int]:
-        """Return the indexes at which another entry now stands."""
+        """Return the indexes whose entries were replaced."""
         return [index for index, term in self.tail if self.afterwards.get(index) not in (None, term)]
 
     def kept(self) -> list[int]:
-        """Return the indexes at which the same entry still stands."""
+        """Return the indexes whose entries were kept."""
         return [index for index, term in self.tail if self.afterwards.get(index) == term]
 
 
@@ -88,13 +88,13 @@ async def _scenario(harness: Harness) -> None:
         "are sent to n1 at once, so that its log gets uncommitted entries."
     )
     await harness.partition(MINORITY, MAJORITY)
-    # From here on, and not from when it was asked for: a write may still be acknowledged in between.
+    # Time the cut from its completion: a write may still be acknowledged while it is being applied.
     observed.cut_s = clients.now_s()
     harness.mark("cut: n1 n2 | n3 n4 n5", is_fault=True)
     harness.begin_cut(MINORITY, MAJORITY)
     burst = asyncio.create_task(clients.write_at_once(LEADER, BURST))
     await harness.watch(times.fault_s)
-    # On a machine that is busy, or after a split vote, the majority may need longer than the phase lasts.
+    # On a busy machine, or after a split vote, the election may outlast the phase.
     await clients.wait_acknowledged(since_s=observed.cut_s, at=[harness.name(i) for i in MAJORITY])
     await burst
     observed.tail = await _tail(harness)
@@ -109,11 +109,11 @@ async def _scenario(harness: Harness) -> None:
     await harness.watch(times.after_s)
     await harness.stop_clients()
     await _reread_log(harness, observed)
-    is_right = await check(harness)
-    recording.is_good = _summarize(harness, observed) and is_right
+    is_correct = await check(harness)
+    recording.is_good = _summarize(harness, observed) and is_correct
     end = (
         "all five are equal, and nothing acknowledged is lost"
-        if is_right
+        if is_correct
         else "NOT everything is right: see below"
     )
     recording.headline += f" Afterwards, {end}."
@@ -121,7 +121,7 @@ async def _scenario(harness: Harness) -> None:
 
 
 async def _tail(harness: Harness) -> list[tuple[int, int]]:
-    """Return the entries of the old leader's log that it does not know to be committed."""
+    """Return the old leader's log entries beyond its commit index."""
     member = harness.members[LEADER]
     async with Rpc(member.endpoint) as rpc:
         committed = (await rpc.status()).raftIndex
@@ -133,7 +133,9 @@ async def _entries(harness: Harness, first: int, last: int | None = None) -> lis
 
     def read() -> list[tuple[int, int]]:
         return [
-            (one.index, one.term) for one in inspect_directory(path).entries(first, last) if one.is_current
+            (entry.index, entry.term)
+            for entry in inspect_directory(path).entries(first, last)
+            if entry.is_current
         ]
 
     return await asyncio.to_thread(read)
@@ -149,16 +151,16 @@ async def _staleness(harness: Harness) -> tuple[int, int]:
 
 
 async def _reread_log(harness: Harness, observed: Observations) -> None:
-    """Read the same indexes of that log again, once it has caught up with the others."""
+    """Reread the same indexes of the old leader's log, once it has caught up."""
     if not observed.tail:
         return
     last = max(index for index, _ in observed.tail)
     async with Rpc(harness.members[LEADER].endpoint) as rpc:
 
-        async def has_followed() -> bool:
+        async def has_caught_up() -> bool:
             return (await rpc.status()).raftIndex >= last
 
-        await wait_until(has_followed, "n1 has caught up", AGREE_TIMEOUT_S)
+        await wait_until(has_caught_up, "n1 has caught up", AGREE_TIMEOUT_S)
     observed.afterwards = dict(await _entries(harness, observed.tail[0][0], last))
 
 
@@ -166,22 +168,22 @@ def _summarize(harness: Harness, observed: Observations) -> bool:
     """Print the results, add them to the recording, and return whether every guarantee held."""
     recording, screen = harness.recording, harness.screen
     answers = recording.answers
-    small = [harness.name(index) for index in MINORITY]
-    large = [harness.name(index) for index in MAJORITY]
-    inside = (observed.cut_s, observed.heal_begun_s)
-    # A call that was begun shortly before the heal may be answered after it.
+    minority = [harness.name(index) for index in MINORITY]
+    majority = [harness.name(index) for index in MAJORITY]
+    cut_period = (observed.cut_s, observed.heal_begun_s)
+    # A call that started just before the heal may be answered after it.
     in_cut = [answer for answer in answers if answer.end_s <= observed.heal_begun_s]
-    none = count(in_cut, "acknowledged", kinds=["write"], nodes=small, begun=inside)
-    some = count(in_cut, "acknowledged", kinds=["write"], nodes=large, begun=inside)
-    gap = _majority_gap(recording, large, observed)
-    again_s = min(acknowledged_s(answers, small, begun_s=observed.cut_s), default=recording.end_s)
+    minority_acks = count(in_cut, "acknowledged", kinds=["write"], nodes=minority, begun=cut_period)
+    acks = count(in_cut, "acknowledged", kinds=["write"], nodes=majority, begun=cut_period)
+    gap = _majority_gap(recording, majority, observed)
+    again_s = min(acknowledged_s(answers, minority, begun_s=observed.cut_s), default=recording.end_s)
     recording.spans += [
         Span(*gap, f"majority elects: {gap[1] - gap[0]:.1f} s"),
         Span(observed.cut_s, again_s, f"minority acknowledges nothing: {again_s - observed.cut_s:.1f} s"),
     ]
-    is_kept = none == 0 and some > 0
+    is_kept = minority_acks == 0 and acks > 0
     screen.result(
-        f"during the partition, the minority acknowledged {none} writes, the majority {some:,}",
+        f"during the partition, the minority acknowledged {minority_acks} writes, the majority {acks:,}",
         is_good=is_kept,
     )
     replaced = observed.replaced()
@@ -193,15 +195,15 @@ def _summarize(harness: Harness, observed: Observations) -> bool:
     recording.sections.insert(0, tail_section(observed))
     recording.headline = (
         "Five nodes were partitioned into two and three while clients wrote to all of them. The majority "
-        f"resumed after {gap[1] - gap[0]:.1f} seconds and acknowledged {some:,} writes; the minority, with "
-        f"the old leader, acknowledged {none}."
+        f"resumed after {gap[1] - gap[0]:.1f} seconds and acknowledged {acks:,} writes; the minority, with "
+        f"the old leader, acknowledged {minority_acks}."
     )
     recording.figures += [
-        Figure(f"{none}", "writes acknowledged by the minority during the partition"),
-        Figure(f"{some:,}", "writes acknowledged by the majority, under its new leader"),
+        Figure(f"{minority_acks}", "writes acknowledged by the minority during the partition"),
+        Figure(f"{acks:,}", "writes acknowledged by the majority, under its new leader"),
         Figure(f"{gap[1] - gap[0]:.1f} s", "until the majority had a new leader"),
         Figure(
-            shown_return(answers, small, observed),
+            shown_return(answers, minority, observed),
             "from the heal until both n1 and n2 acknowledged writes again",
         ),
     ]
@@ -209,39 +211,41 @@ def _summarize(harness: Harness, observed: Observations) -> bool:
 
 
 def shown_return(answers: Sequence[Answer], small: Sequence[str], observed: Observations) -> str:
-    """Return how long after the repair the last of these nodes acknowledged a write again. Members remove
-    their cuts one after the other, so a node may do so before the repair is complete. That counts as 0."""
+    """Return the time from the heal until all nodes in `small` acknowledged a write again. Members remove
+    their cuts one by one, so a write may be acknowledged before the heal completes. That counts as 0."""
     firsts_s = [acknowledged_s(answers, [node], begun_s=observed.cut_s)[:1] for node in small]
     if not all(firsts_s):
         return "not seen"
     return shown_duration(max(0.0, max(first_s for (first_s,) in firsts_s) - observed.healed_s))
 
 
-def _majority_gap(recording: Recording, large: Sequence[str], observed: Observations) -> tuple[float, float]:
-    """Return for how long, around the election, no client of the majority got a write acknowledged."""
+def _majority_gap(
+    recording: Recording, majority: Sequence[str], observed: Observations
+) -> tuple[float, float]:
+    """Return the period around the election in which the majority acknowledged no writes."""
     elected_s = min(
         (
-            one.begin_s
-            for one in leaderships(recording.samples)
-            if one.node in large and one.begin_s > observed.cut_s
+            period.begin_s
+            for period in leaderships(recording.samples)
+            if period.node in majority and period.begin_s > observed.cut_s
         ),
         default=observed.heal_begun_s,
     )
-    # Until some time after the election: a later pause of the machine is another matter.
+    # Stop shortly after the election, so that a later, unrelated stall is not counted.
     until_s = min(elected_s + SETTLED_S, observed.heal_begun_s)
-    return longest_gap(acknowledged_s(recording.answers, large), observed.cut_s, until_s)
+    return longest_gap(acknowledged_s(recording.answers, majority), observed.cut_s, until_s)
 
 
 def tail_section(observed: Observations) -> Section:
-    """Describe the old leader's entries. Which writes they hold is not observed, so it says nothing of what
-    their clients were told."""
+    """Describe the old leader's entries. The demo does not observe which writes they hold, so the section
+    makes no claims about the responses to those writes."""
     rows: list[tuple[str, ...]] = []
     for (before, after), group in groupby(
         observed.tail, key=lambda entry: (entry[1], observed.afterwards.get(entry[0]))
     ):
         indexes = [index for index, _ in group]
-        places = str(indexes[0]) if len(indexes) == 1 else f"{indexes[0]} to {indexes[-1]}"
-        rows.append((places, f"term {before}", "nothing yet" if after is None else f"term {after}"))
+        index_range = str(indexes[0]) if len(indexes) == 1 else f"{indexes[0]} to {indexes[-1]}"
+        rows.append((index_range, f"term {before}", "nothing yet" if after is None else f"term {after}"))
     paragraphs = [
         f"At the end of the partition, the log of n1 had {len(observed.tail)} entries that it did not know "
         f"to be committed. The demo sent {BURST} writes at once for this purpose: clients that wait for "

@@ -1,4 +1,4 @@
-"""All patterns side by side: something breaks, and a page shows what each pattern leaves behind."""
+"""`demo patterns`: compares the state that each transaction pattern leaves behind after a fault."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from quorumlog_cli.demo.shop import SERVICES
 
 
 def show_patterns(screen: Screen, fault: Fault, page: Path) -> None:
-    """Show what this fault does, and write a page on which readers can choose any other."""
+    """Show the effect of `fault`, and write a page on which readers can select any other fault."""
     screen.title("One order, six patterns: what does each leave behind when something breaks?")
     screen.say(
         "A customer orders. Three services take part: order, stock and payment. XA, TCC, saga and message "
@@ -39,15 +39,15 @@ def run(fault: Fault) -> list[Outcome]:
 def _rows(outcomes: Sequence[Outcome]) -> Iterator[Sequence[str]]:
     yield "ORDER, STOCK, PAYMENT:", "STILL BROKEN", "REPAIRED", "VERDICT"
     for pattern, outcome in zip(PATTERNS, outcomes, strict=True):
-        yield pattern.name, _words(outcome.later), _words(outcome.end), outcome.verdict
+        yield pattern.name, _describe_parts(outcome.later), _describe_parts(outcome.end), outcome.verdict
 
 
-def _words(parts: Parts) -> str:
+def _describe_parts(parts: Parts) -> str:
     return ", ".join(f"{part.has} ({part.trouble})" if part.trouble else part.has for part in parts)
 
 
 def as_json(fault: Fault) -> str:
-    """Run the order with this fault, and return the outcomes for programs."""
+    """Run the order with this fault, and return the outcomes as JSON."""
 
     def plain(parts: Parts) -> dict[str, dict[str, str]]:
         return {name: part._asdict() for name, part in zip(SERVICES, parts, strict=True)}

@@ -1,5 +1,5 @@
-"""The page of `demo patterns`: one file without scripts. It contains the outcomes of all faults, and shows
-those of the chosen one."""
+"""The page of `demo patterns`: a single script-free file that contains the outcomes of all faults, and
+displays them for the selected fault."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from quorumlog_cli.demo.report import page_head
 from quorumlog_cli.demo.shop import SERVICES, Progress
 from quorumlog_cli.demo.style import STYLE
 
-_HOW: Final[Mapping[FaultKind, str]] = {"crash": "dies", "cut": "is cut off"}
+_FAULT_VERBS: Final[Mapping[FaultKind, str]] = {"crash": "dies", "cut": "is cut off"}
 _MOMENTS: Final = ("it breaks", "still broken", "repaired")
 _NOT_DONE: Final = ("nothing", "undone", "reserved", "locked")
 _VERDICTS: Final[Mapping[Verdict, tuple[str, str, Callable[[Outcome], str]]]] = {
@@ -102,16 +102,16 @@ label:has(:focus-visible) { outline: 3px solid var(--ok); outline-offset: 2px; }
 
 
 def in_words(fault: Fault) -> str:
-    who = f"{fault.node} service" if fault.node in SERVICES else fault.node
-    return f"The {who} {_HOW[fault.kind]} when {STEPS[fault.after]}"
+    subject = f"{fault.node} service" if fault.node in SERVICES else fault.node
+    return f"The {subject} {_FAULT_VERBS[fault.kind]} when {STEPS[fault.after]}"
 
 
 def as_html(runs: Mapping[Fault, Sequence[Outcome]], chosen: Fault) -> str:
     """Return the whole page. It shows the chosen fault first."""
     scenes = "\n".join(_scene(fault, outcomes) for fault, outcomes in runs.items())
     rules = "\n".join(
-        f"  body:has(#{_what(fault)}:checked):has(#{_when(fault)}:checked)"
-        f" .{_what(fault)}.{_when(fault)} {{ display: block; }}"
+        f"  body:has(#{_fault_id(fault)}:checked):has(#{_step_id(fault)}:checked)"
+        f" .{_fault_id(fault)}.{_step_id(fault)} {{ display: block; }}"
         for fault in runs
     )
     style = f"{STYLE}{_STYLE}\n@supports selector(:has(a)) {{\n  .scene {{ display: none; }}\n{rules}\n}}\n"
@@ -135,11 +135,11 @@ None refuses the order.</p></footer>
 """
 
 
-def _what(fault: Fault) -> str:
+def _fault_id(fault: Fault) -> str:
     return f"{fault.kind}-{fault.node}"
 
 
-def _when(fault: Fault) -> str:
+def _step_id(fault: Fault) -> str:
     return f"step-{fault.after}"
 
 
@@ -148,18 +148,18 @@ def _choices(chosen: Fault) -> str:
         checked = " checked" if is_chosen else ""
         return f'<label><input type="radio" name="{group}" id="{value}"{checked}>{escape(text)}</label>'
 
-    whats = "\n".join(
-        choice("what", _what(fault), f"{node} {how}", _what(fault) == _what(chosen))
-        for kind, how in _HOW.items()
+    fault_choices = "\n".join(
+        choice("what", _fault_id(fault), f"{node} {verb}", _fault_id(fault) == _fault_id(chosen))
+        for kind, verb in _FAULT_VERBS.items()
         for node in BREAKABLE
         for fault in [chosen._replace(kind=kind, node=node)]
     )
-    whens = "\n".join(
+    step_choices = "\n".join(
         choice("when", f"step-{step}", text, step == chosen.after) for step, text in STEPS.items()
     )
     return "\n".join(
         f"<fieldset><legend>{legend}</legend>{choices}</fieldset>"
-        for legend, choices in (("What", whats), ("When", whens))
+        for legend, choices in (("What", fault_choices), ("When", step_choices))
     )
 
 
@@ -167,7 +167,8 @@ def _scene(fault: Fault, outcomes: Sequence[Outcome]) -> str:
     rows = "\n".join(_row(*pair) for pair in zip(PATTERNS, outcomes, strict=True))
     head = "".join(f'<th scope="col">{title}</th>' for title in ("pattern", *_MOMENTS, "so the order is"))
     return (
-        f'<table class="scene {_what(fault)} {_when(fault)}"><caption>{escape(in_words(fault))}</caption>\n'
+        f'<table class="scene {_fault_id(fault)} {_step_id(fault)}">'
+        f"<caption>{escape(in_words(fault))}</caption>\n"
         f"<thead><tr>{head}</tr></thead>\n<tbody>{rows}</tbody></table>"
     )
 
@@ -178,10 +179,10 @@ def _row(pattern: Pattern, outcome: Outcome) -> str:
         f'<td data-title="{title}">{_parts(parts)}</td>'
         for title, parts in zip(_MOMENTS, outcome, strict=True)
     )
-    headline, tone, why = _VERDICTS[outcome.verdict]
+    headline, tone, explain = _VERDICTS[outcome.verdict]
     return (
         f'<tr><th scope="row">{escape(pattern.name)}<small>{escape(idea)}</small></th>{cells}'
-        f'<td><strong class="{tone}">{headline}</strong><small>{escape(why(outcome))}</small></td></tr>'
+        f'<td><strong class="{tone}">{headline}</strong><small>{escape(explain(outcome))}</small></td></tr>'
     )
 
 

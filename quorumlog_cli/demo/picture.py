@@ -1,10 +1,10 @@
-"""Draws the timeline of a recording as one SVG: the responses that the clients of each node got, and when.
+"""Draws the timeline of a recording as one SVG: the responses to each node's clients over time.
 
 From top to bottom: the events, the nodes that considered themselves leader, labelled periods, and a lane for
-each node. A lane has three tracks: writes as columns (the higher, the more were acknowledged), reads, and
-reads that may be stale. A call that failed is a line for as long as its client waited. Outcomes differ in
-form as well as in colour, and colour-blind people can tell the colours apart (after Okabe and Ito). The page
-defines the colours; this module knows only names of classes.
+each node. A lane has three tracks: writes as columns (taller means more were acknowledged), reads, and reads
+that may be stale. A failed call is a line as long as its client's wait. Outcomes differ in shape as well as
+colour, and the palette is colour-blind safe (after Okabe and Ito). The page defines the colours; this module
+uses only CSS class names.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ TRACKS: Final[dict[Kind, tuple[float, float]]] = {"write": (0, 30), "read": (34,
 LANE: Final = 56
 BINS_WRITE: Final = 130
 BINS_READ: Final = 60
-"""The number of bins for reads in the whole width. Their tracks only show whether there were any."""
+"""The number of read bins across the full width. Read tracks show only whether a bin has any reads."""
 CHAR: Final = 7.0
 """The approximate width of a character in a label."""
 MARKS_APART: Final = 9.0
@@ -54,9 +54,9 @@ def as_svg(recording: Recording) -> str:
     x = Scale(max(recording.end_s, 0.001))
     parts: list[str] = []
     flags, y = _flags(recording, x)
-    led, y = _leaders(recording, x, y + 10)
+    leaders, y = _leaders(recording, x, y + 10)
     policy, y = _policy(recording, x, y)
-    named, y = _spans(recording, x, y + 8)
+    spans, y = _spans(recording, x, y + 8)
     lanes_y = y + LANE_GAP
     bottom = lanes_y + len(recording.nodes) * (LANE + LANE_GAP) - LANE_GAP + 12
     height = bottom + 34
@@ -76,9 +76,9 @@ def as_svg(recording: Recording) -> str:
             'patternTransform="rotate(45)"><line y2="7" class="hatch"/></pattern></defs>',
             *parts,
             *flags,
-            *led,
+            *leaders,
             *policy,
-            *named,
+            *spans,
             "</svg>",
         ]
     )
@@ -94,12 +94,12 @@ def _flag_rows(recording: Recording, x: Scale) -> tuple[list[int], int]:
 
 
 def _label_begin(text: str, at: float) -> float:
-    """Return where a label begins: to the right of its line, or to the left if the picture ends there."""
+    """Return a label's left edge: to the right of its line, or to the left if it would not fit."""
     return at + 6 if at + 6 + len(text) * CHAR < WIDTH else at - 6 - len(text) * CHAR
 
 
 def _assign_rows(intervals: Sequence[tuple[float, float]]) -> tuple[list[int], int]:
-    """Return the first free row for each stretch, and the number of rows."""
+    """Return the first free row for each interval, and the number of rows."""
     ends: list[float] = []
     rows = []
     for begin, end in intervals:
@@ -122,19 +122,19 @@ def _flags(recording: Recording, x: Scale) -> tuple[list[str], float]:
 
 
 def _leaders(recording: Recording, x: Scale, y: float) -> tuple[list[str], float]:
-    """Draw a bar for each leader. If two nodes believe that they lead, their bars are in two rows."""
-    found = sorted(leaderships(recording.samples), key=lambda one: one.begin_s)
-    rows, count = _assign_rows([(one.begin_s, one.end_s) for one in found])
+    """Draw a bar for each leader. Overlapping leaderships get separate rows."""
+    periods = sorted(leaderships(recording.samples), key=lambda period: period.begin_s)
+    rows, count = _assign_rows([(period.begin_s, period.end_s) for period in periods])
     parts = [_text(LEFT - 12, y + 14, "leader", "side", is_end=True)]
-    for one, row in zip(found, rows, strict=True):
-        left, right, top = x(one.begin_s), x(one.end_s), y + row * (ROW + 2)
-        words = f"{one.node} leads, term {one.term}"
-        is_inside = right - left > len(words) * CHAR + 12
+    for period, row in zip(periods, rows, strict=True):
+        left, right, top = x(period.begin_s), x(period.end_s), y + row * (ROW + 2)
+        label = f"{period.node} leads, term {period.term}"
+        is_inside = right - left > len(label) * CHAR + 12
         parts.append(
             f'<rect x="{left:.1f}" y="{top:.1f}" width="{max(right - left, 2):.1f}" height="{ROW - 2}" '
-            f'rx="3" class="leadership"><title>{escape(words)}</title></rect>'
+            f'rx="3" class="leadership"><title>{escape(label)}</title></rect>'
         )
-        parts.append(_text(left + 7 if is_inside else right + 6, top + 13, words, "leadership-text"))
+        parts.append(_text(left + 7 if is_inside else right + 6, top + 13, label, "leadership-text"))
     return parts, y + max(count, 1) * (ROW + 2)
 
 
@@ -175,7 +175,7 @@ def _spans(recording: Recording, x: Scale, y: float) -> tuple[list[str], float]:
 
 
 def _span_label(left: float, right: float, text: str) -> float:
-    """Return where the label begins: in the middle of the bracket, or after it if it does not fit."""
+    """Return a label's left edge: centred in the bracket, or beside it if it does not fit."""
     width = len(text) * CHAR + 10
     if right - left > width + 16:
         return (left + right - width) / 2 + 5
@@ -197,8 +197,8 @@ def _lane(recording: Recording, node: str, x: Scale, y: float) -> list[str]:
                 'fill="url(#hatch)"/>'
             )
             parts.append(_text(left + 6, y - 8, f"{node}: process down", "side-name"))
-    own = [answer for answer in recording.answers if answer.node == node]
-    most = _full_column_count(recording)
+    node_answers = [answer for answer in recording.answers if answer.node == node]
+    full_count = _full_column_count(recording)
     for kind in KINDS:
         offset, height = TRACKS[kind]
         top = y + offset
@@ -206,12 +206,12 @@ def _lane(recording: Recording, node: str, x: Scale, y: float) -> list[str]:
         parts.append(
             f'<rect x="{LEFT}" y="{top:.1f}" width="{WIDTH - LEFT - RIGHT}" height="{height}" class="track"/>'
         )
-        answers = [answer for answer in own if answer.kind == kind]
+        answers = [answer for answer in node_answers if answer.kind == kind]
         done_s = [answer.end_s for answer in answers if answer.outcome == "acknowledged"]
         if kind == "write":
             degraded_s = [answer.end_s for answer in answers if answer.outcome == "degraded"]
             for outcome, times_s in (("acknowledged", done_s), ("degraded", degraded_s)):
-                parts.append(_columns(times_s, x, top, height, BINS_WRITE, most, outcome))
+                parts.append(_columns(times_s, x, top, height, BINS_WRITE, full_count, outcome))
         else:
             parts.append(_columns(done_s, x, top, height, BINS_READ, 1, "acknowledged"))
         parts += _failures(answers, x, top + height / 2)
@@ -226,7 +226,7 @@ def _binned(times_s: Iterable[float], end_s: float, bins: int) -> list[int]:
 
 
 def _full_column_count(recording: Recording) -> float:
-    """Return how many acknowledged writes make a full column: nearly the most that any node has in a bin."""
+    """Return the number of acknowledged writes that fills a column: the 99th percentile over all bins."""
     counts = []
     for node in recording.nodes:
         done_s = [
@@ -240,16 +240,16 @@ def _full_column_count(recording: Recording) -> float:
 
 
 def _columns(
-    times_s: Sequence[float], x: Scale, top: float, height: float, bins: int, most: float, name: str
+    times_s: Sequence[float], x: Scale, top: float, height: float, bins: int, full_count: float, name: str
 ) -> str:
-    """Draw all of them as one path: hundreds of elements would be slow."""
+    """Draw all columns as one path, since hundreds of elements would render slowly."""
     steps = []
     width = (WIDTH - LEFT - RIGHT) / bins
     for number, count in enumerate(_binned(times_s, x.end_s, bins)):
         if count:
-            high = height * min(count / most, 1.0)
+            bar = height * min(count / full_count, 1.0)
             steps.append(
-                f"M{LEFT + number * width:.1f} {top + height:.1f}v{-high:.1f}h{width + 0.15:.2f}v{high:.1f}z"
+                f"M{LEFT + number * width:.1f} {top + height:.1f}v{-bar:.1f}h{width + 0.15:.2f}v{bar:.1f}z"
             )
     return f'<path d="{"".join(steps)}" class="{name}"/>' if steps or name == "acknowledged" else ""
 
@@ -287,15 +287,15 @@ def _marker(answer: Answer, at: float, y: float) -> str:
 
 
 def _cut(recording: Recording, cut: Cut, x: Scale, lanes_y: float) -> list[str]:
-    """Name the two sides. If their lanes are next to each other, also draw the cut between them."""
+    """Label the two sides. If their lanes are adjacent, also draw the cut between them."""
     left, right = x(cut.begin_s), x(cut.end_s)
     parts = []
     for side in cut.sides:
         numbers = [recording.nodes.index(node) for node in side]
         top = lanes_y + min(numbers) * (LANE + LANE_GAP)
         is_majority = 2 * len(side) > len(recording.nodes)
-        words = f"{len(side)} of {len(recording.nodes)}: {'a majority' if is_majority else 'no majority'}"
-        parts.append(_text(left + 8, top - 8, words, "side-name"))
+        label = f"{len(side)} of {len(recording.nodes)}: {'a majority' if is_majority else 'no majority'}"
+        parts.append(_text(left + 8, top - 8, label, "side-name"))
         if min(numbers) > 0 and numbers == list(range(min(numbers), min(numbers) + len(side))):
             y = top - LANE_GAP / 2 - 9
             parts.append(_line(left, y, right, y, "cut"))

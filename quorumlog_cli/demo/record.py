@@ -1,6 +1,6 @@
 """The data that a demo records. A report needs only these plain values, so tests can construct them.
 
-Times are seconds since the clients began.
+Times are seconds since the clients started.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Outcome = Literal["acknowledged", "degraded", "unmet", "refused", "unknown", "un
 OUTCOMES: Final[tuple[Outcome, ...]] = get_args(Outcome)
 """acknowledged: the call succeeded. degraded: the write succeeded, but its response says that it did not meet
 the ack policy. unmet: the write is committed, but failed with an error because it did not meet the policy.
-refused: certainly not applied. unknown: the write may have been applied. unreached: nobody listens there, so
+refused: certainly not applied. unknown: the write may have been applied. unreached: no listener, so
 nothing was sent."""
 
 Role = Literal["leader", "follower", "no leader", "silent"]
@@ -50,7 +50,7 @@ class RoleSample(NamedTuple):
 
 
 class Moment(NamedTuple):
-    """Something that was done to the cluster."""
+    """An action taken on the cluster."""
 
     at_s: float
     text: str
@@ -59,7 +59,7 @@ class Moment(NamedTuple):
 
 
 class Cut(NamedTuple):
-    """A time in which these groups of nodes could not reach each other."""
+    """A period in which these groups of nodes could not reach each other."""
 
     begin_s: float
     end_s: float
@@ -67,7 +67,7 @@ class Cut(NamedTuple):
 
 
 class Absence(NamedTuple):
-    """A time in which the process of a node did not exist."""
+    """A period in which a node's process was down."""
 
     begin_s: float
     end_s: float
@@ -75,7 +75,7 @@ class Absence(NamedTuple):
 
 
 class Span(NamedTuple):
-    """A period with a name."""
+    """A labelled period."""
 
     begin_s: float
     end_s: float
@@ -109,8 +109,8 @@ HAND_PORTS: Final = {"partition": 12_379, "failover": 12_479, "semisync": 12_579
 
 
 def by_hand(demo: str, *rows: tuple[str, str]) -> Section:
-    """Return the commands, with explanations, by which readers can repeat this with a cluster of their own.
-    That gets a separate directory and ports, since there may be another cluster."""
+    """Return a section with the commands that reproduce the demo by hand. They use a separate directory and
+    separate ports, since the reader may already have a cluster."""
     place = f"export QUORUMLOG_CLUSTER_DIR=build/by-hand-{demo} QUORUMLOG_CLUSTER_PORT={HAND_PORTS[demo]}"
     return Section(
         "Try it yourself",
@@ -130,7 +130,7 @@ def by_hand(demo: str, *rows: tuple[str, str]) -> Section:
 
 
 class Leadership(NamedTuple):
-    """A period in which a node believed that it led a term."""
+    """A period in which a node considered itself the leader of a term."""
 
     term: int
     node: str
@@ -162,7 +162,7 @@ class Recording:
     absences: list[Absence] = field(default_factory=list)
     spans: list[Span] = field(default_factory=list)
     policy: list[Span] = field(default_factory=list)
-    """The states of the ack policy, in their order."""
+    """The states of the ack policy, in chronological order."""
     columns: tuple[Column, ...] = COLUMNS
     """The columns of the live table."""
     headline: str = ""
@@ -185,7 +185,7 @@ class Recording:
 
 
 class Refusal(NamedTuple):
-    """An error that clients of these nodes got, and how often."""
+    """An error returned to the clients of these nodes, with its count."""
 
     nodes: tuple[str, ...]
     kind: Kind
@@ -194,7 +194,7 @@ class Refusal(NamedTuple):
     times: int
     median_s: float
     longest_s: float
-    """The longest time until this answer."""
+    """The longest wait for this response."""
 
 
 def count(
@@ -205,7 +205,7 @@ def count(
     nodes: Collection[str] | None = None,
     begun: tuple[float, float] = (0.0, float("inf")),
 ) -> int:
-    """Return how many calls that began in this period had this outcome."""
+    """Return the number of calls with this outcome that started in the period `begun`."""
     return sum(
         answer.outcome == outcome
         and answer.kind in kinds
@@ -216,51 +216,50 @@ def count(
 
 
 def refusals(answers: Iterable[Answer]) -> list[Refusal]:
-    """Return the errors that clients got instead of an acknowledgement. Within each kind, the most frequent
-    comes first."""
-    found: dict[tuple[Kind, Outcome, str], list[Answer]] = defaultdict(list)
+    """Group the clients' errors. Within each kind and outcome, the most frequent comes first."""
+    groups: dict[tuple[Kind, Outcome, str], list[Answer]] = defaultdict(list)
     for answer in answers:
         if answer.outcome not in ("acknowledged", "degraded"):
-            found[answer.kind, answer.outcome, answer.words].append(answer)
+            groups[answer.kind, answer.outcome, answer.words].append(answer)
     lines = []
-    for (kind, outcome, words), those in found.items():
-        waits_s = [answer.end_s - answer.begin_s for answer in those]
-        nodes = tuple(sorted({answer.node for answer in those}))
-        middle_s = statistics.median(waits_s)
-        lines.append(Refusal(nodes, kind, outcome, words, len(those), middle_s, max(waits_s)))
+    for (kind, outcome, words), group in groups.items():
+        waits_s = [answer.end_s - answer.begin_s for answer in group]
+        nodes = tuple(sorted({answer.node for answer in group}))
+        median_s = statistics.median(waits_s)
+        lines.append(Refusal(nodes, kind, outcome, words, len(group), median_s, max(waits_s)))
     return sorted(lines, key=lambda line: (KINDS.index(line.kind), OUTCOMES.index(line.outcome), -line.times))
 
 
 def shown_duration(seconds: float) -> str:
-    """Return a duration in words. A short one is never shown as 0.0 s."""
+    """Format a duration. Short durations are shown in milliseconds, never as 0.0 s."""
     return f"{seconds * 1000:.0f} ms" if seconds < 0.1 else f"{seconds:.1f} s"
 
 
 def leaderships(samples: Sequence[RoleSample]) -> list[Leadership]:
-    """Return who led when, according to the nodes themselves. Two may believe so at the same time. A
-    leadership ends when the node first reports another role."""
-    found: list[Leadership] = []
+    """Return the leadership periods that the nodes themselves reported, which may overlap. A period ends when
+    its node first reports another role."""
+    periods: list[Leadership] = []
     by_node: dict[str, list[RoleSample]] = defaultdict(list)
     for sample in samples:
         by_node[sample.node].append(sample)
-    for node, own in by_node.items():
+    for node, node_samples in by_node.items():
         current: Leadership | None = None
-        for sample in sorted(own):
+        for sample in sorted(node_samples):
             leads = sample.role == "leader"
             if current is not None and not (leads and sample.term == current.term):
-                found.append(current._replace(end_s=sample.at_s))
+                periods.append(current._replace(end_s=sample.at_s))
                 current = None
             if leads and current is None:
                 current = Leadership(sample.term, node, sample.at_s, sample.at_s)
             elif current is not None:
                 current = current._replace(end_s=sample.at_s)
         if current is not None:
-            found.append(current)
-    return sorted(found)
+            periods.append(current)
+    return sorted(periods)
 
 
 def longest_gap(times_s: Sequence[float], begin_s: float, end_s: float) -> tuple[float, float]:
-    """Return the begin and the end of the longest gap between `times_s` in this period."""
+    """Return the start and end of the longest gap between `times_s` in this period."""
     inner = sorted(time_s for time_s in times_s if begin_s < time_s < end_s)
     return max(pairwise([begin_s, *inner, end_s]), key=lambda pair: pair[1] - pair[0])
 
@@ -268,7 +267,7 @@ def longest_gap(times_s: Sequence[float], begin_s: float, end_s: float) -> tuple
 def acknowledged_s(
     answers: Iterable[Answer], nodes: Collection[str], *, kind: Kind = "write", begun_s: float = 0.0
 ) -> list[float]:
-    """Return when clients of these nodes got acknowledgements, for calls that began at `begun_s` or later."""
+    """Return the times at which these nodes acknowledged calls that started at or after `begun_s`."""
     return sorted(
         answer.end_s
         for answer in answers

@@ -1,6 +1,6 @@
-"""Writes a recording as one HTML file, which has no scripts, loads nothing, and fits light and dark screens.
+"""Renders a recording as one self-contained, script-free HTML file with light and dark themes.
 
-Texts such as errors and names come from outside. So everything is escaped, and the page's
+Text such as errors and names is untrusted, so everything is escaped, and the page's
 Content-Security-Policy forbids loading or running anything.
 """
 
@@ -130,7 +130,7 @@ def _picture(recording: Recording) -> str:
 
 
 def _answers(recording: Recording) -> str:
-    """List the errors, word for word."""
+    """List the errors verbatim."""
     rows = []
     for line in refusals(recording.answers)[:ERRORS_SHOWN]:
         rows.append(

@@ -1,7 +1,7 @@
 """Runs a demonstration, and writes its report.
 
-Exit status 0 if every guarantee held, 1 if not, 2 if the report cannot be written, 130 at Ctrl-C, 141
-if the reader of the output has closed it.
+The exit status is 0 if every guarantee held, 1 if not, 2 if the report cannot be written, 130 on Ctrl-C, and
+141 on a broken pipe.
 """
 
 from __future__ import annotations
@@ -41,8 +41,7 @@ SCENARIOS: Final[dict[str, Scenario]] = {
 
 
 def run(name: str, report_path: str | None, *, is_short: bool) -> int:
-    """Run the demonstration `name`, and return the exit status. `is_short`: for tests, which nobody
-    watches."""
+    """Run the demo `name`, and return the exit status. `is_short` shortens the phases for tests."""
     screen = Screen(sys.stdout)
     if name in ("saga", "3pc"):
         if report_path is not None:
@@ -106,7 +105,7 @@ def _run_and_report(name: str, screen: Screen, times: Times, report: Path, histo
     screen.title(f"{recording.headline}")
     screen.say(f"The report, to open in a browser: {report}")
     program = Path(sys.executable).with_name("quorumlog")
-    if not program.exists():  # the interpreter's programs may be elsewhere
+    if not program.exists():  # scripts may be installed elsewhere
         program = Path("quorumlog")
     screen.say(
         f"The history, with one request and its response per line: {history}. To check it yourself:",
@@ -116,19 +115,19 @@ def _run_and_report(name: str, screen: Screen, times: Times, report: Path, histo
 
 
 def _relative(path: Path) -> str:
-    """Return the path relative to the current directory, if it is below that."""
+    """Return the path relative to the current directory, if it is inside that directory."""
     with contextlib.suppress(ValueError):
         return str(path.relative_to(Path.cwd()))
     return str(path)
 
 
 class Unwritable(Exception):
-    """A file of the report cannot be written. The text says why."""
+    """A report file cannot be written. The message gives the reason."""
 
 
 def _report_path(name: str, given: str | None) -> Path:
-    """Return where the report of a demonstration goes. Raises Unwritable if it cannot be written there: after
-    the run, that would be too late. This leaves no file behind."""
+    """Return the path of a demo's report. Raises Unwritable now, rather than after the run, if the file
+    cannot be written. The check leaves no file behind."""
     if given is None:
         directory = SOURCE_TREE / "build" if SOURCE_TREE else Path.cwd()
         given = str(directory / f"demo-{name}.html")
@@ -160,7 +159,7 @@ def _try_to_write(path: Path) -> None:
 
 
 def _error_text(error: BaseException) -> str:
-    """Return what is wrong, without the error number."""
+    """Return an error's message without the error number."""
     if not isinstance(error, OSError) or not error.strerror:
         return str(error)
     return f"{error.filename}: {error.strerror}" if error.filename else error.strerror

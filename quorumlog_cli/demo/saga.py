@@ -1,5 +1,4 @@
-"""A distributed transaction: a service is down, the node that executes it dies, and another node
-finishes."""
+"""`demo saga`: a service is down, the node executing the saga dies, and another node finishes it."""
 
 from __future__ import annotations
 
@@ -89,7 +88,7 @@ def order(gid: str, stock: Service, wallet: Service, *, apples: int) -> Saga:
 
 async def run_saga(screen: Screen) -> bool:
     """Run the demo. Return whether every service has the right amount at the end. Raises ClusterError."""
-    os.environ.pop(SECRET_VARIABLE, None)  # the nodes of the demo do not have the user's secret
+    os.environ.pop(SECRET_VARIABLE, None)  # the demo's nodes do not have the user's secret
     screen.title("A saga: the apples and the money, or neither")
     screen.say("Starting three nodes on this machine, on free ports, in a temporary directory ...")
     async with contextlib.AsyncExitStack() as stack:
@@ -131,15 +130,15 @@ class Shop:
         return await asyncio.to_thread(self._client.transaction, "order-1")
 
     def _check(self, apples: int, euros: int, text: str) -> None:
-        """Describe what happened, if the services have the right amounts."""
-        found = self.stock.amount(), self.wallet.amount()
-        is_good = found == (apples, euros)
-        self._screen.result(f"{text}: {found[0]} apples and {found[1]} euros are there", is_good=is_good)
+        """Print `text` as a result, which passes if the services have the expected amounts."""
+        amounts = self.stock.amount(), self.wallet.amount()
+        is_good = amounts == (apples, euros)
+        self._screen.result(f"{text}: {amounts[0]} apples and {amounts[1]} euros are there", is_good=is_good)
         self._screen.show_lines([])
         self.is_good &= is_good
 
     async def order_without_the_wallet(self) -> str:
-        """Return the name of the node that executes the order."""
+        """Place an order while the wallet is down. Return the name of the node that executes it."""
         self._screen.say(
             "A shop has 10 apples, and its customer 10 euros. Stock and wallet are two services, each with a "
             "database of its own. The customer orders three apples for six euros. But the wallet is down."

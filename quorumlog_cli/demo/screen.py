@@ -1,7 +1,5 @@
-"""What the user sees while a demonstration runs. On a terminal, the text scrolls, and a table below it
-changes in place. Elsewhere (a pipe, a log of CI) the same table is printed once at the end of each step, and
-nothing moves.
-"""
+"""The console output of a demo. On a terminal, text scrolls above a table that updates in place. Elsewhere,
+such as in a pipe or a CI log, the table is printed once at the end of each step."""
 
 from __future__ import annotations
 
@@ -19,7 +17,7 @@ from quorumlog_cli.demo.record import Answer, Outcome, Recording, shown_duration
 REDRAW_EVERY_S = 0.2
 WIDTH_MAX = 110
 RECENT_S = 1.5
-"""Older answers are not shown as what a node answers "now"."""
+"""The maximum age of an acknowledgement shown in the "now" column."""
 
 WIDE_COLUMNS = 100
 """If the terminal has fewer columns than this, the table omits its last column of numbers."""
@@ -54,15 +52,14 @@ class Screen:
         self._is_live = is_terminal if is_live is None else is_live
         self._has_colours = self._is_live and "NO_COLOR" not in os.environ
         self._lines = 0
-        """The number of lines of the table at the bottom."""
+        """The height of the live table, in lines."""
 
     def title(self, text: str) -> None:
         lines = _wrapped(text, self._width())
         self._print_above(["", *(self._styled("strong", line) for line in lines), ""])
 
     def say(self, text: str, *, command: str = "") -> None:
-        """Print a step of the scenario as a paragraph. Its command, if it has one, follows in a single line,
-        so that it can be copied."""
+        """Print a scenario step as a paragraph. `command` follows on one line, so that it can be copied."""
         lines = _wrapped(text, self._width() - 2)
         below = [f"    {command}", ""] if command else [""]
         self._print_above([f"> {lines[0]}", *(f"  {line}" for line in lines[1:]), *below])
@@ -77,13 +74,12 @@ class Screen:
         self._print_above([f"  {mark} {lines[0]}", *(f"      {line}" for line in lines[1:])])
 
     def show(self, recording: Recording, now_s: float) -> None:
-        """Print the present table once."""
+        """Print the current table once."""
         self._print_above([*self._table(recording, now_s), ""])
 
     @contextlib.asynccontextmanager
     async def live(self, recording: Recording, now_s: float) -> AsyncIterator[None]:
-        """Show the table at the bottom while the body runs. `now_s` is the current time of the
-        recording."""
+        """Show the live table while the body runs. `now_s` is the recording's current time."""
         if not self._is_live:
             yield
             return
@@ -128,8 +124,7 @@ class Screen:
         return min(WIDTH_MAX, shutil.get_terminal_size((WIDTH_MAX, 24)).columns - 1)
 
     def _table(self, recording: Recording, now_s: float) -> list[str]:
-        """Return the lines of the table. They fit the width: a line that the terminal breaks would spoil the
-        next drawing."""
+        """Return the table's lines, truncated to the width: a wrapped line would corrupt the next redraw."""
         width = self._width()
         columns = recording.columns[: len(recording.columns) - (width < WIDE_COLUMNS)]
         head = (
@@ -138,13 +133,13 @@ class Screen:
         lines = [self._styled("faint", head[:width])]
         newest = {sample.node: sample for sample in recording.samples[-20 * len(recording.nodes) :]}
         for node in recording.nodes:
-            found = counts(recording.answers, node)
+            totals = counts(recording.answers, node)
             sample = newest.get(node)
             role: str = "" if sample is None else sample.role
             if sample is not None and sample.role == "leader":
                 role = f"leader, term {sample.term}"
             numbers = "".join(
-                f"{found[kind, outcome]:,}".rjust(len(name) + 2) for name, kind, outcome in columns
+                f"{totals[kind, outcome]:,}".rjust(len(name) + 2) for name, kind, outcome in columns
             )
             row = f"{node:4} {role:14} {numbers}  "[:width]
             space = width - len(row)
@@ -159,7 +154,7 @@ def _wrapped(text: str, width: int) -> list[str]:
 
 
 def _latest_write(answers: Sequence[Answer], node: str, now_s: float, space: int) -> tuple[str, Style]:
-    """Describe the last answer to the node's writer, and how long it took, as far as there is room."""
+    """Describe the last response to the node's writer, and its latency, in at most `space` columns."""
     for answer in reversed(answers):
         if answer.node != node or answer.kind != "write":
             continue
@@ -175,9 +170,9 @@ def _latest_write(answers: Sequence[Answer], node: str, now_s: float, space: int
 
 
 def _error_texts(answer: Answer) -> list[str]:
-    """Return ways to describe an error, the longest first. The report has all of it."""
+    """Return alternative descriptions of an error, longest first. The report has the full text."""
     took = f"{answer.outcome} after {shown_duration(answer.end_s - answer.begin_s)}"
-    whole = answer.words.partition(": ")[2] or answer.words  # without the code's name
-    plain = whole.removeprefix("etcdserver: ")
-    words = (whole, plain, plain.partition(" (")[0], plain.partition(",")[0])
-    return [*(f"{took}: {one}" for one in words), took, answer.outcome]
+    message = answer.words.partition(": ")[2] or answer.words  # without the code's name
+    plain = message.removeprefix("etcdserver: ")
+    variants = (message, plain, plain.partition(" (")[0], plain.partition(",")[0])
+    return [*(f"{took}: {variant}" for variant in variants), took, answer.outcome]

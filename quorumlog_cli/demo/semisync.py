@@ -1,5 +1,4 @@
-"""Semi-sync replication: an ack policy requires more than a majority, and a replica is lost: first with
-`fail`, then with `degrade`."""
+"""`demo semisync`: loses a replica that the ack policy requires, first with `fail`, then with `degrade`."""
 
 from __future__ import annotations
 
@@ -35,7 +34,7 @@ WRITES: tuple[Kind, ...] = ("write",)
 
 @dataclass(slots=True)
 class Phases:
-    """When each phase of the scenario began."""
+    """The start time of each phase of the scenario."""
 
     set_s: float = 0.0
     lost_s: float = 0.0
@@ -103,8 +102,8 @@ async def _scenario(harness: Harness) -> None:
     await harness.watch(times.after_s / 2)
     await clients.wait_acknowledged(since_s=phases.sync_s)
     await harness.stop_clients()
-    is_right = await check(harness)
-    recording.is_good = summarize(recording, screen, phases, is_right=is_right) and is_right
+    is_correct = await check(harness)
+    recording.is_good = summarize(recording, screen, phases, is_right=is_correct) and is_correct
     _explain(recording)
 
 
@@ -118,7 +117,7 @@ async def _set(harness: Harness, settings: ack_pb2.AckSettings) -> None:
 
 
 async def _state(rpc: Rpc) -> str | None:
-    """Return the state of the policy as the node knows it; None if it does not answer."""
+    """Return the policy's state according to the node, or None if the node does not respond."""
     try:
         request = ack_pb2.AckGetRequest()
         reply = await rpc.start("Ack/Get", request, ack_pb2.AckGetResponse.FromString, package="quorumlogpb")

@@ -1,7 +1,7 @@
-"""A shop in one process: three services, a coordinator on three nodes, and one of them breaks.
+"""An in-process shop with three services and a three-node coordinator, one of which fails.
 
-The coordinator is quorumlog's own, and so is the barrier in the services' databases. Time, the network and
-the store that the nodes share are simulated. So are the locks of XA: SQLite has no prepared transactions.
+The coordinator and the services' barriers are quorumlog's own. Time, the network and the shared store are
+simulated, as are XA's locks, since SQLite has no prepared transactions.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from quorumlog_cli.demo.commit_protocols import Fault
 
 SERVICES: Final = ("order", "stock", "payment")
 CALL_S: Final = {"order": 0.01, "stock": 0.02, "payment": 0.03}
-"""How long a call to each service takes to arrive. So if all are called at once, order is the first."""
+"""The latency of a call to each service. Concurrent calls therefore reach the order service first."""
 ELECTION_S: Final = 2.0
-"""How long the nodes need to replace a leader."""
+"""The time it takes to elect a new leader."""
 
 Progress = Literal["nothing", "locked", "reserved", "done", "undone"]
-"""What a service has done for the order. `nothing`: it was never asked."""
+"""A service's progress on the order. `nothing` means that it was never called."""
 
 _PROGRESS_AFTER: Final[dict[str, Progress]] = {
     "prepare": "locked",
@@ -50,7 +50,7 @@ class Part(NamedTuple):
 
 
 class Service:
-    """A service. Its own database survives the end of its process."""
+    """A service whose database survives a crash of its process."""
 
     def __init__(self) -> None:
         self._database = sqlite3.connect(":memory:")
@@ -63,8 +63,8 @@ class Service:
         self._database.close()
 
     def has(self) -> Progress:
-        found: Progress = self._database.execute("SELECT has FROM part").fetchone()[0]
-        return found
+        progress: Progress = self._database.execute("SELECT has FROM part").fetchone()[0]
+        return progress
 
     def do(self, gid: str, model: str, branch_id: str, op: str) -> None:
         """Execute an operation. The barrier makes it idempotent."""
@@ -83,8 +83,8 @@ class Service:
 class Shop(cluster.Cluster):
     """The services and the coordinator nodes, as an async context manager.
 
-    The fault begins after `fault.after` operations of the services. It hits a service, or the coordinator
-    node that calls them.
+    The fault starts after `fault.after` service operations. It affects either a service or the coordinator
+    node that calls the services.
     """
 
     def __init__(self, fault: Fault) -> None:
@@ -92,7 +92,7 @@ class Shop(cluster.Cluster):
         self._fault = fault
         self._operations = 0
         self.unreachable = ""
-        """The name of the service or node that nobody can reach."""
+        """The name of the unreachable service or node."""
         self.when_broken: tuple[Part, ...] = ()
         """The states of the services when the fault began."""
         self._services = {name: Service() for name in SERVICES}
@@ -111,7 +111,7 @@ class Shop(cluster.Cluster):
 
     @property
     def coordinator(self) -> Coordinator:
-        """The first node that answers. Clients ask the next one if theirs does not."""
+        """The coordinator of the first reachable node, since clients fail over to the next node."""
         return next(node.coordinator for node in self._nodes if node.name != self.unreachable)
 
     def snapshot(self) -> tuple[Part, ...]:
@@ -135,14 +135,14 @@ class Shop(cluster.Cluster):
         return Result.UNREACHABLE if self.unreachable in (name, by) else Result.DONE
 
     def do(self, name: str, gid: str, model: str, branch_id: str, op: str) -> None:
-        """Let a service execute an operation. The fault may begin before the answer arrives."""
+        """Execute an operation on a service. The fault may start before the response arrives."""
         self._services[name].do(gid, model, branch_id, op)
         self._operations += 1
         if self._operations == self._fault.after:
             self.begin_fault()
 
     def begin_fault(self) -> None:
-        """Begin the fault, unless it has begun already."""
+        """Start the fault, unless it has already started."""
         if self.when_broken:
             return
         self.unreachable = self._fault.node

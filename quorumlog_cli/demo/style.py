@@ -1,5 +1,4 @@
-"""The style of a report. The colours are those of Okabe and Ito. On dark screens they are lighter, to keep
-the contrast."""
+"""The report's stylesheet. It uses the Okabe-Ito palette, lightened in dark mode to keep the contrast."""
 
 from __future__ import annotations
 

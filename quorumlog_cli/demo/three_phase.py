@@ -1,4 +1,4 @@
-"""Two-phase commit blocks, three-phase commit diverges: shown step by step, with a model."""
+"""`demo 3pc`: steps through a model in which two-phase commit blocks and three-phase commit diverges."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def _steps(run: Run) -> Iterator[Sequence[str]]:
 def _counts(runs: dict[Protocol, list[tuple[Fault, Run]]]) -> Iterator[Sequence[str]]:
     for protocol, played in runs.items():
         for kind in ("crash", "cut"):
-            those = [run for fault, run in played if fault.kind == kind]
-            blocked = sum(bool(run.blocked) for run in those)
-            diverged = sum(run.has_diverged for run in those)
-            yield f"{protocol.name}, {kind}", str(len(those)), str(blocked), str(diverged)
+            kind_runs = [run for fault, run in played if fault.kind == kind]
+            blocked = sum(bool(run.blocked) for run in kind_runs)
+            diverged = sum(run.has_diverged for run in kind_runs)
+            yield f"{protocol.name}, {kind}", str(len(kind_runs)), str(blocked), str(diverged)

@@ -1,1 +1,1 @@
-"""Finds out what is wrong with a cluster, or with the data of a stopped member, and what to do about it."""
+"""Diagnoses a running cluster or a stopped member's data, and suggests remedies."""

@@ -1,5 +1,5 @@
-"""Finds certificates and CAs that expire soon. Open connections survive that, so it would go unnoticed until
-a restart."""
+"""Finds certificates and CAs that expire soon. Open connections survive expiry, so it would otherwise go
+unnoticed until a restart."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from quorumlog_cli.doctor.observations import CLIENTS, PEERS, Authority, Observa
 from quorumlog_server.monitoring.certificates import EXPIRY_METRIC, PEER_METRIC, Port, Role
 
 CERTIFICATE_DAYS: Final = 14
-"""A certificate that expires sooner is mentioned."""
+"""Certificates that expire within this many days are reported."""
 
 _AUDIENCES: Final[Mapping[str, str]] = {
     Port.CLIENT: CLIENTS,
@@ -27,8 +27,8 @@ _ROTATE: Final = (
 
 
 def presented(connection: ssl.SSLSocket) -> list[Certificate]:
-    """Return the server's certificate, followed by the CA of its chain that expires first, if one expires
-    before it. The member itself may not have the root."""
+    """Return the server's certificate, followed by the earliest-expiring CA in its chain if that CA expires
+    sooner. The member itself may not have the root certificate."""
     chain = _verified_chain(connection) or _from_der([connection.getpeercert(binary_form=True) or b""])
     if not chain:
         return []
@@ -37,7 +37,7 @@ def presented(connection: ssl.SSLSocket) -> list[Certificate]:
 
 
 def _verified_chain(connection: ssl.SSLSocket) -> list[Certificate]:
-    """Return the verified chain, or nothing if this Python hides it: the method is public from 3.13 on."""
+    """Return the verified chain, or [] if it is unavailable: the method is public only since Python 3.13."""
     try:
         verified = connection._sslobj.get_verified_chain()  # type: ignore[attr-defined]
         return from_pem("".join(each.public_bytes() for each in verified).encode())
@@ -52,8 +52,8 @@ def _from_der(certificates: Iterable[bytes]) -> list[Certificate]:
 def time_left(
     chain: Sequence[Certificate], metrics: str, numbers: Mapping[str, float], now_s: float
 ) -> tuple[dict[str, float], dict[Authority, float]]:
-    """Return how long a member's certificates last, and how long their CAs do. `chain` is from `presented`,
-    and `numbers` are the `metrics` without labels."""
+    """Return the time left for a member's certificates and for their CAs. `chain` comes from `presented`,
+    and `numbers` holds the values of `metrics` without labels."""
     leaves = {CLIENTS: chain[0].expires_s} if chain else {}
     authorities = {Authority(each.common_name, CLIENTS, False): each.expires_s for each in chain[1:]}
     for each in samples(metrics, EXPIRY_METRIC, "port", "role", "common_name"):
@@ -64,7 +64,7 @@ def time_left(
             authority = Authority(each.labels["common_name"], audience, role == Role.TRUSTED)
             authorities.setdefault(authority, each.value)
     peer_s = numbers.get(PEER_METRIC)
-    if peer_s is not None and (PEERS not in leaves or not peer_s):  # it is not listed, or it is refused
+    if peer_s is not None and (PEERS not in leaves or not peer_s):  # it is unlisted or was rejected
         leaves[PEERS] = peer_s
     return (
         {audience: end_s - now_s for audience, end_s in leaves.items()},
@@ -73,31 +73,31 @@ def time_left(
 
 
 def diagnose_certificates(members: Mapping[str, Observation]) -> Iterator[Finding]:
-    """Yield the certificates and CAs that expire soon. `members` are by name."""
+    """Yield the certificates and CAs that expire soon. `members` is keyed by name."""
     shared: dict[tuple[Authority, str], list[str]] = {}
     for name, observed in members.items():
         for audience, left_s in observed.certificates_left_s.items():
             if left_s < CERTIFICATE_DAYS * 86400:
                 yield Finding(
                     name,
-                    f"its certificate for {audience} {_end(left_s) or 'has expired, or is refused'}",
+                    f"its certificate for {audience} {_expiry(left_s) or 'has expired, or is refused'}",
                     "Replace the files. The member need not be restarted.",
                     Section.CERTIFICATES,
                     is_urgent=left_s <= 0,
                 )
         for authority, left_s in observed.authorities_left_s.items():
             if left_s < CERTIFICATE_DAYS * 86400:
-                shared.setdefault((authority, _end(left_s)), []).append(name)
-    for (authority, end), names in shared.items():
+                shared.setdefault((authority, _expiry(left_s)), []).append(name)
+    for (authority, expiry), names in shared.items():
         use = "trusted for" if authority.is_trusted else "in the chain of the certificate for"
         yield Finding(
             ", ".join(names),
-            f"the CA {authority.name!r}, {use} {authority.audience}, {end or 'has expired'}",
+            f"the CA {authority.name!r}, {use} {authority.audience}, {expiry or 'has expired'}",
             _ROTATE + (" If nobody uses it any more, just remove it." if authority.is_trusted else ""),
             Section.AUTHORITIES,
-            is_urgent=not end,
+            is_urgent=not expiry,
         )
 
 
-def _end(left_s: float) -> str:
+def _expiry(left_s: float) -> str:
     return f"expires in {left_s / 86400:.0f} days" if left_s > 0 else ""

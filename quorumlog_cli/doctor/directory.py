@@ -1,4 +1,4 @@
-"""Diagnoses the data directory of a member: what would its next start do?"""
+"""Diagnoses a member's data directory, predicting what would happen at its next start."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ _OTHER_USER: Final = (
 
 
 def diagnose(found: Inspection) -> list[Finding]:
-    """Return what is wrong."""
+    """Return the findings for an inspected data directory."""
     if unfinished(found.path) is not None:  # its log only looks damaged
         interrupted = Finding(
             found.path,
@@ -64,20 +64,22 @@ def diagnose(found: Inspection) -> list[Finding]:
     return [*_log(found), *_membership(found), *diagnose_kept(found.path), *_space(found.path)]
 
 
-def _log(found: Inspection) -> Iterator[Finding]:
-    verdict = found.verdict.value
+def _log(inspection: Inspection) -> Iterator[Finding]:
+    verdict = inspection.verdict.value
     if verdict in _ADVICE:
-        what = (
-            "; ".join(_without_advice(fault.path, fault.text) for fault in found.findings)
+        detail = (
+            "; ".join(_without_advice(fault.path, fault.text) for fault in inspection.findings)
             or "it lost its tail"
         )
-        if any(fault.kind == "CorruptIdentity" for fault in found.findings):
-            yield Finding(found.path, what, _WITHOUT_IDENTITY, Section.DAMAGED)
+        if any(fault.kind == "CorruptIdentity" for fault in inspection.findings):
+            yield Finding(inspection.path, detail, _WITHOUT_IDENTITY, Section.DAMAGED)
             return
-        if any(fault.kind == "Unreadable" and _FORBIDDEN in fault.text for fault in found.findings):
-            yield Finding(found.path, what, _OTHER_USER)
+        if any(fault.kind == "Unreadable" and _FORBIDDEN in fault.text for fault in inspection.findings):
+            yield Finding(inspection.path, detail, _OTHER_USER)
             return
-        yield Finding(found.path, f"the log is {verdict}: {what}", *_ADVICE[verdict], verdict != "unknown")
+        yield Finding(
+            inspection.path, f"the log is {verdict}: {detail}", *_ADVICE[verdict], verdict != "unknown"
+        )
 
 
 def _without_advice(path: str, text: str) -> str:
@@ -86,10 +88,10 @@ def _without_advice(path: str, text: str) -> str:
     return text if path in text else f"{path}: {text}"
 
 
-def _membership(found: Inspection) -> Iterator[Finding]:
-    if found.directory is not None and found.directory.is_removed:
+def _membership(inspection: Inspection) -> Iterator[Finding]:
+    if inspection.directory is not None and inspection.directory.is_removed:
         yield Finding(
-            found.path,
+            inspection.path,
             "this member was removed from its cluster",
             "To have this machine take part again, keep the directory aside, and add it: quorumlog "
             "member add",

@@ -1,5 +1,4 @@
-"""Diagnoses single members: those that have stopped serving, run out of space, fail reads, or have
-quarantined data."""
+"""Diagnoses individual members: stopped service, low space, failed reads and quarantined data."""
 
 from __future__ import annotations
 
@@ -36,9 +35,9 @@ ADVICE: Mapping[Cause, tuple[str, Section]] = {
     ),
 }
 SPACE_DAYS: Final = 14
-"""Space that runs out sooner is mentioned."""
+"""Space that will run out within this many days is reported."""
 
-_MORE: Final = {DISK: "enlarge the disk", QUOTA: "raise --quota-backend-bytes"}
+_SPACE_REMEDIES: Final = {DISK: "enlarge the disk", QUOTA: "raise --quota-backend-bytes"}
 HEALTH_CHECK: Final = "etcd_server_healthcheck"
 _CLEAN_UP: Final = (
     "The member's log has the cause. If that was damage, check the disk. Once the cluster is healthy, delete "
@@ -47,7 +46,7 @@ _CLEAN_UP: Final = (
 
 
 def reported_cause(metrics: str) -> Cause | None:
-    """Return why a member has stopped serving, by its metrics; None if it has not."""
+    """Return why a member stopped serving according to its metrics, or None if it did not stop."""
     reported = {each.labels["cause"] for each in samples(metrics, ASIDE_METRIC, "cause") if each.value}
     return next((cause for cause in Cause if cause.value in reported), None)
 
@@ -67,8 +66,8 @@ def diagnose_stopped(name: str, observed: Observation) -> Iterator[Finding]:
 
 
 def reported_space_left(metrics: str) -> Mapping[str, float]:
-    found = samples(metrics, SPACE_LEFT_METRIC, "limit")
-    return {each.labels["limit"]: each.value for each in found if each.labels["limit"] in _MORE}
+    series = samples(metrics, SPACE_LEFT_METRIC, "limit")
+    return {each.labels["limit"]: each.value for each in series if each.labels["limit"] in _SPACE_REMEDIES}
 
 
 def diagnose_space(name: str, observed: Observation) -> Iterator[Finding]:
@@ -76,28 +75,28 @@ def diagnose_space(name: str, observed: Observation) -> Iterator[Finding]:
         if left_s < SPACE_DAYS * DAY_S:
             yield Finding(
                 name,
-                f"at the present growth, its {limit} is full {_when(left_s)}",
+                f"at the present growth, its {limit} is full {_describe_time_left(left_s)}",
                 "Set --auto-compaction-retention if old versions are kept, or shorten it or "
-                f"--coordinator-retention. Otherwise delete keys, or {_MORE[limit]}.",
+                f"--coordinator-retention. Otherwise delete keys, or {_SPACE_REMEDIES[limit]}.",
                 Section.SPACE_FORECAST,
                 is_urgent=left_s < DAY_S,
             )
 
 
-def _when(left_s: float) -> str:
+def _describe_time_left(left_s: float) -> str:
     if left_s < 2 * HOUR_S:
         return "within two hours"
     return f"in {left_s / HOUR_S:.0f} hours" if left_s < 2 * DAY_S else f"in {left_s / DAY_S:.0f} days"
 
 
 async def try_read(client: Client, endpoint: str, status: MemberStatus, metrics: str) -> str | None:
-    """Make a linearizable read at `endpoint`. Return the error; None if it succeeds, or would prove nothing.
+    """Try a linearizable read at `endpoint`. Return the error, or None if it succeeds or is inconclusive.
 
-    A member that applies nothing may still report a good status. This reads the member list, which needs no
-    permission for any key. A learner refuses such reads of clients, but has made one itself to answer the
-    request for its `metrics`.
+    A member that applies nothing may still report a healthy status. The probe reads the member list, which
+    needs no key permissions. A learner rejects linearizable reads from clients, but performs one internally
+    when it serves its `metrics`.
     """
-    if not status.leader:  # which has findings of its own
+    if not status.leader:  # reported separately
         return None
     if status.is_learner:
         failed = [each.labels["name"] for each in samples(metrics, HEALTH_CHECK, "name") if not each.value]
@@ -123,12 +122,12 @@ def diagnose_read(name: str, observed: Observation, acks: AckStatus | None) -> I
     if acks and acks.health and acks.health.is_met is False and acks.settings.wait_point == "before_apply":
         advice = "Meet or relax the ack policy first: with `before_apply`, reads may wait for it too."
         section = Section.ACKS
-    what = f"fails a linearizable read: {observed.read_failure}"
-    yield Finding(name, what, advice, section, is_urgent=not observed.status.is_learner)
+    problem = f"fails a linearizable read: {observed.read_failure}"
+    yield Finding(name, problem, advice, section, is_urgent=not observed.status.is_learner)
 
 
 def diagnose_quarantine(metrics: Mapping[str, Mapping[str, float]]) -> Iterator[Finding]:
-    """Yield the members that have quarantined unusable data. `metrics` are by member name."""
+    """Yield the members that have quarantined unusable data. `metrics` is keyed by member name."""
     for name, values in metrics.items():
         if count := values.get(set_aside.METRIC):
             what = f"has set unusable data aside, in its data directory ({count:.0f} of {set_aside.PREFIX}*)"
@@ -136,11 +135,11 @@ def diagnose_quarantine(metrics: Mapping[str, Mapping[str, float]]) -> Iterator[
 
 
 def diagnose_kept(data_dir: str) -> Iterator[Finding]:
-    """Yield what was set aside in a data directory."""
+    """Yield a finding for each quarantined directory in `data_dir`."""
     for path in set_aside.directories(data_dir):
         if path.endswith(set_aside.UNFINISHED):
-            what = "the member was interrupted while it set its unusable data aside"
-            yield Finding(path, what, "Start it: it finishes that, and rejoins.", Section.REJOINING)
+            problem = "the member was interrupted while it set its unusable data aside"
+            yield Finding(path, problem, "Start it: it finishes that, and rejoins.", Section.REJOINING)
         else:
-            what = "holds unusable data that the member has set aside"
-            yield Finding(path, what, _CLEAN_UP, Section.REJOINING, is_urgent=False)
+            problem = "holds unusable data that the member has set aside"
+            yield Finding(path, problem, _CLEAN_UP, Section.REJOINING, is_urgent=False)

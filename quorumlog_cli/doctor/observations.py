@@ -1,4 +1,4 @@
-"""The observations that `quorumlog doctor` collects from a running cluster, and the parsing of metrics."""
+"""The observations that `quorumlog doctor` collects from a running cluster, and a metrics parser."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ class Authority:
     audience: str
     """The other end of these connections, such as CLIENTS or PEERS."""
     is_trusted: bool
-    """Whether the member verifies the other end against it. Otherwise it is in the member's own chain."""
+    """True if the member verifies the other end against this CA; False if it is in the member's own chain."""
 
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """The status and metrics of one endpoint, or the error with which it failed to respond."""
+    """The status and metrics of one endpoint, or the error if it did not respond."""
 
     endpoint: str
     status: MemberStatus | None = None
@@ -51,18 +51,18 @@ class Observation:
     certificates_left_s: Mapping[str, float] = field(default_factory=dict)
     """The time until each of its certificates expires, by audience."""
     unreadable: Mapping[str, str] = field(default_factory=dict)
-    """The records that its coordinator has failed to read, as in `ClusterState`."""
+    """The records that its coordinator failed to read, as in `ClusterState`."""
     unserved: Sequence[UnservedFunction] | None = None
     """The functions without a worker; None if the member runs no coordinator."""
     stop_cause: Cause | None = None
-    """Why it has stopped serving, if it has. It then has no status."""
+    """The reason it stopped serving, if it did. `status` is then None."""
     outsiders: Mapping[OutsiderKind, Sequence[str]] = field(default_factory=dict)
-    """The addresses of the copies, and of the members of other clusters, that have recently connected."""
+    """The addresses of recently connected outsiders, such as copies or members of other clusters."""
     authorities_left_s: Mapping[Authority, float] = field(default_factory=dict)
     space_left_s: Mapping[str, float] = field(default_factory=dict)
     """The time until its disk, or its quota, is full."""
     read_failure: str | None = None
-    """Why a linearizable read failed there, although it knows a leader."""
+    """The error from a linearizable read that failed although the member has a leader."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,7 @@ class FailingService:
     address: str
     for_s: float
     waiting: int
-    """How many transactions wait for it."""
+    """The number of transactions waiting for the service."""
     reason: str
 
 
@@ -85,20 +85,20 @@ class ClusterState:
     """The member list, according to a member that responded."""
     attention: int = 0
     """The number of distributed transactions whose own calls keep failing. The metrics of members that run a
-    coordinator also count those that wait for a failing service."""
+    coordinator also count transactions waiting for a failing service."""
     is_paused: bool = False
     """Whether distributed transactions wait because they came from a backup."""
     failing: Sequence[FailingService] = ()
     unreadable: Mapping[str, str] = field(default_factory=dict)
     """The keys of the coordinator's damaged records, with their problems."""
     may_read_records: bool = True
-    """False if the user lacks the permission to read the coordinator's records."""
+    """False if the user has no permission to read the coordinator's records."""
     acks: AckStatus | None = None
-    """The ack policy, according to the leader if that has answered. None for etcd."""
+    """The ack policy, according to the leader if it responded. None for etcd."""
 
     @property
     def names(self) -> dict[int, str]:
-        """The name of each member by its id. A member without a name goes by its id in hexadecimal."""
+        """The member names by id. An unnamed member is shown as its hexadecimal id."""
         return {member.member_id: member.name or f"{member.member_id:x}" for member in self.members}
 
     @property
@@ -110,9 +110,9 @@ def samples(metrics: str, name: str, *labels: str) -> list[Sample]:
     """Return the series of one metric that have these labels. Ignore the rest: a proxy may have answered."""
     lines = [line for line in metrics.splitlines() if line.startswith(name + "{")]
     try:
-        found = [
+        series = [
             each for family in text_string_to_metric_families("\n".join(lines)) for each in family.samples
         ]
     except ValueError:
         return []
-    return [each for each in found if each.labels.keys() >= {*labels}]
+    return [each for each in series if each.labels.keys() >= {*labels}]

@@ -1,7 +1,7 @@
 """Diagnoses the connections between members: broken links, a second cluster, and copies of members.
 
-A link has two directions, each with a connection of its own. If only one of them fails, there may be a
-leader, and most requests work. So the failure easily goes unnoticed.
+Each direction of a link has its own connection. If only one direction fails, the cluster may still have a
+leader and serve most requests, so the failure easily goes unnoticed.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ ADVICE: Mapping[str, tuple[str, Section]] = {
         Section.ADDRESS,
     ),
 }
-"""Advice by a substring of the reason. The first match wins."""
+"""Advice keyed by a substring of the reason. The first match wins."""
 
 OTHERWISE = (
     "Look for a firewall or a route that stops connections in this direction.",
@@ -98,8 +98,7 @@ _FINDINGS: Final[Mapping[OutsiderKind, Finding]] = {
 
 
 def diagnose_links(statuses: Sequence[MemberStatus], names: Mapping[int, str]) -> Iterator[Finding]:
-    """Yield the links that fail although both ends have answered. Members with the same error share a
-    finding."""
+    """Yield the broken links between responding members. Members with the same error share a finding."""
     responding = {status.header.member_id for status in statuses}
     sources: dict[tuple[int, str], list[str]] = {}
     for status in statuses:
@@ -107,8 +106,8 @@ def diagnose_links(statuses: Sequence[MemberStatus], names: Mapping[int, str]) -
         for target, reason in status.unreached.items():
             if target in responding:
                 sources.setdefault((target, reason), []).append(names.get(source, f"{source:x}"))
-    for (target, reason), found in sources.items():
-        source_names, target_name = ", ".join(found), names.get(target, f"{target:x}")
+    for (target, reason), reporters in sources.items():
+        source_names, target_name = ", ".join(reporters), names.get(target, f"{target:x}")
         advice, section = next((entry for part, entry in ADVICE.items() if part in reason), OTHERWISE)
         advice = advice.format(source=source_names, target=target_name)
         yield Finding(source_names, f"cannot reach {target_name}: {reason}", advice, section)
@@ -116,25 +115,25 @@ def diagnose_links(statuses: Sequence[MemberStatus], names: Mapping[int, str]) -
 
 def reported_outsiders(metrics: str) -> Mapping[OutsiderKind, Sequence[str]]:
     """Return the outsiders in a member's metrics, each as its address or else its id."""
-    found = [each.labels for each in samples(metrics, OUTSIDER, *OUTSIDER_LABELS)]
+    series = [each.labels for each in samples(metrics, OUTSIDER, *OUTSIDER_LABELS)]
     return {
         kind: addresses
         for kind in OutsiderKind
         if (
             addresses := [
-                each["address"] or each["member_id"] for each in found if each["kind"] == kind.value
+                each["address"] or each["member_id"] for each in series if each["kind"] == kind.value
             ]
         )
     }
 
 
 def has_other_founding(state: ClusterState) -> bool:
-    """Whether the members that answered may belong to two clusters, although their ids agree."""
+    """Return whether the responding members may belong to two clusters, although their cluster ids match."""
     return any(OutsiderKind.OTHER_FOUNDING in observed.outsiders for observed in state.observations)
 
 
 def diagnose_outsiders(state: ClusterState) -> Iterator[Finding]:
-    """Yield a finding for each kind of outsider, which says who has met whom."""
+    """Yield a finding for each kind of outsider, listing the members that encountered it."""
     for kind, finding in _FINDINGS.items():
         meetings = [
             f"{observed.endpoint} has met {', '.join(sorted(set(observed.outsiders[kind])))}"

@@ -14,11 +14,11 @@ TARGET: Final = "quorumlog_target_voters"
 LAST_REMOVAL: Final = "quorumlog_dead_member_removed_timestamp_seconds"
 
 RECENT_S: Final = 3600
-"""For how long a removal is mentioned."""
+"""The period during which a removal is reported."""
 
 
 def diagnose_acks(status: AckStatus | None) -> Iterator[Finding]:
-    """Explain a recovery or an unmet policy. Otherwise the members' status lines say all there is."""
+    """Report a recovery or an unmet policy. The members' status lines cover all other cases."""
     if status is None:
         return
     if status.recovery is not None:
@@ -91,5 +91,5 @@ def diagnose_voters(state: ClusterState) -> Iterator[Finding]:
         )
 
 
-def _finding(what: str, advice: str) -> Finding:
-    return Finding("", what, advice, Section.DEAD_VOTERS, is_urgent=False)
+def _finding(problem: str, advice: str) -> Finding:
+    return Finding("", problem, advice, Section.DEAD_VOTERS, is_urgent=False)

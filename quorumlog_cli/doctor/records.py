@@ -1,4 +1,4 @@
-"""Finds the coordinator's records that cannot be read, and says how to repair them."""
+"""Finds unreadable coordinator records, and explains how to repair them."""
 
 from __future__ import annotations
 
@@ -20,40 +20,40 @@ from quorumlog_cli.doctor.observations import samples
 PAGE_KEYS: Final = 200
 RANGE_KEYS_MAX: Final = 20_000
 RANGE_BYTES_MAX: Final = 64 << 20
-"""How much is read of each range of records. A busy cluster has millions; of the rest, the members report
-those that they have failed to read."""
+"""The scan limits for each range of records. A busy cluster has millions; beyond these limits, doctor relies
+on the members to report the records that they failed to read."""
 NAMED_MAX: Final = 20
-"""The most keys that get a finding of their own."""
+"""The maximum number of keys that are reported individually."""
 
 _METRIC: Final = "quorumlog_transactions_unreadable_record"
 _LARGE: Final = (keys.GROUP, keys.STATUS, *keys.SEARCH_INDEXES)
-"""These prefixes may have many keys. Each is a range of its own, so that it hides no others."""
+"""Prefixes that may hold many keys. Each is scanned as a separate range, so it cannot crowd out others."""
 _BOUNDS: Final = sorted(
     {bound for prefix in (keys.PREFIX, *_LARGE) for bound in (prefix, prefix_end(prefix))}
 )
 
 
 async def find_unreadable(client: Client) -> dict[str, str]:
-    """Return the keys of damaged records, with their problems. If no member answers, there are none."""
-    found: dict[str, str] = {}
+    """Return the keys of damaged records, with their problems. The result is empty if no member responds."""
+    problems: dict[str, str] = {}
     with suppress(ClientError):
         for start, end in pairwise(_BOUNDS):
-            await _scan(client, start, end, found)
-    return found
+            await _scan(client, start, end, problems)
+    return problems
 
 
-async def _scan(client: Client, start: str, end: str, found: dict[str, str]) -> None:
+async def _scan(client: Client, start: str, end: str, problems: dict[str, str]) -> None:
     pager = Pager(partial(client.range, serializable=True), start.encode(), end.encode(), pin_revision=False)
     read_keys = read_bytes = 0
     last_request = ""
-    while read_keys < RANGE_KEYS_MAX and read_bytes < RANGE_BYTES_MAX and len(found) <= NAMED_MAX:
+    while read_keys < RANGE_KEYS_MAX and read_bytes < RANGE_BYTES_MAX and len(problems) <= NAMED_MAX:
         page = await pager.read(PAGE_KEYS)
         for record in page:
             key = record.key.decode(errors="backslashreplace")
             last_request = key if key.endswith("/request") else last_request
             problem = schema.problem(key, record.value) or _missing_request(key, record.value, last_request)
             if problem and not await _is_newer(client, key):
-                found[key] = problem
+                problems[key] = problem
             read_bytes += len(record.value)
         if not pager.has_more:
             return
@@ -61,7 +61,7 @@ async def _scan(client: Client, start: str, end: str, found: dict[str, str]) -> 
 
 
 def _missing_request(key: str, value: bytes, last_request: str) -> str | None:
-    """Return the problem of a state that needs its request, and came without it; None for all else."""
+    """Return a problem if the record is a state whose required request record is missing, or else None."""
     gid = keys.gid_in(key)
     is_alone = gid is not None and key == keys.state_key(gid) and last_request != keys.request_key(gid)
     if not is_alone or packing.is_packed(value) or b'"calls":' not in value:  # a tombstone has no calls
@@ -71,14 +71,14 @@ def _missing_request(key: str, value: bytes, last_request: str) -> str | None:
 
 
 async def _is_newer(client: Client, key: str) -> bool:
-    """Return whether a key belongs to a transaction that a later release has written."""
+    """Return whether a key belongs to a transaction written by a newer release."""
     gid = keys.gid_in(key)
     state = await client.get(keys.state_key(gid), serializable=True) if gid else None
     return state is not None and schema.has_newer_version(state.value)
 
 
 def reported_unreadable(metrics: str) -> dict[str, str]:
-    """Return the keys that a member's metrics name as unreadable, with their problems."""
+    """Return the keys that a member's metrics report as unreadable, with their problems."""
     return {
         each.labels["key"]: each.labels["problem"] for each in samples(metrics, _METRIC, "key", "problem")
     }
@@ -89,12 +89,12 @@ def is_readable(record: KeyValue) -> bool:
 
 
 def diagnose_records(unreadable: Mapping[str, str]) -> Iterator[Finding]:
-    """Yield a finding for each key. `unreadable` has their problems."""
+    """Yield a finding for each key. `unreadable` maps the keys to their problems."""
     for key in sorted(unreadable, key=lambda key: (not _is_essential(key), key))[:NAMED_MAX]:
-        what, advice = _consequence(key)
+        impact, advice = _consequence(key)
         yield Finding(
             key,
-            f"the coordinator cannot read this record: {unreadable[key]}. {what}",
+            f"the coordinator cannot read this record: {unreadable[key]}. {impact}",
             advice,
             Section.RECORDS,
             is_urgent=_is_essential(key),
@@ -111,7 +111,7 @@ def _is_essential(key: str) -> bool:
 
 
 def _consequence(key: str) -> tuple[str, str]:
-    """Return what a damaged record stops, and how to repair it."""
+    """Return the impact of a damaged record, and how to repair it."""
     delete = f"quorumlog del --repair {shlex.quote(key)}"
     if schema.kind_of(key) is None:
         return "It stops nothing", f"Unless a member of a newer version wrote it, delete it: {delete}"
@@ -124,9 +124,9 @@ def _consequence(key: str) -> tuple[str, str]:
         advice = f"{restore} Or wait until it expires. Or delete it, which frees their ids: {delete}"
         return "It affects only late retries of some removed transactions", advice
     if gid := keys.gid_in(key):
-        whole = f"quorumlog del --repair --prefix {shlex.quote(keys.group(gid))}"
-        both = whole if key.startswith(keys.GROUP) else f"{whole}; {delete}"
-        advice = f"{restore} Or delete the transaction, and finish or undo its steps by hand: {both}"
+        delete_group = f"quorumlog del --repair --prefix {shlex.quote(keys.group(gid))}"
+        commands = delete_group if key.startswith(keys.GROUP) else f"{delete_group}; {delete}"
+        advice = f"{restore} Or delete the transaction, and finish or undo its steps by hand: {commands}"
         return f"It affects only transaction {gid}", advice
-    what = "schedule" if key.startswith(SCHEDULES) else "topic"
-    return f"It affects only that {what}", f"{restore} Or delete it, and create the {what} again: {delete}"
+    noun = "schedule" if key.startswith(SCHEDULES) else "topic"
+    return f"It affects only that {noun}", f"{restore} Or delete it, and create the {noun} again: {delete}"

@@ -1,4 +1,4 @@
-"""Says which losses a running cluster survives, and where a vote would be better placed. Neither is a
+"""Computes which failures a running cluster survives, and suggests better voter placement. Neither is a
 finding: every cluster has limits."""
 
 from __future__ import annotations
@@ -14,30 +14,31 @@ from raft import AckPolicy, AckRequirement, LabelRule, Membership, bootstrap
 
 @dataclass(frozen=True, slots=True)
 class SurvivedLosses:
-    """The losses that the majority survives, or the ack policy."""
+    """The losses that a majority or an ack policy can survive."""
 
     members: int
-    """How many more members can fail, whichever they are. Negative if too many have failed already."""
+    """The number of further members, chosen arbitrarily, that can fail. Negative if too many are down."""
     zones: Mapping[str, Mapping[str, bool]]
-    """Whether each zone can fail, by the name of its label and then by its value."""
+    """Whether each zone can fail, keyed by label name and then by label value."""
 
 
 @dataclass(frozen=True, slots=True)
 class Tolerance:
-    """The names of the fields, also those of `SurvivedLosses`, are in the JSON of `doctor --tolerance`."""
+    """A cluster's fault tolerance. Its field names and those of `SurvivedLosses` are JSON keys in the output
+    of `doctor --tolerance`."""
 
     down: list[str]
-    """The members that count as lost already."""
+    """The members that already count as lost."""
     majority: SurvivedLosses
     ack_policy: SurvivedLosses | None
     unlabelled: Mapping[str, list[str]]
-    """The voters whose zone is unknown, by the name of the label."""
+    """The voters whose zone is unknown, keyed by label name."""
     advice: list[str]
     """Remarks on the number and the placement of the voters."""
 
 
 def find_tolerance(state: ClusterState) -> Tolerance | None:
-    """Return None unless there is one cluster with a leader."""
+    """Return the fault tolerance, or None unless there is exactly one cluster with a leader."""
     statuses = [status for status in state.statuses if status.leader]
     if not state.members or len({status.header.cluster_id for status in statuses}) != 1:
         return None
@@ -48,7 +49,7 @@ def find_tolerance(state: ClusterState) -> Tolerance | None:
     running = {status.header.member_id for status in statuses}
     if state.acks is not None:
         membership = _with_acks(membership, state.acks)
-        # The leader knows best: this machine may not reach every member.
+        # Prefer the leader's view: this machine may not reach every member.
         running = {each.member_id for each in state.acks.members if each.is_heard} or running
     down = membership.members - running
     names = state.names
@@ -91,7 +92,7 @@ def _with_acks(membership: Membership, acks: AckStatus) -> Membership:
 
 
 def _survived(membership: Membership, tolerance: Callable[[Set[int]], int]) -> SurvivedLosses:
-    """Return which losses are survived. `tolerance` says how many more members can fail after a given set."""
+    """Return the survivable losses. `tolerance` returns how many more members can fail after a given set."""
     survived = {}
     for label, zones in sorted(bootstrap.zones_of(membership).items()):
         unlabelled = membership.members.difference(*zones.values())  # they may be in any zone
@@ -124,7 +125,7 @@ def _advice_on_size(voters: int) -> list[str]:
 
 def _better_placements(membership: Membership) -> Iterator[str]:
     """Yield advice to move one voter to another zone, for each move that improves fault tolerance. Existing
-    zones come before a new one."""
+    zones are tried first."""
     labels, new_id = dict(membership.labels), max(membership.members) + 1
     for label, zones in sorted(bootstrap.zones_of(membership).items()):
         addresses = {value: f"{label} {value}" for value in sorted(zones)}

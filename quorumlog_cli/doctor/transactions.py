@@ -17,11 +17,11 @@ FAILING_S = 300.0
 """Once a service has been failing for this long, the transactions that wait for it need attention."""
 SERVICES_MAX: Final = 10
 FUNCTIONS_MAX: Final = 5
-"""The most that are named: services in all, and functions of each."""
+"""The maximum numbers of services, and of functions per service, that are reported by name."""
 
 
 def diagnose_closed(metrics: Mapping[str, Mapping[str, float]]) -> Iterator[Finding]:
-    """Yield a finding for the members whose coordinator lacks a token file. `metrics` are by member."""
+    """Yield a finding for the members whose coordinator has no token file. `metrics` is keyed by member."""
     closed = {name: each for name, each in metrics.items() if each.get("quorumlog_coordinator_closed")}
     if closed:
         yield Finding(
@@ -81,22 +81,22 @@ def _duration(seconds: float) -> str:
 
 
 def reported_unserved(metrics: str) -> list[UnservedFunction]:
-    """Return the functions for which a member's metrics have no worker."""
+    """Return the functions that have no worker according to a member's metrics."""
     counts = {
         (each.labels["service"], each.labels["function"], each.labels["state"]): int(each.value)
         for each in samples(metrics, UNFINISHED, "service", "function", "state")
     }
-    found = []
+    unserved = []
     for each in samples(metrics, FUNCTION_WORKERS, "service", "function"):
         if not each.value:
             name = each.labels["service"], each.labels["function"]
             numbers = {state: counts.get((*name, state), 0) for state in RunState}
-            found.append(UnservedFunction(*name, numbers[RunState.QUEUED], sum(numbers.values())))
-    return found
+            unserved.append(UnservedFunction(*name, numbers[RunState.QUEUED], sum(numbers.values())))
+    return unserved
 
 
 def diagnose_workers(state: ClusterState) -> Iterator[Finding]:
-    """Yield a finding for each service. A member without a leader gets no heartbeats, so it cannot tell."""
+    """Yield a finding for each service. Leaderless members are ignored: they receive no heartbeats."""
     informed = [observed for observed in state.observations if observed.status and observed.status.leader]
     services: dict[str, list[UnservedFunction]] = {}
     for each in next((observed.unserved for observed in informed if observed.unserved is not None), ()):

@@ -1,6 +1,6 @@
 """A cluster of real nodes for your own tests, with fault injection. See `quorumlog manual partition-tests`.
 
-`cluster` has `LocalCluster`, `verdict` the check of its history, and `search` the search for faults.
+`cluster` defines `LocalCluster`, `verdict` checks its history, and `search` implements the fault search.
 """
 
 from quorumlog_cli.cluster.node import ClusterError

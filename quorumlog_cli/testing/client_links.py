@@ -28,14 +28,14 @@ class ClientLink(Relay):
         self._losses: list[Loss] = []
         self._conversations: dict[Splice, Conversation] = {}
         self._silenced: set[Splice] = set()
-        """The connections that have lost a response, and stay open until the link heals."""
+        """Connections that lost a response and stay open until the link heals."""
 
     async def __aexit__(self, *_: object) -> None:
         await self.stop_listening()
         await super().__aexit__()
 
     async def set_node_up(self, is_up: bool) -> None:
-        """While the node is down, refuse connections, as its own port does."""
+        """Set whether the node is up. While it is down, refuse connections, as its own port would."""
         self._is_node_up = is_up
         await self._update()
 
@@ -70,9 +70,9 @@ class ClientLink(Relay):
         return data
 
     async def _responses(self, conversation: Conversation, data: bytes) -> None:
-        begun, completed = conversation.connection.from_server(data)
+        started, completed = conversation.connection.from_server(data)
         try:
-            for sent in begun:
+            for sent in started:
                 await self._before_response(Exchange(conversation, sent))
             for sent, response in completed:
                 await self._interceptor().before_message(Exchange(conversation, sent), response)
@@ -81,7 +81,7 @@ class ClientLink(Relay):
                 await self._interceptor().after_message(Exchange(conversation, sent), response)
 
     async def _requests(self, conversation: Conversation, data: bytes) -> bytes:
-        """Return the bytes from a client that are not held."""
+        """Process bytes from a client, and return the bytes that are not held."""
         pieces = conversation.connection.from_client(data)
         for piece in pieces:
             for sent in piece.completed:

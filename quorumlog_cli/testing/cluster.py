@@ -3,9 +3,9 @@
     application --> client link (a proxy) --> node <-- peer links --> other nodes
     node or application --> participant link (a proxy) --> service
 
-A background thread with an event loop runs the proxies, so they work whatever the test's own thread does. It
-also starts the nodes, because Linux kills them when the thread that started them ends. So no node survives
-this process, even after SIGKILL. Only files do, which the next cluster or pytest removes.
+The proxies run on an event loop in a background thread, so they work even if the test's thread blocks. That
+thread also starts the nodes, because Linux kills them when their starting thread exits. No node outlives this
+process, even after SIGKILL. Only files remain, which the next cluster or pytest run removes.
 """
 
 from __future__ import annotations
@@ -51,12 +51,12 @@ LOG_LINES_SHOWN: Final = 40
 _PROXY_PORT_OFFSET: Final = 5
 """Each node has ten ports, and listens on the first three."""
 _SHORT_LOG: Final = (f"--log-bytes-max={4 << 20}", f"--log-segment-bytes={1 << 20}")
-"""So that `force_snapshot` has little to write."""
+"""Flags for a small log, so that `force_snapshot` has little to write."""
 
 
 @dataclass(frozen=True, repr=False)
 class LocalNode:
-    """A node of a `LocalCluster`. Its addresses lead through the client link."""
+    """A node of a `LocalCluster`. Its addresses go through the client link."""
 
     direct: Node
     """The same node, with addresses that bypass the client link."""
@@ -95,14 +95,14 @@ class LocalCluster:
 
     Args:
         size: The number of nodes: by default three, or one for each of `zones`.
-        zones: The label `zone` of each node, such as ["main", "main", "dr"].
+        zones: The `zone` label of each node, such as ["main", "main", "dr"].
         ack_policy: The options of `quorumlog ack set`, such as "--require zone:2".
-        flags: More arguments for `quorumlog serve`.
+        flags: Extra arguments for `quorumlog serve`.
         directory: An empty directory for data and logs, which is kept. By default a temporary one.
 
-    The methods block until they have taken effect, and may be called from any thread. They raise ValueError
-    for a wrong argument, and ClusterError if the cluster cannot do what they ask. `options` are always those
-    of `kvstore.client.Client`, such as `user` and `password`.
+    The methods block until they take effect, and may be called from any thread. They raise ValueError for an
+    invalid argument, and ClusterError if the operation fails. `options` are always passed on to
+    `kvstore.client.Client`; examples are `user` and `password`.
     """
 
     def __init__(
@@ -134,7 +134,7 @@ class LocalCluster:
         self._peer_links = PeerLinks()
         self._interceptor = Interceptor()
         self._losses: list[tuple[Loss, FrameSummary]] = []
-        """Those of which nobody has checked yet that they happened, and where they were ordered."""
+        """The losses not yet checked for having occurred, each with the frame that requested it."""
         self._recorder = Recorder()
         self._clients: list[SyncClient] = []
         self._events: list[str] = []
@@ -256,24 +256,24 @@ class LocalCluster:
     # Addresses and clients
 
     def endpoints(self, *nodes: LocalNode) -> list[str]:
-        """Return the store's addresses at these nodes, or at all."""
+        """Return the store addresses of these nodes (default: all)."""
         return [node.endpoint for node in self._checked(*nodes)]
 
     def coordinator_urls(self, *nodes: LocalNode) -> list[str]:
-        """Return the URLs for transactions and workflows at these nodes, or at all."""
+        """Return the transaction and workflow URLs of these nodes (default: all)."""
         return [node.coordinator_url for node in self._checked(*nodes)]
 
     def participant_url(self, url: str) -> str:
         """Put the HTTP service at `url` behind a proxy, and return the URL to use in transactions instead.
 
-        The search for faults then injects faults at the calls to that service. Otherwise the proxy only
+        The search for faults then injects faults into calls to that service. Otherwise the proxy only
         forwards. The path is kept, and the service need not be running yet.
         """
         self._checked()
         return self._run(self._participant_links.url_for(url))
 
     def client(self, *nodes: LocalNode, **options: Any) -> SyncClient:
-        """Return a recorded client that tries these nodes in order, or all. The cluster closes it."""
+        """Return a recorded client that tries these nodes (default: all) in order. The cluster closes it."""
         client = SyncClient(self.endpoints(*nodes), **options)
         self._recorder.attach(client)
         self._clients.append(client)
@@ -301,7 +301,7 @@ class LocalCluster:
         self._begin("move the leader to", node)
         self._run(control.move_leader(self._members(), node.direct, options))
 
-    # Faults of processes
+    # Process faults
 
     def kill(self, node: LocalNode) -> None:
         """Kill a node (SIGKILL)."""
@@ -339,7 +339,7 @@ class LocalCluster:
     # Faults between nodes
 
     def partition(self, *groups: Iterable[LocalNode]) -> None:
-        """Cut the links between the groups, and restore all others. Unnamed nodes form one more group."""
+        """Cut the links between the groups, and restore all others. Unlisted nodes form one more group."""
         if not all(isinstance(group, Iterable) for group in groups):
             raise ValueError("each group must be a list of nodes: partition([a], [b, c])")
         sides = [list(group) for group in groups]
@@ -371,8 +371,8 @@ class LocalCluster:
         self._inject(f"drop {share} of the messages of {node}", faults.flaky, *self._members(node), share)
 
     def force_snapshot(self, node: LocalNode, **options: Any) -> None:
-        """Isolate a node until `heal`, and make the others compact their logs, so that it can catch up only
-        by a snapshot. No key changes."""
+        """Isolate a node until `heal`, and make the others compact their logs, so that it needs a snapshot to
+        catch up. No keys are changed."""
         if self._size < 3:
             raise ValueError("force_snapshot needs at least three nodes, so that the others are a majority")
         self.isolate(node)
@@ -390,12 +390,12 @@ class LocalCluster:
     # Faults between the application and nodes
 
     def refuse_clients(self, *nodes: LocalNode) -> None:
-        """Close the client connections of these nodes, or of all, and refuse new ones."""
+        """Close the client connections of these nodes (default: all), and refuse new ones."""
         self._begin("refuse the clients of", *nodes)
         self._change_client_links(nodes, lambda link: link.set_mode("refuse"))
 
     def hang_clients(self, *nodes: LocalNode) -> None:
-        """Hold back all data between clients and these nodes, or all. It is delivered after `heal`."""
+        """Hold all data between clients and these nodes (default: all), and deliver it after `heal`."""
         self._begin("hang the clients of", *nodes)
         self._change_client_links(nodes, lambda link: link.set_mode("hang"))
 
@@ -408,14 +408,14 @@ class LocalCluster:
         hang: bool = False,
         repeat: bool = False,
     ) -> threading.Event:
-        """Let these nodes, or any, execute the next request, but drop its response and close the connection.
+        """Let the next request to these nodes (default: any) run, but drop its response and connection.
 
         `operation`, such as "put" or "txn", and `key` select a request, whether it is gRPC or JSON.
         `containing` selects by part of its bytes, such as an HTTP path. With `hang`, the connection goes
         silent instead. With `repeat`, this happens to each such request until `heal`.
 
-        Return an event that is set once a response has been lost. If none is, the test ends with the warning
-        FaultNotInjected.
+        Return an event that is set once a response is lost. If none is lost, the test ends with a
+        FaultNotInjected warning.
         """
         if operation is not None and operation not in OPERATIONS:
             raise ValueError(f"operation must be one of {', '.join(OPERATIONS)}, not {operation!r}")
@@ -439,7 +439,7 @@ class LocalCluster:
     # Repairs and checks
 
     def heal(self) -> None:
-        """Remove all network faults. Nodes that are stopped or paused stay so."""
+        """Remove all network faults. Stopped and paused nodes are left as they are."""
         self._change_client_links(self.nodes, ClientLink.heal)
         self._heal_peer_links()
 
@@ -460,12 +460,11 @@ class LocalCluster:
                 self.restart(node)
 
     def without_faults(self) -> WithoutFaults:
-        """Keep the search for faults away from a test's setup or checks: `with cluster.without_faults():`.
+        """Exempt a test's setup or checks from the search for faults: `with cluster.without_faults():`.
 
-        Entering waits until a fault that the search has injected is over, so use `async with` in a coroutine.
-        A partition heals at that point. Within the block, the search leaves the requests of all clients
-        alone. Only the watches and transactions that began earlier can meet a fault. Outside a search, this
-        does nothing.
+        Entering waits for any fault that the search injected to end, so use `async with` in a coroutine. A
+        partition heals at that point. Within the block, no client's requests are faulted; only watches and
+        transactions that started earlier can encounter a fault. Outside a search, this does nothing.
         """
         self._checked()
         return WithoutFaults(self._interceptor, self._submit)
@@ -473,9 +472,9 @@ class LocalCluster:
     def assert_linearizable(self, **options: Any) -> None:
         """Check the reads and writes of all recorded clients so far. This needs a leader.
 
-        Watches and the responses to lease calls are not checked. So this does not detect a missed event, a
-        lease that expires early, or a key that outlives its lease: assert those in the test. A serializable
-        read may be stale. If one was, this warns with StaleRead.
+        Watches and lease responses are not checked, so this does not detect a missed event, a lease that
+        expires early, or a key that outlives its lease: assert those in the test. A stale serializable read
+        is allowed, but causes a StaleRead warning.
 
         Raises NotLinearizable, or Inconclusive if there is no verdict. Both are AssertionErrors.
         """
@@ -491,7 +490,7 @@ class LocalCluster:
             warnings.warn(StaleRead(stale_reads), stacklevel=2)
 
     def _warn_of_missed_faults(self) -> None:
-        """Warn of each call of `lose_response` that has had no effect."""
+        """Warn about each `lose_response` call that had no effect."""
         __tracebackhide__ = True
         losses, self._losses = self._losses, []
         for loss, caller in losses:
@@ -528,7 +527,7 @@ class LocalCluster:
         return [node.direct for node in self._checked(*nodes)]
 
     def _begin(self, action: str, *nodes: LocalNode) -> None:
-        """Check the nodes of an action, and note it for the report."""
+        """Validate an action's nodes, and log the action for the report."""
         self._note(f"{action} {', '.join(map(str, self._checked(*nodes)))}")
 
     def _note(self, text: str) -> None:

@@ -1,10 +1,10 @@
-"""Finds the requests and their responses in the bytes of an HTTP/1.1 or HTTP/2 connection. It does no I/O.
+"""Parses the bytes of an HTTP/1.1 or HTTP/2 connection into requests and responses, without doing I/O.
 
-A node acts on a request only once it has all of it. So to lose or delay a request, a proxy need only keep
-back the `Piece` that completes it. In HTTP/2 that leaves the other streams of the connection undisturbed.
+A node acts only on complete requests, so to lose or delay a request, a proxy need only withhold the `Piece`
+that completes it. In HTTP/2, this leaves the connection's other streams undisturbed.
 
-To lose a response, dropping whatever the server sends next would not do for HTTP/2. That may be a setting, a
-ping or part of another stream, and the connection would break before the request has taken effect.
+In HTTP/2, a response cannot be lost by dropping whatever the server sends next. That could be a setting, a
+ping or part of another stream, and the connection would break before the request took effect.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from quorumlog_cli.testing.requests import OTHER, Request
 from quorumlog_cli.testing.responses import Response
 
 MESSAGE_BYTES_MAX: Final = 64 << 20
-"""For a decompressed gRPC message. A node accepts much less."""
+"""The size limit for a decompressed gRPC message. A node's own limit is much lower."""
 
 _PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 _FRAME_HEADER_BYTES: Final = 9
@@ -48,10 +48,10 @@ class Sent:
     content: bytes
     """All bytes of an HTTP/1.1 request, or a gRPC message with its prefix."""
     headers: Sequence[tuple[bytes, bytes]] = ()
-    """Those of a gRPC call."""
+    """The headers of a gRPC call."""
 
     def alone(self) -> bytes:
-        """Return the bytes that make this request on a new connection."""
+        """Return the bytes that would send this request on a new connection."""
         if not self.request.is_grpc:
             return self.content
         frames = [_Frame(_SETTINGS, 0, 0, b"")]
@@ -67,33 +67,33 @@ class Piece(NamedTuple):
 
     data: bytes
     stream: int | None = None
-    """The stream whose requests they continue: 0 in HTTP/1.1. None if they must not be kept back."""
+    """The stream that the bytes belong to (0 in HTTP/1.1), or None if they must not be withheld."""
     completed: Sequence[Sent] = ()
 
 
 class Received(NamedTuple):
-    """What some bytes from the server contain."""
+    """The result of parsing a chunk of bytes from the server."""
 
     begun: list[Sent]
-    """The requests whose responses begin in them."""
+    """The requests whose responses start in this chunk."""
     completed: list[tuple[Sent, Response]]
-    """The messages that end in them, each with its request."""
+    """The messages that end in this chunk, each with its request."""
 
 
 @dataclass
 class _Stream:
     headers: Sequence[tuple[bytes, bytes]] = ()
     content: bytearray = field(default_factory=bytearray)
-    """The beginning of the next request."""
+    """The bytes of the next request received so far."""
     unanswered: list[Sent] = field(default_factory=list)
-    """The requests whose responses have not begun."""
+    """The requests whose responses have not started."""
     received: bytearray = field(default_factory=bytearray)
-    """The beginning of the next response."""
+    """The bytes of the next response received so far."""
     _pending: list[Sent] = field(default_factory=list)
     """The requests whose first message is not complete."""
     _current: Sent | None = None
     _watches: dict[int, Sent] = field(default_factory=dict)
-    """By their ids. One gRPC call can carry many."""
+    """The watch requests by watch id. One gRPC call can carry many."""
 
     def add(self, requests: Sequence[Sent]) -> None:
         self.unanswered += requests
@@ -101,7 +101,7 @@ class _Stream:
 
     @property
     def next(self) -> Sent | None:
-        """The request that the next message answers, unless that belongs to an earlier watch."""
+        """The request that the next message answers, unless the message belongs to an earlier watch."""
         return self._pending[0] if self._pending else self._current
 
     def attribute(self, body: bytes, status: str = "") -> Iterator[tuple[Sent, Response]]:
@@ -121,17 +121,17 @@ class _Stream:
 
 
 class Connection:
-    """Follows both directions of one connection. What it cannot parse is passed on as it is."""
+    """A parser for both directions of one connection. Unparsable data is passed through unchanged."""
 
     def __init__(self) -> None:
         self._protocol: _Http1 | _Http2 | None = None
         self._beginning = b""
         self._early = b""
-        """What the server has sent before the protocol was known."""
+        """The bytes that the server sent before the protocol was known."""
         self._is_invalid = False
 
     def from_client(self, data: bytes) -> list[Piece]:
-        """Take the client's next bytes, and return those that can be forwarded."""
+        """Parse the client's next bytes, and return the pieces that can be forwarded."""
         pieces = []
         if self._protocol is None:
             data = self._beginning = self._beginning + data
@@ -151,7 +151,7 @@ class Connection:
         return [*pieces, Piece(data)]
 
     def from_server(self, data: bytes) -> Received:
-        """Take the server's next bytes."""
+        """Parse the server's next bytes."""
         if self._protocol is None:
             self._early += data
             return Received([], [])
@@ -184,8 +184,8 @@ class _Http1:
     def from_server(self, data: bytes) -> Received:
         if data == _CONTINUE:
             return Received([], [])
-        begun, self.streams[0].unanswered = self.streams[0].unanswered, []
-        return Received(begun, self._responses.take(data))
+        started, self.streams[0].unanswered = self.streams[0].unanswered, []
+        return Received(started, self._responses.take(data))
 
     # The parser's callbacks
 
@@ -229,7 +229,7 @@ class _Http1Responses:
         self._operation = self._stream.next.request.operation if self._stream.next else OTHER
 
     def on_body(self, part: bytes) -> None:
-        if self._operation != OTHER:  # which may be a whole snapshot
+        if self._operation != OTHER:  # an OTHER response may be a whole snapshot
             self._stream.received += part
         while self._operation in _STREAMING and (length := self._stream.received.find(b"\n") + 1):
             self._complete(length)
@@ -266,25 +266,25 @@ class _Http2:
 
     def from_server(self, data: bytes) -> Received:
         self._received += data
-        found = Received([], [])
+        result = Received([], [])
         for frame in _take_frames(self._received):
             headers: dict[bytes, bytes] = {}
             with suppress(hpack.HPACKError):
                 headers.update(self._server_headers.take(frame))
             is_last = frame.kind == _HEADERS and frame.flags & _END_STREAM
             if (frame.kind == _DATA or is_last) and (stream := self.streams.get(frame.stream)):
-                found.begun.extend(stream.unanswered)
+                result.begun.extend(stream.unanswered)
                 stream.unanswered = []
                 if not is_last:
                     stream.received += frame.content
                     for _, body in _take_messages(stream.received):
-                        found.completed.extend(stream.attribute(body))
+                        result.completed.extend(stream.attribute(body))
                 elif (code := headers.get(b"grpc-status", b"0")) != b"0":
                     status = unquote(headers.get(b"grpc-message") or b"gRPC status " + code)
-                    found.completed.extend(stream.attribute(b"", status))
+                    result.completed.extend(stream.attribute(b"", status))
             if is_last or frame.kind == _RST_STREAM:
                 self.streams.pop(frame.stream, None)
-        return found
+        return result
 
 
 class _Headers:
@@ -305,7 +305,7 @@ class _Headers:
 
 
 def _take_messages(buffer: bytearray) -> Iterator[tuple[bytes, bytes]]:
-    """Remove the complete gRPC messages from `buffer`. Yield each as it was sent, and its plain body."""
+    """Remove the complete gRPC messages from `buffer`. Yield each one's raw bytes and decoded body."""
     while len(buffer) >= (end := _GRPC_PREFIX_BYTES + int.from_bytes(buffer[1:_GRPC_PREFIX_BYTES])):
         content = bytes(buffer[:end])
         del buffer[:end]
@@ -317,7 +317,7 @@ def _take_messages(buffer: bytearray) -> Iterator[tuple[bytes, bytes]]:
 
 
 class _Frame(NamedTuple):
-    """RFC 9113, section 4.1."""
+    """An HTTP/2 frame (RFC 9113, section 4.1)."""
 
     kind: int
     flags: int

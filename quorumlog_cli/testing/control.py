@@ -20,22 +20,22 @@ from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.temporary import clean_environment, wait_until
 
 TIMEOUT_S: Final = 60.0
-"""The limit for what normally takes a few seconds. A busy machine must not fail a test."""
+"""The timeout for operations that normally take seconds. A busy machine must not fail a test."""
 
 _PADDING: Final = Txn().when(Compare("VERSION", "padding", "<", 0)).then(Put("padding", bytes(256 * 1024)))
-"""Takes room in the log, but changes no key and makes no revision, since its condition never holds."""
+"""A txn that takes up log space but changes no key or revision, since its condition never holds."""
 _PADDINGS_IN_FLIGHT: Final = 8
 
 
 async def wait_until_published(nodes: Sequence[Node], *, has_labels: bool) -> None:
-    """Wait for what a new cluster does just after its first election: enable sessions, and store labels."""
+    """Wait for a new cluster to enable sessions and store labels, which follows its first election."""
     async with Client(nodes[0].endpoint) as client:
 
         async def is_published() -> bool:
             with suppress(ClientError):
                 members = (await client.ack_status(nodes[0].endpoint)).members
                 return await client.sessions_enabled() and all(
-                    one.labels or not has_labels for one in members
+                    member.labels or not has_labels for member in members
                 )
             return False
 
@@ -45,10 +45,10 @@ async def wait_until_published(nodes: Sequence[Node], *, has_labels: bool) -> No
 def set_ack_policy(node: Node, options: str) -> None:
     command = [sys.executable, "-P", "-m", "quorumlog", "ack", "set", *shlex.split(options)]
     command += ["--endpoints", node.endpoint, "--timeout", f"{TIMEOUT_S:g}"]
-    # With `close_fds` it would fork on macOS. quorumlog_cli.cluster.child says why it must not.
-    done = subprocess.run(command, env=clean_environment(), capture_output=True, text=True, close_fds=False)
-    if done.returncode:
-        raise ClusterError(f"cannot set ack_policy={options!r}: {done.stderr.strip()}")
+    # `close_fds` would cause a fork on macOS, which is unsafe: see quorumlog_cli.cluster.child.
+    result = subprocess.run(command, env=clean_environment(), capture_output=True, text=True, close_fds=False)
+    if result.returncode:
+        raise ClusterError(f"cannot set ack_policy={options!r}: {result.stderr.strip()}")
 
 
 async def confirmed_leader(nodes: Sequence[Node], timeout_s: float) -> Node:
@@ -58,14 +58,14 @@ async def confirmed_leader(nodes: Sequence[Node], timeout_s: float) -> Node:
         raise ClusterError(f"there is no leader: only {len(running)} of {len(nodes)} nodes are running")
     deadline = time.monotonic() + timeout_s
 
-    async def until_it_leads(node: Node) -> Node:
+    async def wait_until_leader(node: Node) -> Node:
         while True:
             answer = await probe.ask_node(node, deadline, linearizable=True)
             if isinstance(answer, probe.Serving) and answer.role == "leader":
                 return node
             await asyncio.sleep(probe.RETRY_INTERVAL_S)
 
-    tasks = [asyncio.create_task(until_it_leads(node)) for node in running]
+    tasks = [asyncio.create_task(wait_until_leader(node)) for node in running]
     try:
         done, _ = await asyncio.wait(tasks, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
     finally:
@@ -86,11 +86,11 @@ async def wait_until_caught_up(nodes: Sequence[Node]) -> None:
 
 
 async def empty_store(nodes: Sequence[Node]) -> int:
-    """Remove all leases and keys from all nodes, and return the revision after that."""
+    """Remove all leases and keys from all nodes, and return the resulting revision."""
     try:
         async with Client([node.endpoint for node in nodes], timeout_s=TIMEOUT_S) as client:
             for lease_id in await client.lease_list():
-                with suppress(RequestRefused):  # it has just expired
+                with suppress(RequestRefused):  # it just expired
                     await client.lease_revoke(lease_id)
             revision = (await client.delete(*prefix_range(""))).header.revision
     except ClientError as error:
@@ -102,7 +102,7 @@ async def empty_store(nodes: Sequence[Node]) -> int:
 async def move_leader(nodes: Sequence[Node], target: Node, options: dict[str, Any]) -> None:
     async with Client([node.endpoint for node in nodes], **options) as client:
 
-        async def leads() -> bool:
+        async def try_transfer() -> bool:
             leader = await confirmed_leader(nodes, TIMEOUT_S)
             if leader != target:
                 try:
@@ -113,11 +113,11 @@ async def move_leader(nodes: Sequence[Node], target: Node, options: dict[str, An
                         raise ClusterError(f"cannot move leadership to {target.name}: {error}") from error
             return leader == target
 
-        await wait_until(leads, f"{target.name} leads", TIMEOUT_S)
+        await wait_until(try_transfer, f"{target.name} leads", TIMEOUT_S)
 
 
 async def compact_logs(nodes: Sequence[Node], lagging: Node, options: dict[str, Any]) -> None:
-    """Write until no other running node has the entries that `lagging`, which is isolated, needs next."""
+    """Write until every other running node has compacted the entries that the isolated `lagging` needs."""
     leader = await confirmed_leader(nodes, TIMEOUT_S)
     others = [node for node in nodes if node != lagging and node.state == "running"]
     needed_index = max(await _observe(others, "last_index")) + 1
@@ -125,14 +125,14 @@ async def compact_logs(nodes: Sequence[Node], lagging: Node, options: dict[str, 
 
         async def is_compacted() -> bool:
             writes = [client.txn(_PADDING) for _ in range(_PADDINGS_IN_FLIGHT)]
-            # Other errors do not matter: without that node, the ack policy may be unmet.
+            # Ignore other errors: without the lagging node, the ack policy may be unmet.
             for result in await asyncio.gather(*writes, return_exceptions=True):
                 if isinstance(result, RequestRefused):
                     raise ClusterError(f"cannot fill the log: {result}")
             return min(await _observe(others, "first_index")) > needed_index
 
-        what = f"the other nodes commit without {lagging.name}, and compact their logs"
-        await wait_until(is_compacted, what, TIMEOUT_S)
+        description = f"the other nodes commit without {lagging.name}, and compact their logs"
+        await wait_until(is_compacted, description, TIMEOUT_S)
 
 
 async def _observe(nodes: Sequence[Node], name: str) -> list[int]:

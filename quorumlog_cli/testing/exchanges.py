@@ -18,14 +18,14 @@ from quorumlog_cli.testing.requests import Call, Forward, Reply, Request
 from quorumlog_cli.testing.responses import Response
 
 LATE_RESPONSE_S_MAX: Final = 2.0
-"""How long a request whose client has left may take. One for a lock can wait forever."""
+"""The timeout for a request whose client has disconnected. A lock request could wait forever."""
 WITHOUT_FAULTS_DEPTH: Final = ContextVar("without_faults", default=0)
-"""How many `without_faults` blocks enclose the running code. It tells a block's own calls from a worker's."""
+"""The `without_faults` nesting depth, which distinguishes a block's own calls from a worker's."""
 
 
 @dataclass(frozen=True, eq=False)
 class Loss:
-    """An order to drop the first response, or each, to a request that meets all its conditions."""
+    """A rule that drops the first response, or every response, to requests that match all its conditions."""
 
     pattern: bytes = b""
     operation: str | None = None
@@ -37,7 +37,7 @@ class Loss:
     def matches(self, sent: Sent) -> bool:
         request = sent.request
         if request.is_probe and (request.is_grpc or not (self.pattern or self.repeats)):
-            return False  # it must not use up the loss
+            return False  # a probe must not use up the loss
         return (
             self.pattern in sent.content
             and self.operation in (None, request.operation)
@@ -53,9 +53,9 @@ class Conversation:
         self.node_port = node_port
         self.connection = Connection()
         self.losses: WeakKeyDictionary[Sent, list[Loss]] = WeakKeyDictionary()
-        """Those that were ordered before a request was sent, and match it."""
+        """The matching losses that were registered before each request was sent."""
         self.held: dict[int, bytearray] = {}
-        """By stream: what the client has sent since a request was held."""
+        """The bytes that the client sent since a request was held, by stream."""
 
     def reset(self) -> NoReturn:
         self.splice.tear()
@@ -64,7 +64,7 @@ class Conversation:
 
 @dataclass(frozen=True)
 class Exchange:
-    """A request that the node does not have yet, or whose response the client does not have yet."""
+    """A request that has not yet reached the node, or whose response has not yet reached the client."""
 
     conversation: Conversation
     sent: Sent
@@ -80,11 +80,11 @@ class Exchange:
         return not conversation.splice.far.is_closing() and conversation.connection.is_open(self.sent.stream)
 
     def hold(self) -> None:
-        """Keep back this request, and what follows it in its stream."""
+        """Withhold this request, and everything after it in its stream."""
         self.conversation.held.setdefault(self.sent.stream, bytearray())
 
     def release(self) -> bool:
-        """Forward what was held. Return False, and drop it, if the client no longer waits for a response."""
+        """Forward the held bytes. If the client has stopped waiting, drop them and return False."""
         conversation = self.conversation
         data = conversation.held.pop(self.sent.stream, b"")
         if not self.is_awaited:
@@ -93,7 +93,7 @@ class Exchange:
         return True
 
     async def deliver(self) -> Response | None:
-        """Forward what was held, even if the client has given up. In that case, return the response."""
+        """Forward the held bytes, even if the client has given up. In that case, return the response."""
         if self.release():
             return None
         data, connection = self.sent.alone(), Connection()
@@ -111,13 +111,13 @@ class Exchange:
 
 
 class Interceptor:
-    """Sees the traffic of all proxies of a cluster, on its event loop. This one changes nothing."""
+    """Hooks into all of a cluster's proxy traffic, run on its event loop. The base class changes nothing."""
 
     async def pause(self, *, blocks_loop: bool) -> None:
-        """Begin a block of `without_faults`. `blocks_loop`: the test's event loop stands still meanwhile."""
+        """Enter a `without_faults` block. `blocks_loop` is true if entering blocks the test's event loop."""
 
     async def resume(self) -> None:
-        """End such a block."""
+        """Exit a `without_faults` block."""
 
     async def before_request(self, exchange: Exchange) -> None:
         """Called before a request is forwarded. May hold it, or reset its connection."""
@@ -129,10 +129,10 @@ class Interceptor:
         """Called before the last bytes of a response, or of a streamed message, are forwarded."""
 
     async def after_message(self, exchange: Exchange, response: Response) -> None:
-        """Called once the client is certain to get the message, or the connection has been reset."""
+        """Called once the client is certain to receive the message, or the connection has been reset."""
 
     async def call(self, call: Call, forward: Forward) -> Reply:
-        """Return what the caller of a service gets."""
+        """Handle a call to a service, and return the reply for its caller."""
         return await forward()
 
 

@@ -1,8 +1,8 @@
 """The reverse proxies behind `LocalCluster.participant_url`. They run on the cluster's event loop.
 
 Unlike a client link, such a proxy forwards only whole requests, since a service may act on the headers alone.
-It changes neither the path, the query nor the body, so signatures stay valid. It also keeps the header
-`Host`, so that a service's redirects lead back to the proxy.
+It leaves the path, query and body unchanged, so signatures stay valid. It also keeps the `Host` header, so
+that a service's redirects lead back to the proxy.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ from quorumlog_cli.testing.exchanges import Interceptor
 from quorumlog_cli.testing.requests import Call, Reply
 
 SHUTDOWN_S: Final = 0.1
-"""How long calls in flight may delay the end of the cluster."""
+"""The longest that calls in flight may delay the cluster's shutdown."""
 HEADER_BYTES_MAX: Final = 1 << 20
-"""As in Go's HTTP server. aiohttp's default would reject a long token that the service accepts."""
+"""The limit of Go's HTTP server. aiohttp's default would reject a long token that the service accepts."""
 
 _HOP_BY_HOP: Final = frozenset({"connection", "keep-alive", "transfer-encoding", "expect", "upgrade"})
 
 
 class ParticipantLinks:
     def __init__(self, resources: AsyncExitStack, interceptor: Callable[[], Interceptor]) -> None:
-        """The proxies end with `resources`."""
+        """Register each proxy's cleanup with `resources`."""
         self._resources = resources
         self._interceptor = interceptor
         self._starting = asyncio.Lock()
         self.proxies: dict[str, str] = {}
-        """The address of each proxy, by that of its service."""
+        """The proxy addresses, keyed by service address."""
 
     async def url_for(self, url: str) -> str:
         """Return `url` with the address of its service's proxy. Raises ValueError."""

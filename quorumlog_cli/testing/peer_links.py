@@ -1,7 +1,7 @@
 """Faults between the nodes of a test cluster.
 
-The nodes inject them. But a paused node takes no request, and a restarted one has forgotten its faults. So
-the requests since the last heal are kept here, and each node gets those that it lacks once it runs again.
+The nodes inject the faults themselves, but a paused node accepts no requests, and a restart clears its
+faults. This module keeps the requests since the last heal, and resends them once a node is running again.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from quorumlog_cli.cluster import faults
 from quorumlog_cli.cluster.node import ClusterError, Node
 
 TIMEOUT_S = 30.0
-"""A busy machine must not fail a test."""
+"""A generous timeout: a busy machine must not fail a test."""
 
 
 class PeerLinks:
@@ -21,7 +21,7 @@ class PeerLinks:
         self._lock = threading.Lock()
         self._active: dict[Node, list[faults.Request]] = defaultdict(list)
         self._unsent: dict[Node, list[faults.Request]] = {}
-        """Has no entry for a node that is stopped or still starting."""
+        """The pending requests of each node. Stopped and starting nodes have no entry."""
 
     def inject(self, requests: faults.Requests) -> None:
         """Record the requests, and send them to the running nodes. Raises ClusterError."""
@@ -43,7 +43,7 @@ class PeerLinks:
         self.flush()
 
     def flush(self) -> None:
-        """Send each running node the requests that it lacks. Raises ClusterError."""
+        """Send each running node its pending requests. Raises ClusterError."""
         with self._lock:
             while answers := faults.ask(
                 {node: unsent[0] for node, unsent in self._unsent.items() if unsent}, TIMEOUT_S

@@ -1,6 +1,6 @@
-"""Records the key-value requests of clients, with what the application was told.
+"""Records clients' key-value requests, with the results that the application saw.
 
-A call is one operation, however often the client has retried it. So a retry that takes effect twice shows.
+A call counts as one operation however often the client retries it, which exposes a retry applied twice.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from quorumlog_cli.history.messages import KeyRequest, Unsupported, request_from
 from quorumlog_cli.testing.exchanges import WITHOUT_FAULTS_DEPTH
 
 OPERATIONS_MAX: Final = 1_000_000
-"""About a gigabyte with small values. A longer history is not checked."""
+"""The longest history that is checked: about a gigabyte with small values."""
 SPARING_DELETE: Final = "a delete whose range includes the coordinator's records"
 
 
@@ -30,7 +30,7 @@ class Recorder:
     """The history of all clients of one cluster. It is thread-safe."""
 
     def __init__(self, start_revision: int = 0) -> None:
-        """Begin a history. The changes up to `start_revision` precede it."""
+        """Start a history that follows `start_revision`."""
         self.start_revision = start_revision
         self.historical_reads: set[int] = set()
         """The ids of the reads that asked for a past revision."""
@@ -39,7 +39,7 @@ class Recorder:
         self.omissions: set[str] = set()
         """The kinds of calls that were made, but that the history cannot express."""
         self.exempt: dict[object, Any] = {}
-        """The messages in flight of the calls that were made inside `without_faults`."""
+        """The in-flight messages of calls made inside `without_faults`."""
 
     def attach(self, client: Client | SyncClient) -> None:
         """Record the requests of a client that has not been used yet."""
@@ -49,7 +49,7 @@ class Recorder:
     def operations(self) -> list[Operation]:
         """Return the history so far. The calls in flight have an unknown outcome.
 
-        A write whose error says that it was applied is `ok`, but may lack its result.
+        A write whose error reports that it was applied is `ok`, but may have no result.
         """
         with self._lock:
             return list(self._operations)
@@ -97,7 +97,7 @@ class Recorder:
             if number >= OPERATIONS_MAX:
                 self.omissions.add(f"more than {OPERATIONS_MAX:,} calls")
                 return None
-            # Each call is a process of its own, since a client may have many in flight.
+            # Each call is a separate process, since a client may have many in flight.
             self._operations.append(Operation(number, number, "", request, time.monotonic_ns()))
             return self._operations[-1]
 

@@ -17,10 +17,10 @@ from kvstore.checking.history import is_in_range
 from kvstore.pb import election_pb2, lock_pb2, rpc_pb2
 
 OTHER: Final = "other"
-"""The operation of every request that `OPERATIONS` does not list, such as those to the coordinator."""
+"""The operation of every request that `OPERATIONS` does not list, such as coordinator requests."""
 KEYS_SHOWN: Final = 3
 CALL: Final = "call"
-"""The operation of every call."""
+"""The operation of every call to a service."""
 
 
 class Operation(NamedTuple):
@@ -79,7 +79,7 @@ class Request:
     """An HTTP/1.1 request, or one message of a gRPC call."""
 
     method: str
-    """That of HTTP/1.1, or "" for gRPC."""
+    """The HTTP/1.1 method, or "" for gRPC."""
     path: str
     body: bytes
 
@@ -95,7 +95,7 @@ class Request:
 
     @property
     def is_probe(self) -> bool:
-        """Whether clients send such a request on their own: to check a node or a lock, or open a session."""
+        """Whether this is a client's own background request: a node check, lock check or session opening."""
         if self.is_grpc and self.operation == "range":  # `Lock._is_first`, with each renewal
             return bool(self.message.max_create_revision) and self.message.limit == 2
         if self.is_grpc:
@@ -104,12 +104,12 @@ class Request:
 
     @property
     def controls_watch(self) -> bool:
-        """Whether it cancels a watch or asks for its progress, and does not create one."""
+        """Whether the request cancels a watch or requests its progress, rather than creating a watch."""
         return self.operation == "watch" and not self.message.HasField("create_request")
 
     @property
     def is_serializable(self) -> bool:
-        """Whether it only reads, and allows a stale result."""
+        """Whether the request only reads, and allows a stale result."""
         reads = [part for part in self._parts if isinstance(part, rpc_pb2.RangeRequest)]
         return bool(reads) and all(read.serializable for read in reads) and not self.written_keys
 
@@ -128,17 +128,17 @@ class Request:
 
     @property
     def keys(self) -> list[Keys]:
-        """What it reads, compares, writes or watches, and the name of a lock or an election."""
+        """The keys that the request reads, compares, writes or watches, and any lock or election name."""
         return _keys_of(self._parts)
 
     @property
     def written_keys(self) -> list[Keys]:
-        """What it puts or deletes. For a txn, that is in either branch."""
+        """The keys that the request puts or deletes. For a txn, this covers both branches."""
         return [] if self.message is None else written_by(self.message)
 
     @property
     def leases(self) -> set[int]:
-        """The ids of the leases that it names."""
+        """The ids of the leases that the request refers to."""
         return {getattr(part, name, 0) for part in self._parts for name in ("ID", "lease")} - {0}
 
     @cached_property
@@ -174,13 +174,13 @@ def _nested(message: Message) -> Iterator[Message]:
 
 
 def _keys_of(parts: list[Message]) -> list[Keys]:
-    found = (
+    keys = (
         Keys(key, getattr(part, "range_end", b""))
         for part in parts
         for name in ("name", "key")
         if (key := getattr(part, name, b""))
     )
-    return list(dict.fromkeys(found))
+    return list(dict.fromkeys(keys))
 
 
 @dataclass(frozen=True)
@@ -210,7 +210,7 @@ class Call(Request):
 
     @property
     def is_action(self) -> bool:
-        """Whether a rollback may follow it: a step of a saga or a workflow, a try, or XA's first phase."""
+        """Whether a rollback may follow: the call is a saga or workflow step, a try, or XA's first phase."""
         return self.op in ("action", "try") and self.trans_type != "msg"
 
     def repeats(self, earlier: Call) -> bool:
@@ -230,7 +230,7 @@ class Reply(NamedTuple):
 
 
 Forward: TypeAlias = Callable[[], Awaitable[Reply]]
-"""Sends a call to its service. That also works after the caller has left."""
+"""Sends a call to its service, even if the caller has disconnected."""
 
 
 def json_fields(body: bytes) -> dict[str, Any]:

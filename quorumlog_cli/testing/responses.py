@@ -39,9 +39,9 @@ class Response:
 
     @cached_property
     def error(self) -> str:
-        """Why the request has failed; "" if it has not."""
-        found = self._json.get("error")
-        return str((found.get("message") if isinstance(found, dict) else found) or self.status)
+        """The error message, or "" if the request succeeded."""
+        error = self._json.get("error")
+        return str((error.get("message") if isinstance(error, dict) else error) or self.status)
 
     @cached_property
     def message(self) -> Any:
@@ -68,12 +68,12 @@ class Response:
 
     @property
     def revision(self) -> int:
-        """The revision that the store had reached; 0 if the response does not tell."""
+        """The store's revision, or 0 if the response does not include it."""
         return 0 if self.message is None else int(self.message.header.revision)
 
     @property
     def written_keys(self) -> list[Keys]:
-        """What the request has put or deleted. For a txn, that is in the branch that was taken."""
+        """The keys that the request put or deleted. For a txn, this covers only the branch taken."""
         if self.message is None:
             return []
         if self.request.operation == "txn":

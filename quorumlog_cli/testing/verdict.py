@@ -1,9 +1,9 @@
 """Checks the recorded calls for linearizability, with `kvstore.checking.revision_checker`.
 
-The checker needs an explanation for each revision, but the recorded clients are not the only writers. So the
-store's own history supplies three kinds of changes: those of the coordinator, the ends of leases, and those
-to keys that no recorded call concerns. Any other change must come from a recorded call. If none explains it,
-there is no verdict: another client's write looks just like a write that was applied twice.
+The checker must account for every revision, but the recorded clients are not the only writers. The store's
+own history supplies three kinds of changes: the coordinator's writes, lease endings, and writes to keys that
+no recorded call touches. Any other change must come from a recorded call. If no call explains it, there is no
+verdict: another client's write looks just like a write that was applied twice.
 """
 
 from __future__ import annotations
@@ -41,22 +41,22 @@ class NotLinearizable(AssertionError):
 
 
 class Inconclusive(AssertionError):
-    """The history could not be checked, so it may be right or wrong."""
+    """The history could not be checked, so it may or may not be linearizable."""
 
     def __str__(self) -> str:
         return f"cannot judge whether the history is linearizable: {super().__str__()}"
 
 
 async def check(recorder: Recorder, client: Client) -> str | None:
-    """Return a text about the stale reads, which are allowed; None if there are none.
+    """Check the history. Return a description of any stale reads, which are allowed, or else None.
 
-    Raises NotLinearizable and Inconclusive. `client` is unopened, and may read all keys.
+    Raises NotLinearizable or Inconclusive. `client` must be unopened, and authorized to read all keys.
     """
     final = Recorder()
     final.attach(client)
     try:
         async with client:
-            await client.get_prefix("")  # a lost write shows only if somebody reads afterwards
+            await client.get_prefix("")  # only a later read reveals a lost write
             calls, final_reads = recorder.operations(), final.operations()
             for number, read in enumerate(final_reads, len(calls)):
                 read.id = read.process = number
@@ -74,7 +74,7 @@ async def check(recorder: Recorder, client: Client) -> str | None:
 
 
 async def read_changes(client: Client, revisions: Sequence[int]) -> Changes | None:
-    """Return the events of those ascending revisions that the store has reached; None if one is compacted."""
+    """Return the events of the ascending `revisions` that exist so far, or None if any was compacted."""
     current = (await client.range("any", count_only=True)).header.revision
     revisions = [revision for revision in revisions if revision <= current]
     events: dict[int, list[WatchEvent]] = defaultdict(list)
@@ -98,8 +98,8 @@ def judge(
     live_leases: Collection[int],
     start_revision: int = 0,
 ) -> None:
-    """Check the calls against the store's `changes`, which are None if it has compacted them. Raises
-    NotLinearizable and Inconclusive."""
+    """Check the calls against the store's `changes`, which are None if they were compacted. Raises
+    NotLinearizable or Inconclusive."""
     is_compacted, changes = changes is None, changes or {}
     calls = _with_results(calls, changes)
     used, lease_ends = _UsedKeys(calls), _lease_ends(calls, changes, live_leases)
@@ -129,7 +129,7 @@ def judge(
 
 
 def describe_stale_reads(calls: Sequence[Operation], changes: Changes) -> str | None:
-    """Return a text about the serializable reads that missed a change; None if there are none."""
+    """Describe the serializable reads that missed a change. Return None if there are none."""
     others = {revision: _effects(events) for revision, events in changes.items()}
     if not (reads := stale_reads(_with_results(calls, changes), others)):
         return None
@@ -159,17 +159,17 @@ class _UsedKeys:
 
 
 def _with_results(calls: Sequence[Operation], changes: Changes) -> Sequence[Operation]:
-    """Fill in the results of the writes whose error said only that they were applied, and at which revision.
+    """Fill in the results of the writes whose error reported only the revision at which they applied.
 
     Such a write either made that revision, or ran after it and changed nothing. Replaying the history shows
     which. The checker verifies the result like any other, and so finds a write that did neither.
     """
-    known = [call for call in calls if call.outcome == "ok"]
+    ok_calls = [call for call in calls if call.outcome == "ok"]
     pending: dict[int, list[Operation]] = defaultdict(list)
-    for call in known:
+    for call in ok_calls:
         if call.result is None:
             pending[call.revision].append(call)
-    writers = {call.revision: call for call in known if call.is_applied_write}
+    writers = {call.revision: call for call in ok_calls if call.is_applied_write}
     completed = {call.id: call for call in calls}
     state: dict[bytes, Kv] = {}
     for revision in range(1, max(pending, default=0) + 1):
@@ -179,7 +179,7 @@ def _with_results(calls: Sequence[Operation], changes: Changes) -> Sequence[Oper
             actual = _effects(changes[revision])
             for call in pending[revision]:
                 result, effects = apply(state, call.request, revision)
-                if effects == actual and not _began_after_its_revision(call, known):
+                if effects == actual and not _began_after_its_revision(call, ok_calls):
                     completed[call.id] = replace(call, result=result)
                     pending[revision].remove(call)
                     break
@@ -192,8 +192,10 @@ def _with_results(calls: Sequence[Operation], changes: Changes) -> Sequence[Oper
     return list(completed.values())
 
 
-def _began_after_its_revision(call: Operation, known: Iterable[Operation]) -> bool:
-    return any(other.revision >= call.revision and (other.return_ns or 0) < call.call_ns for other in known)
+def _began_after_its_revision(call: Operation, ok_calls: Iterable[Operation]) -> bool:
+    return any(
+        other.revision >= call.revision and (other.return_ns or 0) < call.call_ns for other in ok_calls
+    )
 
 
 def _lease_ends(calls: Iterable[Operation], changes: Changes, live_leases: Collection[int]) -> set[int]:

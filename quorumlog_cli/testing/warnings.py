@@ -6,19 +6,19 @@ import warnings
 
 
 class ClusterWarning(UserWarning):
-    """The base class. pytest's option `--quorumlog-strict` turns these warnings into failures."""
+    """The base class of these warnings. pytest's `--quorumlog-strict` option turns them into failures."""
 
     def __str__(self) -> str:
         # The plugin filters by this prefix, so that it need not import this package for every test.
         return f"quorumlog: {super().__str__()}"
 
     def warn_at(self, path: str, line: int) -> None:
-        """Issue this warning for a line that is no longer running."""
+        """Issue this warning, attributed to a source line that is no longer on the stack."""
         warnings.warn_explicit(self, type(self), path, line)
 
 
 class FaultNotInjected(ClusterWarning):
-    """A fault that the test asked for never happened."""
+    """A fault that the test requested never happened."""
 
 
 class StaleRead(ClusterWarning):

@@ -4,5 +4,5 @@ This process polls the nodes through their fault sockets, and the page polls thi
 on disk, and the nodes do not depend on it: if it is killed, only the timeline and the load's history are
 lost, and a scenario in progress is not cleaned up.
 
-Begin with `server` and `api`. `static/ui.js` explains the page.
+Start reading at `server` and `api`. `static/ui.js` documents the page.
 """

@@ -1,7 +1,7 @@
 """The routes of the live view, and their access control. They are internal, and may change with any release.
 
-A request is a POST with a JSON object, and so is its response. It can name nodes of this cluster and choose
-among fixed commands, but no address, path or program. An action with the field `scenario` is a step of the
+Each request is a POST of a JSON object, and each response is a JSON object. A request can name this cluster's
+nodes and pick a fixed command, but never an address, path or program. A `scenario` field marks a step of the
 scenario with that id.
 """
 
@@ -35,7 +35,7 @@ from quorumlog_cli.ui.states import Json, NodeState
 
 HOST: Final = "127.0.0.1"
 ACTIONS_MAX: Final = 8
-"""In flight at once. Each may start a process, or wait for seconds."""
+"""The limit on concurrent actions. Each may start a process, or block for seconds."""
 EXPECTED_ERRORS: Final = (ClusterError, RequestError, TransactionError)
 
 _STATIC: Final = Path(__file__).parent / "static"
@@ -47,11 +47,11 @@ Route: TypeAlias = Callable[[Json], Awaitable[Json]]
 
 
 class Access:
-    """Decides who may use the page. It kills processes and shows all keys, so loopback is not enough.
+    """Access control for the page, which can kill processes and read all keys, so loopback is not enough.
 
-    * The secret keeps out other users of this machine. It is in the fragment of the printed address, which a
-      browser sends to nobody, and the page passes it in a header. A cookie would reach every local port.
-    * The Host and Origin headers keep out other web sites, also one whose name resolves to 127.0.0.1.
+    * The secret keeps out other local users. It is in the printed URL's fragment, which browsers never
+      transmit, and the page passes it in a header. A cookie would reach every local port.
+    * The Host and Origin headers keep out other web sites, even if their name resolves to 127.0.0.1.
     * If the store requires a login, the command needs a user who may read all keys.
 
     The checks raise HttpError.
@@ -85,8 +85,8 @@ class Access:
             raise HttpError(HTTPStatus.UNAUTHORIZED, text)
 
     async def check_login(self, states: Iterable[NodeState]) -> None:
-        """The login is tried once, so that the page goes on when the cluster has no majority. The nodes still
-        authorize each put and get."""
+        """Check the login only once, so that the page keeps working when the cluster loses its majority. The
+        nodes still authorize each put and get."""
         if self._has_logged_in or not any(state.is_auth_enabled for state in states):
             return
         if not self._refusal:
@@ -193,9 +193,9 @@ class Api:
         }
 
     async def _frame(self, body: Json) -> Json:
-        if (found := self._timeline.frame_of(_field(body, "event", int))) is None:
+        if (frame := self._timeline.frame_of(_field(body, "event", int))) is None:
             raise HttpError(HTTPStatus.NOT_FOUND, "the timeline no longer has this event")
-        return found
+        return frame
 
     async def _put(self, body: Json) -> Json:
         key, value = _field(body, "key", str), _field(body, "value", str)
@@ -252,7 +252,7 @@ class Api:
 
 
 def answer_error(error: Exception, _: Request) -> Response:
-    """Return the response for an error. A request that this server refuses has had no effect; after any other
+    """Return the response for an error. A request that this server rejects had no effect; after any other
     failure, the outcome is unknown."""
     status = error.status if isinstance(error, HttpError) else HTTPStatus.BAD_GATEWAY
     applied = "no" if status < HTTPStatus.INTERNAL_SERVER_ERROR else "unknown"
@@ -264,7 +264,7 @@ def answer_error(error: Exception, _: Request) -> Response:
 
 def _parse(data: bytes) -> Json:
     try:
-        body = orjson.loads(data)  # which refuses text that is not Unicode
+        body = orjson.loads(data)  # also rejects invalid Unicode
     except orjson.JSONDecodeError:
         body = None
     if not isinstance(body, dict):

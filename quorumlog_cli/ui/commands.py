@@ -1,4 +1,4 @@
-"""Runs `quorumlog cluster` for the page. So a click does exactly what the command that it shows does."""
+"""Runs `quorumlog cluster` for the page, so that a click does exactly what the displayed command does."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ def command_line(cluster: Cluster, arguments: Sequence[str]) -> str:
 
 
 def _quoted(argument: str) -> str:
-    """Quote for a shell. Characters that would not survive being shown and copied become escapes."""
+    """Quote an argument for the shell, escaping characters that would not survive copy and paste."""
     if argument.isprintable():
         return shlex.quote(argument)
     escaped = (
-        each
-        if each.isprintable() and each not in "\\'"
-        else "".join(f"\\x{byte:02x}" for byte in os.fsencode(each))
-        for each in argument
+        char
+        if char.isprintable() and char not in "\\'"
+        else "".join(f"\\x{byte:02x}" for byte in os.fsencode(char))
+        for char in argument
     )
     return f"$'{''.join(escaped)}'"
 
 
 async def run(cluster: Cluster, arguments: Sequence[str]) -> Json:
-    """Run a command to its end, and return what it has printed. If it fails, that output says why."""
+    """Run a command to completion, and return its output, which includes the reason for any failure."""
     needs_login = arguments[0] == "ctl" and bool(cluster.login.user)
     login = [f"--user={cluster.login.user}", "--password-file=/dev/stdin"] if needs_login else []
     cluster_variables = {
@@ -63,16 +63,16 @@ async def run(cluster: Cluster, arguments: Sequence[str]) -> Json:
         )
         return {"command": line, "is_ok": False, "output": text, "output_zh": text.chinese}
     try:
-        printed, _ = await process.communicate(cluster.login.password.encode() if needs_login else b"")
+        stdout, _ = await process.communicate(cluster.login.password.encode() if needs_login else b"")
     finally:
-        # Even if cancelled, or the command could take effect after a scenario's cleanup.
+        # Wait even if cancelled, or the command could take effect after a scenario's cleanup.
         status = await process.wait()
-    text = _with_reason(printable_lines(printed.decode(errors="replace").strip()), status)
+    text = _with_reason(printable_lines(stdout.decode(errors="replace").strip()), status)
     return {"command": line, "is_ok": status == 0, "output": text, "output_zh": text.chinese}
 
 
 def _with_reason(output: str, status: int) -> Text:
-    """Add how a command has ended, if it could not say why it failed."""
+    """Append the exit status or signal if the command could not report its own failure."""
     if status < 0:
         ending = Text(
             f"was ended by signal {-status} ({signal.strsignal(-status)})", f"被信号 {-status} 终止"

@@ -1,10 +1,10 @@
-"""The live view's own messages, in English and Chinese. Those of nodes and commands stay as in a terminal."""
+"""The live view's own messages, in English and Chinese. Node and command output is not translated."""
 
 from __future__ import annotations
 
 
 class Text(str):
-    """An English message that carries its translation, also as the argument of an exception."""
+    """An English message that carries its translation, even when passed to an exception."""
 
     chinese: str
 
@@ -15,7 +15,7 @@ class Text(str):
 
 
 def in_chinese(error: Exception) -> str:
-    """Return the translation of an error, or quote one that has none."""
+    """Return an error's Chinese message, or quote the original if there is no translation."""
     match error.args:
         case [Text() as text]:
             return text.chinese

@@ -1,4 +1,4 @@
-"""The background load: the clients of the demos, at every node, and the check of their history."""
+"""The background load: runs the demo clients against every node, and checks their history."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ from quorumlog_cli.ui.logs import LOAD_PREFIX
 from quorumlog_cli.ui.states import Json
 
 CALLS_MAX: Final = 30_000
-"""The load ends after so many calls, since all of them are kept for the check."""
+"""The load stops after this many calls, since all of them are kept for the check."""
 CALL_TIMEOUT_S: Final = 2.0
 POLL_INTERVAL_S: Final = 0.1
 LOGIN_INTERVAL_S: Final = 30.0
-"""Well below the lifetime of a token."""
+"""The interval between logins, well below a token's lifetime."""
 
 
 def verdict_on(operations: Sequence[Operation]) -> Json:
-    """Check a history: it is linearizable, violated or undecided. Only a linearizable read can contradict a
-    history, so without a successful one there is nothing to check."""
-    answered = [one for one in operations if one.outcome == "ok" and not may_be_stale(one.request)]
-    reads = sum(isinstance(one.request, Range) for one in answered)
+    """Check whether a history is linearizable, violated or undecided. Only a linearizable read can reveal a
+    violation, so there is nothing to check unless at least one succeeded."""
+    answered = [op for op in operations if op.outcome == "ok" and not may_be_stale(op.request)]
+    reads = sum(isinstance(op.request, Range) for op in answered)
     counts = {"calls": len(operations), "reads": reads, "writes": len(answered) - reads}
     if not reads:
         return counts | {"verdict": "nothing to check"}
@@ -48,7 +48,7 @@ def verdict_on(operations: Sequence[Operation]) -> Json:
 
 
 class Load:
-    """The background clients. Each run has its own keys, so that its history begins with an empty store."""
+    """The background clients. Each run has its own keys, so that its history starts from an empty store."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -71,13 +71,13 @@ class Load:
         }
 
     def start(self) -> None:
-        """Begin a new history, unless the load is running."""
+        """Start a new history, unless the load is running."""
         if not self.is_running:
             self._recording, self._writes, self._verdict = Recording("", "", ()), Counter(), None
             self._task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:
-        """The calls in flight stay in the history, with an unknown outcome."""
+        """Stop the load. Calls in flight stay in the history, with an unknown outcome."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
@@ -86,7 +86,7 @@ class Load:
         """Check the history so far. The verdict is part of the status until the next check or run."""
         recording = self._recording
         # Calls in flight are copied, since they may still change.
-        operations = [one if one.return_ns else replace(one) for one in recording.history.operations]
+        operations = [op if op.return_ns else replace(op) for op in recording.history.operations]
         verdict = await asyncio.to_thread(verdict_on, operations)
         if recording is self._recording:
             self._verdict = verdict
@@ -110,7 +110,7 @@ class Load:
             await clients.abandon()
 
     async def _token(self) -> str:
-        """Return "" if there is no user, or if no node gives a token."""
+        """Return an auth token, or "" if there is no user or no node issues a token."""
         login = self._cluster.login
         request = rpc_pb2.AuthenticateRequest(name=login.user, password=login.password)
         for node in self._cluster.nodes if login.user else ():

@@ -1,4 +1,4 @@
-"""The recent entries of each node's log, and the rows of a table in which they stand side by side."""
+"""Tracks the recent entries of each node's log, and lays them out side by side as table rows."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 from quorumlog_cli.ui.states import Entry, Json, NodeState
 
 LOAD_PREFIX: Final = "ui-load/"
-"""The keys of the background load. Its entries are folded, as bookkeeping is."""
+"""The background load's key prefix. Its entries are folded, like bookkeeping entries."""
 
 SPANS_MAX: Final = 256
-"""Of each log, so that the memory does not grow with the load."""
+"""The number of spans kept per log, so that memory does not grow with the load."""
 REPLACED_MAX: Final = 64
 ROWS_MAX: Final = 11
 OWN_ROWS_MAX: Final = 3
-"""So many of a node's last rows are shown even if the other logs are far ahead."""
+"""The number of a node's last rows that are shown even if the other logs are far ahead."""
 
 
 Fold: TypeAlias = Literal["", "bookkeeping", "load"]
-"""Why entries are folded. Bookkeeping between entries of the load counts as load."""
+"""The reason for folding entries. Bookkeeping between load entries counts as load."""
 
 
 class Span(NamedTuple):
-    """One entry, or consecutive entries of one term that are folded."""
+    """A single entry, or a folded run of consecutive entries from one term."""
 
     first: int
     last: int
@@ -36,14 +36,14 @@ class Span(NamedTuple):
 
 
 class Configurations:
-    """The committed configurations of all logs. A node that has joined later lacks the earlier ones, yet an
-    entry must look the same in every log."""
+    """The committed configurations from all logs. A node that joined later is missing the earlier ones, but
+    an entry must look the same in every log."""
 
     def __init__(self) -> None:
         self._entries: dict[int, Entry] = {}
 
     def unless_repeated(self, entry: Entry) -> Entry:
-        """Mark a configuration as bookkeeping if it reads like the last one, as when a member adds labels."""
+        """Mark a repeated configuration as bookkeeping, as when a member only adds labels."""
         if not entry.text.startswith("config: "):
             return entry
         if entry.index not in self._entries:
@@ -57,19 +57,19 @@ class Configurations:
 
 
 class LogTail:
-    """What was seen of one node's log. It has gaps where the log grew faster than it was sampled."""
+    """The observed part of one node's log. It has gaps where the log grew faster than it was sampled."""
 
     def __init__(self, configurations: Configurations) -> None:
         self.commit_index = 0
-        """Entries up to here never change, so the node is asked only for later ones."""
+        """Entries up to this index never change, so only later entries are requested."""
         self.replaced: dict[int, Entry] = {}
-        """Uncommitted entries that a later leader has overwritten, by index."""
+        """Uncommitted entries that a later leader overwrote, by index."""
         self._committed: deque[Span] = deque(maxlen=SPANS_MAX)
         self._uncommitted: list[Entry] = []
         self._configurations = configurations
 
     def update(self, state: NodeState, entries: Sequence[Entry]) -> list[Entry]:
-        """Take the node's entries after `commit_index`. Return those that they have replaced."""
+        """Merge the node's entries after `commit_index`. Return the entries that they replaced."""
         terms = {entry.index: entry.term for entry in entries}
         lost: list[Entry] = []
         for old in self._uncommitted:
@@ -133,8 +133,8 @@ def rows(
 
 
 def _starts(spans: Sequence[Span], tail: LogTail) -> set[int]:
-    """Return the indexes at which this log needs a new row. A fold at its end needs none after it: the same
-    fold may be longer at another node."""
+    """Return the indexes at which this log needs a new row. A trailing fold needs no row after it, since the
+    same fold may be longer on another node."""
     starts = {span.first for span in spans}
     starts.update(span.last + 1 for span in spans if not span.fold or span is not spans[-1])
     for index, old in tail.replaced.items():
@@ -144,7 +144,8 @@ def _starts(spans: Sequence[Span], tail: LogTail) -> set[int]:
 
 
 def _cell(indexes: range, state: NodeState, spans: Sequence[Span], tail: LogTail) -> Json | None:
-    """Return what a node has at these indexes; None if nothing. Without a term, they were not sampled."""
+    """Return a node's cell for these indexes, or None if it has no entries there. Unsampled cells have no
+    term."""
     last = min(indexes[-1], state.last_index)
     if last < indexes[0]:
         return None
@@ -153,8 +154,8 @@ def _cell(indexes: range, state: NodeState, spans: Sequence[Span], tail: LogTail
         "count": last - indexes[0] + 1,
         "uncommitted": max(0, last - max(state.commit_index, indexes[0] - 1)),
     }
-    at = bisect_left(spans, indexes[0], key=lambda span: span.last)
-    if at < len(spans) and (span := spans[at]).first <= indexes[0]:
+    position = bisect_left(spans, indexes[0], key=lambda span: span.last)
+    if position < len(spans) and (span := spans[position]).first <= indexes[0]:
         cell |= {"term": span.term, "text": span.text, "fold": span.fold}
     if (old := tail.replaced.get(indexes[0])) is not None:
         cell["replaced"] = {"term": old.term, "text": old.text}

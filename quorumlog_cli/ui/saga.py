@@ -1,4 +1,4 @@
-"""The shop of `demo saga`, step by step: its two services run in this process, for the guided scenario."""
+"""Runs the `demo saga` shop step by step for the guided scenario, with both services in this process."""
 
 from __future__ import annotations
 
@@ -56,43 +56,43 @@ class GuidedSaga:
             async with Coordinator(self._urls()) as coordinator:
                 await coordinator.submit(order(self._gid, stock, wallet, apples=3))
 
-            async def has_failed() -> bool:
+            async def has_failures() -> bool:
                 return _failures(await self._transaction()) > 0
 
-            await self._wait_until(has_failed, Text("the wallet is called", "调用钱包服务"))
+            await self._wait_until(has_failures, Text("the wallet is called", "调用钱包服务"))
             return await self.state()
 
     async def state(self) -> Json:
-        """Return the order, the amounts of the services, and the node that has made the last call."""
+        """Return the order, the services' balances, and the node that made the last call."""
         self._check_order()
         stock, wallet = self._services
-        found = await self._transaction()
+        transaction = await self._transaction()
         return {
             "gid": self._gid,
-            "has_succeeded": found["status"] == "succeed",
-            "executor": found["timeline"][-1]["node"],
+            "has_succeeded": transaction["status"] == "succeed",
+            "executor": transaction["timeline"][-1]["node"],
             "apples": stock.amount(),
             "euros": wallet.amount(),
             "command": command_line(self._cluster, ["ctl", "tx", "show", self._gid]),
         }
 
     async def finish(self) -> Json:
-        """Start the wallet, and return when the order has ended. The backoff has grown while the user was
-        reading, so each failed call is retried at once."""
+        """Start the wallet, and wait for the order to finish. The backoff grew while the user was reading,
+        so each failed call is retried immediately."""
         async with self._lock:
             self._check_order()
             retried = 0
 
             async def is_finished() -> bool:
                 nonlocal retried
-                found = await self._transaction()
-                if not has_ended(found) and _failures(found) != retried:
-                    with suppress(RequestError):  # it has just finished, or the next poll tries again
+                transaction = await self._transaction()
+                if not has_ended(transaction) and _failures(transaction) != retried:
+                    with suppress(RequestError):  # either it just finished, or the next poll retries
                         await asyncio.to_thread(
                             self._client().intervene, self._gid, "retry", "the wallet is back"
                         )
-                        retried = _failures(found)
-                return has_ended(found)
+                        retried = _failures(transaction)
+                return has_ended(transaction)
 
             async with self._services[1].running():
                 await self._wait_until(is_finished, Text("the order is finished", "订单完成"))
@@ -101,14 +101,14 @@ class GuidedSaga:
             return state
 
     def abandon(self) -> None:
-        """Make a `begin` or `finish` in flight give up waiting."""
+        """Make a pending `begin` or `finish` stop waiting."""
         self._is_abandoned = True
 
     async def close(self) -> None:
-        """End the services. An unfinished order is stopped, or the cluster would call them forever."""
+        """Stop the services, and any unfinished order, which would otherwise call them forever."""
         if gid := self._gid:
             self._gid = ""
-            with suppress(RequestError):  # without a majority it is left, and `tx list` shows it
+            with suppress(RequestError):  # without a majority, it remains in `tx list`
                 await asyncio.to_thread(self._client().intervene, gid, "stop", "its scenario was abandoned")
         await self._running.aclose()
 
@@ -128,7 +128,7 @@ class GuidedSaga:
             raise ClusterError(Text("no order is in progress", "没有进行中的订单"))
 
     def _check_access(self) -> None:
-        """Refuse to begin an order that this process could not follow."""
+        """Raise ClusterError if this process is not authorized to track an order."""
         try:
             self._client().transaction("order")
         except RequestError as error:

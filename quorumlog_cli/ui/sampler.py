@@ -1,4 +1,4 @@
-"""Polls the nodes for the timeline, but only while somebody watches."""
+"""Polls the nodes for the timeline, but only while a page is open."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from quorumlog_server.faults.client import AskError
 INTERVAL_S: Final = 0.1
 SILENT_AFTER_S: Final = 1.0
 IDLE_AFTER_S: Final = 10.0
-"""Sampling goes on for this long after the page's last request, so that a reload misses nothing."""
+"""Sampling continues for this long after the page's last request, so that a reload misses nothing."""
 
 
 class _Poll(NamedTuple):
@@ -46,7 +46,7 @@ class Sampler:
         self._is_current = asyncio.Event()
 
     async def watch(self) -> None:
-        """Record that somebody watches. Return when the timeline is up to date."""
+        """Record that a page is watching, and wait until the timeline is up to date."""
         self._wanted_s = time.monotonic()
         self._is_wanted.set()
         await self._is_current.wait()
@@ -72,8 +72,8 @@ class Sampler:
         nodes, now_s = self.cluster.nodes, time.monotonic()
         for node in nodes:
             if node not in self._polls and node.state == "running":
-                asking = observe(node, nodes, self.timeline.tails[node.name].commit_index, self._threads)
-                self._polls[node] = _Poll(asyncio.create_task(asking), now_s)
+                observation = observe(node, nodes, self.timeline.tails[node.name].commit_index, self._threads)
+                self._polls[node] = _Poll(asyncio.create_task(observation), now_s)
         if answers := [poll.answer for poll in self._polls.values() if poll.asked_s == now_s]:
             await asyncio.wait(answers, timeout=timeout_s)
         received = {node: self._take_report(node) for node in nodes}
@@ -85,15 +85,15 @@ class Sampler:
         self.timeline.add(states, reports, time.time())
 
     def follow_members(self) -> None:
-        """Notice nodes that commands have added or removed, and a wipe."""
+        """Detect added or removed nodes, and a wiped cluster."""
         with suppress(ClusterError, OSError):  # the nodes run even if the file is damaged
-            now = load(Settings(self.cluster.directory))
-            self.is_same_cluster = now.token == self.cluster.token
+            current = load(Settings(self.cluster.directory))
+            self.is_same_cluster = current.token == self.cluster.token
             if self.is_same_cluster:
-                self.cluster.numbers = now.numbers
+                self.cluster.numbers = current.numbers
 
     def _take_report(self, node: Node) -> Report | None:
-        """Return the node's answer, if it has arrived."""
+        """Return the node's report, if it has arrived."""
         poll = self._polls.get(node)
         if poll is None or not poll.answer.done():
             return None
@@ -123,7 +123,7 @@ class Sampler:
                 return replace(state, process="paused", problem="")
         if old.process == "stopped" and report is None:  # it is starting
             return replace(state, process="silent", role="")
-        if old.process == "paused":  # it has just been resumed
+        if old.process == "paused":  # it was just resumed
             self._answered_s[node] = time.monotonic()
             return replace(state, process="running")
         if time.monotonic() - self._answered_s.get(node, -math.inf) > SILENT_AFTER_S:

@@ -1,16 +1,16 @@
 """Prepares the cluster for a guided scenario, and cleans up after it.
 
-The page runs the steps, but it may be gone at any moment. So this process owns the cleanup: it undoes all
-faults, restores the ack policy, and stops an unfinished saga. One scenario runs at a time, under an id that
-its page has chosen. It ends
+The page runs the steps, but may disappear at any moment, so this process owns the cleanup: it undoes all
+faults, restores the ack policy, and stops an unfinished saga. One scenario runs at a time, under an id chosen
+by its page. A scenario ends
 
-* when the page says so: after the last step, a failed step, Close, or a reload;
-* when the page no longer renews its lease, as after a crash of the browser;
-* when another scenario begins, or this process is told to exit.
+* at the page's request: after the last step, a failed step, Close, or a reload;
+* when the page stops renewing its lease, for example after a browser crash;
+* when another scenario starts, or this process is interrupted.
 
-The cleanup waits for a command in flight, but not for the saga, and later steps are refused. A cleanup that
-has failed is repeated before the next scenario, and at the exit. If this process is killed, there is none:
-for that case it prints the command that restores the ack policy before it changes the policy.
+The cleanup waits for a command in flight, but not for the saga, and later steps are rejected. A failed
+cleanup is retried before the next scenario and on exit. If this process is killed, no cleanup runs, so before
+changing the ack policy it prints the command that restores it.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from quorumlog_cli.ui.sampler import Sampler
 from quorumlog_cli.ui.states import Json
 
 WAIT_TIMEOUT_MS: Final = 1000
-"""Long enough for a slowed node, and short enough to watch it end."""
+"""Long enough for a slowed node, and short enough to watch it expire."""
 RECOVER_HOLD_MS: Final = 5000
 READ_TIMEOUT_S: Final = 15.0
 """Long enough for an election."""
 
 Flags: TypeAlias = dict[str, list[str]]
-"""The flags of `ack set`, by the name of their setting."""
+"""The flags of `ack set`, keyed by setting name."""
 RENEW_INTERVAL_S: Final = 0.5
 LEASE_INTERVALS: Final = 30
 """The lease is counted in intervals, so that it does not run out while this process is suspended."""
@@ -54,7 +54,7 @@ class TemporaryPolicy:
         self._cluster = cluster
         self._original: Flags = {}
         self._changes: list[Flags] = []
-        """Even a command that has failed may have made its change."""
+        """Every attempted change, since even a failed command may have taken effect."""
 
     async def turn_off(self) -> bool:
         """Turn the policy off, and return whether it was on."""
@@ -63,7 +63,7 @@ class TemporaryPolicy:
         return is_on
 
     async def require(self, replicas: int) -> Json:
-        """Wait for so many replicas, and degrade without them. Return the result of the command."""
+        """Require acks from `replicas` replicas, degrading on timeout. Return the command's result."""
         if not self._original:
             self._original = _flags(await self._read())
             line = commands.command_line(self._cluster, _command(self._original))
@@ -84,15 +84,14 @@ class TemporaryPolicy:
         return await commands.run_checked(self._cluster, _command(wanted))
 
     async def restore(self) -> None:
-        """Restore the settings that the user has not changed meanwhile. This may be retried after a
-        failure."""
+        """Restore the settings that the user has not changed since. Safe to retry after a failure."""
         if not self._original:
             return
-        now = _flags(await self._read())
+        current = _flags(await self._read())
         undo = {
             name: flags
             for name, flags in self._original.items()
-            if now[name] != flags and any(now[name] == change[name] for change in self._changes)
+            if current[name] != flags and any(current[name] == change[name] for change in self._changes)
         }
         if undo:
             await commands.run_checked(self._cluster, _command(undo))
@@ -107,7 +106,7 @@ class TemporaryPolicy:
             )
         try:
             async with Client(node.client_url, user=login.user, password=login.password) as client:
-                # After a linearizable read, the node knows every committed change.
+                # After a linearizable read, the node has applied every committed change.
                 await client.range("any", count_only=True, timeout_s=READ_TIMEOUT_S)
                 return (await client.ack_status(client.endpoints[0])).settings
         except ClientError as error:
@@ -142,7 +141,7 @@ class Scenario:
         self._needs_cleanup = False
 
     async def begin(self, scenario_id: str) -> Json:
-        """Begin a scenario, and return whether an ack policy was turned off for it. Raises ClusterError."""
+        """Start a scenario, and return whether an ack policy was turned off for it. Raises ClusterError."""
         self.saga.abandon()
         async with self._lock:
             self._id = None
@@ -161,14 +160,14 @@ class Scenario:
             yield
 
     async def renew(self, scenario_id: str) -> Json:
-        """Renew the lease, and answer when the next renewal is due: a hidden page has no reliable timers."""
+        """Renew the lease, and respond when the next renewal is due: timers are unreliable in hidden tabs."""
         if scenario_id == self._id:
             self._intervals_left = LEASE_INTERVALS
             await asyncio.sleep(RENEW_INTERVAL_S)
         return {"is_running": scenario_id == self._id}
 
     async def end(self, scenario_id: str | None) -> Json:
-        """End the scenario and clean up, unless another has begun since. Raises ClusterError."""
+        """End the scenario and clean up, unless another scenario has started. Raises ClusterError."""
         if scenario_id == self._id:
             self.saga.abandon()
         async with self._lock:
@@ -187,7 +186,7 @@ class Scenario:
                     await self.close()
 
     async def close(self) -> None:
-        """End the scenario, if there is one. A failure is printed."""
+        """End the current scenario, if any. Print errors instead of raising them."""
         try:
             await self.end(self._id)
         except ClusterError as error:

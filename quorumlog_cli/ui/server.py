@@ -20,14 +20,14 @@ from quorumlog_cli.ui.sampler import Sampler
 from quorumlog_cli.ui.scenario import Scenario
 
 PORT_OFFSET: Final = 3
-"""From the first client port. The first node has the three ports before it."""
+"""The offset from the first client port. The first node uses the three ports below."""
 CLOSE_TIMEOUT_S: Final = 1.0
 
 _HTTP: Final = HttpSettings(body_bytes_max=64 * 1024, connections_max=64, headers=(*page.HEADERS.items(),))
 
 
 async def serve(cluster: Cluster, announce: Callable[[str], None]) -> None:
-    """Pass the page's address to `announce`, and serve until a signal ends it. Raises ClusterError."""
+    """Pass the page's address to `announce`, and serve until interrupted. Raises ClusterError."""
     loop, interrupted = asyncio.get_running_loop(), asyncio.Event()
     on_interrupt(interrupted.set)
     sampler, load = Sampler(cluster), Load(cluster)
@@ -60,7 +60,7 @@ async def serve(cluster: Cluster, announce: Callable[[str], None]) -> None:
 
 
 def _listen(port: int) -> socket.socket:
-    """Listen at `port`, or at any other if it is taken, as by a second view of this cluster."""
+    """Listen on `port`, or on any free port if it is taken, for example by a second live view."""
     try:
         return socket.create_server((HOST, port))
     except OSError:
@@ -68,7 +68,7 @@ def _listen(port: int) -> socket.socket:
 
 
 async def _cancel(task: asyncio.Task[None]) -> None:
-    """Cancel a task and wait for it. Raise its error if it has failed."""
+    """Cancel a task and wait for it. Re-raise its exception if it failed."""
     task.cancel()
     with suppress(asyncio.CancelledError):
         await task

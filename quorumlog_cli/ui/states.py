@@ -1,4 +1,4 @@
-"""What one node has reported (quorumlog_server.faults.control), with names in place of member ids."""
+"""Node state reports (see quorumlog_server.faults.control), with names in place of member ids."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from quorumlog_server.faults.client import AskError, PendingRequest
 
 Json: TypeAlias = dict[str, Any]
 Process: TypeAlias = Literal["running", "silent", "paused", "stopped"]
-"""A silent process exists, but does not answer: it is starting, or hangs."""
+"""A silent process exists but does not respond: it is starting or hung."""
 
 ZONE_LABEL: Final = "zone"
 
 
 class LinkFault(NamedTuple):
-    """What is injected into the messages from one node to another."""
+    """A fault injected into the messages from one node to another."""
 
     source: str
     target: str
@@ -30,7 +30,7 @@ class LinkFault(NamedTuple):
 
 
 class Entry(NamedTuple):
-    index: int  # type: ignore[assignment] # shadows tuple.index, which nobody calls
+    index: int  # type: ignore[assignment] # shadows tuple.index, which is never used
     term: int
     text: str
     is_bookkeeping: bool = False
@@ -47,7 +47,7 @@ class RoleChange(NamedTuple):
 
 
 class Replication(NamedTuple):
-    """How far the nodes have a leader's log, as it knows."""
+    """The replication progress of each node, as seen by the leader."""
 
     persisted: Mapping[str, int]
     majority_index: int
@@ -56,12 +56,12 @@ class Replication(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class NodeState:
-    """The last that was seen of a node. It has no role if it has never answered."""
+    """A node's last observed state. `role` is empty if the node has never responded."""
 
     name: str
     process: Process = "running"
     problem: str = ""
-    """Why it is silent."""
+    """The reason the node is silent."""
     zone: str = ""
     is_voter: bool = True
     role: str = ""
@@ -69,7 +69,7 @@ class NodeState:
     leader: str = ""
     first_index: int = 1
     snapshot_index: int = 0
-    """Of the last snapshot that it has installed since it started."""
+    """The index of the last snapshot that the node installed since it started."""
     last_index: int = 0
     stable_index: int = 0
     commit_index: int = 0
@@ -82,7 +82,7 @@ class NodeState:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """One answer of a node."""
+    """A node's response to one poll."""
 
     state: NodeState
     member_id: int = 0
@@ -93,18 +93,18 @@ class Report:
 
 
 def leader_of(states: Iterable[NodeState]) -> NodeState | None:
-    """Return the running leader of the highest term. One that is cut off may not know of its successor."""
+    """Return the running leader with the highest term. A partitioned leader may be unaware of a successor."""
     leaders = [state for state in states if state.role == "leader" and state.process == "running"]
     return max(leaders, key=lambda state: state.term, default=None)
 
 
 async def observe(node: Node, nodes: Sequence[Node], after: int, threads: Executor | None = None) -> Report:
-    """Ask one of the nodes for its state, and for its entries after an index. Raises AskError."""
+    """Query a node for its state, and for its entries after index `after`. Raises AskError."""
 
-    def ask() -> Json:
+    def query() -> Json:
         return PendingRequest(str(node.data_dir), {"op": "observe", "after": after}, TIMEOUT_S).answer()
 
-    answer = await asyncio.get_running_loop().run_in_executor(threads, ask)
+    answer = await asyncio.get_running_loop().run_in_executor(threads, query)
     if not answer.get("ok"):
         raise AskError(str(answer.get("error")))
     return _report(node.name, answer, nodes)
@@ -113,9 +113,12 @@ async def observe(node: Node, nodes: Sequence[Node], after: int, threads: Execut
 def _report(name: str, answer: Json, nodes: Sequence[Node]) -> Report:
     raft = answer["raft"]
     members = {
-        node.name: one for one in raft["members"] for node in nodes if node.peer_url in one["peer_urls"]
+        node.name: member
+        for member in raft["members"]
+        for node in nodes
+        if node.peer_url in member["peer_urls"]
     }
-    names = {member["id"]: each for each, member in members.items()}
+    names = {member["id"]: node_name for node_name, member in members.items()}
     replication = raft["replication"]
     state = NodeState(
         name,
@@ -153,12 +156,12 @@ def _report(name: str, answer: Json, nodes: Sequence[Node]) -> Report:
             for change in raft["role_changes"]
         ],
         {
-            each: {"zone": member["labels"].get(ZONE_LABEL, ""), "is_voter": not member["is_learner"]}
-            for each, member in members.items()
+            node_name: {"zone": member["labels"].get(ZONE_LABEL, ""), "is_voter": not member["is_learner"]}
+            for node_name, member in members.items()
         },
     )
 
 
-def _fault(own: str, peer: str, link: Json) -> LinkFault:
-    source, target = (own, peer) if link["direction"] == "out" else (peer, own)
+def _fault(node: str, peer: str, link: Json) -> LinkFault:
+    source, target = (node, peer) if link["direction"] == "out" else (peer, node)
     return LinkFault(source, target, link["cut"], link["delay_ms"], link["loss_percent"])

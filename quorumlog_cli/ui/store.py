@@ -1,7 +1,7 @@
-"""Put, get and the list of keys, at the one node that the user has chosen.
+"""Puts, gets and lists keys on the node that the user selected.
 
-Each returns an `outcome`, and the `command` that does the same. A write is sent once, so that the page shows
-what that node answered, and not what a retry has made of it.
+Each function returns an `outcome` and the equivalent `command`. Writes are never retried, so that the page
+shows that node's own response.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from quorumlog_cli.ui.write_trace import WriteTrace
 from quorumlog_server.entry_descriptions import KEY_BYTES_MAX
 
 KEYS_MAX: Final = 20
-"""In one list. The node sends their whole values."""
+"""The limit on keys per listing. The node sends their full values."""
 SHOWN_BYTES_MAX: Final = 200
 COMPARISON_TIMEOUT_S: Final = 0.5
 
@@ -37,16 +37,16 @@ async def put(
     """Put a key at one node. The outcome is acknowledged, degraded, unmet, committed (with another error),
     refused or unknown.
 
-    With `isolates`, the node is cut off just before the write is sent: a leader would step down before
-    anybody could do both. Raises ClusterError if that fails.
+    With `isolates`, the node is cut off just before the write is sent: a leader would step down before a
+    user could do both by hand. Raises ClusterError if the isolation fails.
     """
     leader = _running(cluster, states).get(states[node.name].leader)
     description = f"put {abbreviated(key.encode(), KEY_BYTES_MAX)}"
     trace = WriteTrace(leader, cluster.nodes, description) if leader else None
     try:
         async with _client(cluster, node) as client:
-            # Connecting and logging in must not count as replication. And until a node has served one
-            # linearizable request, it asks a majority before each write, which it cannot once cut off.
+            # Connecting and logging in must not count as replication. Also, until a node has served a
+            # linearizable request, it contacts a majority before each write, which fails once it is isolated.
             with suppress(ClientError):
                 await client.range(
                     key, count_only=True, serializable=not isolates, timeout_s=COMPARISON_TIMEOUT_S
@@ -84,38 +84,38 @@ async def get(
     another node had a later version of the key before the read began."""
     flags = ["--consistency=s"] if is_serializable else []
     answer: Json = {"command": _command(cluster, node, ["get", *flags], key)}
-    other = _furthest(cluster, states, node) if is_serializable else None
+    other = _most_up_to_date(cluster, states, node) if is_serializable else None
     newer = None
     if other is not None:
-        with suppress(ClientError):  # then nothing is claimed
+        with suppress(ClientError):  # on failure, the read is not reported as stale
             async with _client(cluster, other) as client:
                 newer = await client.range(key, serializable=True, timeout_s=COMPARISON_TIMEOUT_S)
     try:
         async with _client(cluster, node) as client:
-            found = await client.range(key, serializable=is_serializable)
+            result = await client.range(key, serializable=is_serializable)
     except ClientError as error:
         return answer | _failure(error)
-    answer |= {"outcome": "local" if is_serializable else "current", "found": _first(found)}
+    answer |= {"outcome": "local" if is_serializable else "current", "found": _first(result)}
     if (
         other
         and newer is not None
-        and newer.header.revision > found.header.revision
-        and newer.kvs != found.kvs
+        and newer.header.revision > result.header.revision
+        and newer.kvs != result.kvs
     ):
         answer |= {"outcome": "stale", "newer_at": other.name, "newer": _first(newer)}
     return answer
 
 
 async def keys(cluster: Cluster, node: Node, prefix: str) -> Json:
-    """List the node's own copy, which works without a majority."""
+    """List keys from the node's local copy, which works without a majority."""
     flags = ["--prefix", "--consistency=s", f"--limit={KEYS_MAX}"]
     answer: Json = {"command": _command(cluster, node, ["get", *flags], prefix)}
     try:
         async with _client(cluster, node) as client:
-            found = await client.range(*prefix_range(prefix.encode()), limit=KEYS_MAX, serializable=True)
+            result = await client.range(*prefix_range(prefix.encode()), limit=KEYS_MAX, serializable=True)
     except ClientError as error:
         return answer | _failure(error)
-    return answer | {"outcome": "listed", "keys": [*map(_shown, found.kvs)], "count": found.count}
+    return answer | {"outcome": "listed", "keys": [*map(_shown, result.kvs)], "count": result.count}
 
 
 def _client(cluster: Cluster, node: Node) -> Client:
@@ -127,8 +127,8 @@ def _running(cluster: Cluster, states: Mapping[str, NodeState]) -> dict[str, Nod
     return {node.name: node for node in cluster.nodes if states[node.name].process == "running"}
 
 
-def _furthest(cluster: Cluster, states: Mapping[str, NodeState], besides: Node) -> Node | None:
-    """Return the other node that has applied the most."""
+def _most_up_to_date(cluster: Cluster, states: Mapping[str, NodeState], besides: Node) -> Node | None:
+    """Return the running node with the highest term and applied index, excluding `besides`."""
     others = [node for node in _running(cluster, states).values() if node != besides]
     return max(
         others, key=lambda node: (states[node.name].term, states[node.name].applied_index), default=None
@@ -147,8 +147,8 @@ def _failure(error: ClientError) -> Json:
     }
 
 
-def _first(found: RangeResult) -> Json | None:
-    return _shown(found.kvs[0]) if found.kvs else None
+def _first(result: RangeResult) -> Json | None:
+    return _shown(result.kvs[0]) if result.kvs else None
 
 
 def _shown(kv: KeyValue) -> Json:

@@ -1,8 +1,8 @@
 """Turns samples of the nodes into events, each with the frame that shows the cluster just after it.
 
-Several things may happen between two samples. They are put in the order of cause and effect: faults, then
-the role changes by the times that the nodes recorded, then what became of the logs and the ack policy. The
-frames of the first two have the logs of the earlier sample.
+Several events may occur between two samples. They are ordered by cause and effect: faults, then role changes
+by the nodes' timestamps, then changes to the logs and the ack policy. Frames for faults and role changes show
+the logs from the earlier sample.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from quorumlog_cli.ui import logs
 from quorumlog_cli.ui.states import Json, LinkFault, NodeState, Report, RoleChange, leader_of
 
 EVENTS_MAX: Final = 200
-"""An election of seven nodes makes about twenty. The frame of each takes up to some 100 kB."""
+"""A seven-node election produces about twenty events. Each event's frame takes up to about 100 kB."""
 REPLACED_NAMED_MAX: Final = 3
 _NODE_FIELDS: Final = ("name", "process", "problem", "zone", "is_voter", "role", "term", "leader")
 _LOG_FIELDS: Final = ("first_index", "last_index", "snapshot_index")
 
 
 class Timeline:
-    """The present state of the cluster, and the events that have led to it."""
+    """The current state of the cluster, and the events that led to it."""
 
     def __init__(self) -> None:
         self.states: dict[str, NodeState] = {}
@@ -33,24 +33,24 @@ class Timeline:
         self._frames: deque[Json] = deque(maxlen=EVENTS_MAX)
         self._rows: list[Json] = []
         self._sampled_s = 0.0
-        self._begun_s: float | None = None
+        self._started_s: float | None = None
         self._last_changes: dict[str, RoleChange] = {}
 
     def present(self) -> Json:
         return frame([*self.states.values()], self._rows)
 
     def frame_of(self, event_id: int) -> Json | None:
-        """Return None if the event is not, or no longer, known."""
+        """Return an event's frame, or None if the event is unknown or was dropped."""
         pairs = zip(self.events, self._frames, strict=True)
-        return next((found for event, found in pairs if event["id"] == event_id), None)
+        return next((event_frame for event, event_frame in pairs if event["id"] == event_id), None)
 
     def interrupt(self) -> None:
-        """Record that sampling has stopped. The next sample is compared with nothing."""
-        self._begun_s = None
+        """Record that sampling stopped. The next sample becomes a new baseline."""
+        self._started_s = None
 
     def add(self, states: Mapping[str, NodeState], reports: Sequence[Report], now_s: float) -> None:
-        """Take a sample: the states of all nodes, and the reports that have arrived since the last one."""
-        is_first, policy = self._begun_s is None, policy_of([*self.states.values()])
+        """Add a sample: the states of all nodes, and the reports received since the previous sample."""
+        is_first, policy = self._started_s is None, policy_of([*self.states.values()])
         if not is_first:
             self._add_faults(states)
             self._add_role_changes(change for report in reports for change in report.role_changes)
@@ -60,47 +60,49 @@ class Timeline:
         }
         self._rows = logs.rows([*states.values()], self.tails)
         if is_first:
-            self._begun_s = now_s
-            self._note(now_s, "watching")
+            self._started_s = now_s
+            self._add_event(now_s, "watching")
         elif (new_policy := policy_of([*states.values()])) != policy:
-            self._note(now_s, "policy", policy=new_policy)
+            self._add_event(now_s, "policy", policy=new_policy)
         for name, entries in lost.items():
             if named := entries[:REPLACED_NAMED_MAX]:
                 rows = logs.rows([*states.values()], self.tails, pinned=[entry.index for entry in named])
                 texts = [entry.text for entry in named]
-                self._note(now_s, "replaced", rows, node=name, count=len(entries), texts=texts)
+                self._add_event(now_s, "replaced", rows, node=name, count=len(entries), texts=texts)
         for name in () if is_first else sorted(before.keys() & states.keys()):
             self._add_compaction(before[name], states[name])
 
     def _add_compaction(self, old: NodeState, new: NodeState) -> None:
-        """Note why a log begins later than it did. While a snapshot is being installed, the log already
-        begins after entries that are not applied."""
+        """Record a snapshot or compaction that advanced a log's first index. While a snapshot is being
+        installed, the log already starts after entries that are not yet applied."""
         dropped, was_seen = new.first_index - 1, old.last_index > 0
         if new.snapshot_index > old.snapshot_index:
-            self._note(self._sampled_s, "snapshot", node=new.name, index=new.snapshot_index)
+            self._add_event(self._sampled_s, "snapshot", node=new.name, index=new.snapshot_index)
         elif was_seen and max(old.first_index - 1, new.snapshot_index) < dropped <= new.applied_index:
-            self._note(self._sampled_s, "compacted", node=new.name, index=dropped)
+            self._add_event(self._sampled_s, "compacted", node=new.name, index=dropped)
 
     def _add_faults(self, states: Mapping[str, NodeState]) -> None:
-        """Nobody records when a fault began. It gets the time of the last sample without it."""
+        """Record fault changes. Faults have no timestamps, so they get the time of the previous sample."""
         faults = link_faults(self.states.values())
         for name in sorted(self.states.keys() & states.keys()):
             old, new = self.states[name], states[name]
             if new.process != old.process:
                 role = "" if old.process == "stopped" else old.role
                 self.states[name] = replace(old, process=new.process, role=role, faults=new.faults)
-                self._note(self._sampled_s, "process", node=name, process=new.process)
+                self._add_event(self._sampled_s, "process", node=name, process=new.process)
         for name in self.states.keys() & states.keys():
             self.states[name] = replace(self.states[name], faults=states[name].faults)
         if (new_faults := link_faults(self.states.values())) != faults:
             groups = sides([*self.states.values()])
-            self._note(self._sampled_s, "network", sides=groups, faults=[f._asdict() for f in new_faults])
+            self._add_event(
+                self._sampled_s, "network", sides=groups, faults=[f._asdict() for f in new_faults]
+            )
 
     def _add_role_changes(self, changes: Iterable[RoleChange]) -> None:
-        assert self._begun_s is not None
+        assert self._started_s is not None
         for change in sorted(changes, key=lambda change: change.unix_s):
             last, old = self._last_changes.get(change.node), self.states.get(change.node)
-            if old is None or change.unix_s <= max(self._begun_s, last.unix_s if last else 0):
+            if old is None or change.unix_s <= max(self._started_s, last.unix_s if last else 0):
                 continue  # a node repeats its recent changes in every report
             self._last_changes[change.node] = change
             new = replace(old, role=change.role, term=change.term, leader=change.leader, replication=None)
@@ -108,16 +110,16 @@ class Timeline:
             fields = change._asdict()
             if not 0 < old.term < change.term:  # a node reports its vote for as long as the term lasts
                 fields["voted_for"] = ""
-            self._note(fields.pop("unix_s"), "role", was_leader=old.role == "leader", **fields)
+            self._add_event(fields.pop("unix_s"), "role", was_leader=old.role == "leader", **fields)
 
-    def _note(self, unix_s: float, kind: str, rows: list[Json] | None = None, **fields: Any) -> None:
+    def _add_event(self, unix_s: float, kind: str, rows: list[Json] | None = None, **fields: Any) -> None:
         event_id = self.events[-1]["id"] + 1 if self.events else 1
         self.events.append({"id": event_id, "unix_s": unix_s, "kind": kind, **fields})
         self._frames.append(frame([*self.states.values()], rows or self._rows))
 
 
 def frame(states: Sequence[NodeState], rows: Sequence[Json]) -> Json:
-    """Return everything that the page draws of one moment, as JSON."""
+    """Return everything that the page draws for one point in time, as JSON."""
     leader = leader_of(states)
     replication = leader.replication if leader else None
     return {
@@ -133,7 +135,7 @@ def frame(states: Sequence[NodeState], rows: Sequence[Json]) -> Json:
 
 
 def policy_of(states: Sequence[NodeState]) -> Json | None:
-    """Return the ack policy as the best-informed node knows it; None if it is off."""
+    """Return the ack policy according to the most up-to-date node, or None if it is off."""
     best = max(states, key=lambda state: (state.commit_index, state.role == "leader"), default=None)
     if best is None or best.policy is None:
         return None
@@ -144,22 +146,22 @@ def policy_of(states: Sequence[NodeState]) -> Json | None:
 
 
 def link_faults(states: Iterable[NodeState]) -> list[LinkFault]:
-    """Return one fault for each faulty direction of a link. Both of its ends may inject one."""
-    found: dict[tuple[str, str], LinkFault] = {}
+    """Return one fault for each faulty direction of a link. Faults from both ends are merged."""
+    merged: dict[tuple[str, str], LinkFault] = {}
     for fault in (fault for state in states for fault in state.faults):
-        other = found.get(fault[:2], LinkFault(*fault[:2]))
-        found[fault[:2]] = fault._replace(
+        other = merged.get(fault[:2], LinkFault(*fault[:2]))
+        merged[fault[:2]] = fault._replace(
             is_cut=fault.is_cut or other.is_cut,
             delay_ms=fault.delay_ms + other.delay_ms,
             loss_percent=fault.loss_percent + other.loss_percent * (1 - fault.loss_percent / 100),
         )
-    return sorted(found.values())
+    return sorted(merged.values())
 
 
 def sides(states: Sequence[NodeState]) -> list[list[str]]:
     """Return the groups of nodes that are connected by links which work in both directions.
 
-    A stopped node has forgotten its faults, so it connects nobody: it joins a side that has not cut it off.
+    A stopped node has lost its faults, so it cannot bridge groups: it joins a side that has not cut it off.
     """
     cut = {frozenset(fault[:2]) for fault in link_faults(states) if fault.is_cut}
     groups: list[list[str]] = []

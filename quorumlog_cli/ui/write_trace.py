@@ -1,7 +1,7 @@
-"""Finds out when each node had a write, by polling the leader while the write is in flight.
+"""Measures when each node stored a write, by polling the leader while the write is in flight.
 
-The times count from when the write was sent, and are upper bounds: something has happened by the time that
-it is seen. Nothing is reported of a write whose entry cannot be told from those of other clients.
+Times are relative to when the write was sent. They are upper bounds, since each event is observed after it
+happens. Nothing is reported for a write whose entry is indistinguishable from another client's.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from quorumlog_server.faults.client import AskError
 
 INTERVAL_S_MIN: Final = 0.002
 INTERVAL_SHARE: Final = 0.05
-"""Of the time since the write was sent. So a write that takes five seconds needs about 120 samples."""
+"""The poll interval as a fraction of the time elapsed. A five-second write needs about 120 samples."""
 LEADER_LAG_S_MAX: Final = 2.0
-"""How long to go on after the acknowledgement: a follower may know of a commit before the leader does."""
+"""How long to keep polling after the acknowledgement: a follower may see a commit before the leader does."""
 
 
 class WriteTrace:
@@ -32,16 +32,16 @@ class WriteTrace:
         self._nodes = nodes
         self._description = description
         self._after = sys.maxsize
-        self._begun_s = 0.0
+        self._start_s = 0.0
         self._entries: set[Entry] = set()
         self._samples: list[tuple[float, int, Replication]] = []
-        """Each with its time, and the leader's term."""
+        """Tuples of elapsed time, the leader's term, and replication progress."""
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Trace the write that the body makes."""
         await self._sample()
-        self._begun_s = time.monotonic()
+        self._start_s = time.monotonic()
         polling = asyncio.create_task(self._poll())
         try:
             yield
@@ -55,22 +55,22 @@ class WriteTrace:
         end_s = time.monotonic() + LEADER_LAG_S_MAX
         await self._sample()
         while time.monotonic() < end_s:
-            if (found := self.result()) is None or found["majority_ms"] is not None:
+            if (trace := self.result()) is None or trace["majority_ms"] is not None:
                 return
             await asyncio.sleep(INTERVAL_S_MIN)
 
     async def _poll(self) -> None:
         while True:
-            await asyncio.sleep(max(INTERVAL_S_MIN, (time.monotonic() - self._begun_s) * INTERVAL_SHARE))
+            await asyncio.sleep(max(INTERVAL_S_MIN, (time.monotonic() - self._start_s) * INTERVAL_SHARE))
             await self._sample()
 
     async def _sample(self) -> None:
-        with suppress(AskError):  # then the answer of the write is all that is known
+        with suppress(AskError):  # on failure, only the write's own response is shown
             report = await observe(self._leader, self._nodes, self._after)
             self._after = report.state.last_index
             self._entries.update(entry for entry in report.entries if entry.text == self._description)
             if (replication := report.state.replication) is not None:
-                self._samples.append((time.monotonic() - self._begun_s, report.state.term, replication))
+                self._samples.append((time.monotonic() - self._start_s, report.state.term, replication))
 
     def result(self) -> Json | None:
         if len(self._entries) != 1:

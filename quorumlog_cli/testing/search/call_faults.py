@@ -1,7 +1,7 @@
 """The faults at a call to a participant: "lost response", "late action", "lost action" and "slow call".
 
-The caller gets the error that a gateway would send. Whatever follows is its own doing: the search forges no
-call, and rolls no transaction back (ADR 0052).
+The caller gets the error that a gateway would send, and decides what happens next: the search never forges a
+call or rolls back a transaction (ADR 0052).
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ _INJECTED: Final = b"injected by the search for faults"
 class CallFault(Fault):
     """Makes the test's checks wait for the consequences of a failed call, but not beyond `limit_s`.
 
-    Those are over when the service has answered another call of that branch, and the transaction has then
-    made no call for `GRACE_S`.
+    The wait ends once the service has answered another call for that branch, and the transaction has then
+    made no calls for `GRACE_S`.
     """
 
     def __init__(self, call: Call, timeline: Timeline, limit_s: float) -> None:
@@ -76,8 +76,8 @@ class CallFault(Fault):
         self._is_followed_up, self.omission = True, None
         return await forward()
 
-    def _error(self, what: str, status: HTTPStatus) -> Reply:
-        self._timeline.note(f"{what}, and the caller gets HTTP status {status}")
+    def _error(self, description: str, status: HTTPStatus) -> Reply:
+        self._timeline.note(f"{description}, and the caller gets HTTP status {status}")
         return Reply(status, _INJECTED)
 
 
@@ -115,7 +115,7 @@ class LostAction(CallFault):
 
 
 class LateAction(LostAction):
-    """The action arrives before the reply to its compensation leaves, and so before its transaction ends."""
+    """Delivers the action just before its compensation's reply is sent, before the transaction can end."""
 
     _held: Forward | None = None
 
@@ -133,7 +133,7 @@ class LateAction(LostAction):
 
 
 class SlowCall(CallFault):
-    """The call arrives together with its retry. So the two overlap, and other calls have overtaken both."""
+    """Delivers the call together with its retry, so that the two overlap after other calls overtook them."""
 
     _held: Forward | None = None
 
@@ -149,7 +149,7 @@ class SlowCall(CallFault):
             self._timeline.note(f"the held {self._call} arrives together with its retry")
             attempts, self._held = [self._held, forward], None
         *_, reply = await asyncio.gather(*(attempt() for attempt in attempts))
-        # A service may turn away a duplicate while it is busy with the first. Then another retry follows.
+        # A service may reject a duplicate while it is handling the original. Another retry then follows.
         if verdict(reply.status, reply.body.decode(errors="replace")) in ("SUCCESS", "FAILURE"):
             self._is_followed_up, self.omission = True, None
             self.delay_s = time.monotonic() - self._held_at_s
@@ -159,8 +159,8 @@ class SlowCall(CallFault):
 class CallsInOrder(CallFault):
     """The control run of a slow call: the same delay, but nothing overtakes or overlaps the call.
 
-    The call is lost, and its retry arrives `GRACE_S` later than the slow call had its result. The other calls
-    follow it, one at a time. A test that fails even so has only waited too briefly.
+    The call is lost, and its retry arrives `GRACE_S` later than the slow call got its result. The other calls
+    follow one at a time. A test that still fails simply does not wait long enough.
     """
 
     def __init__(self, call: Call, timeline: Timeline, limit_s: float, delay_s: float) -> None:

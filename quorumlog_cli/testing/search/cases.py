@@ -1,4 +1,4 @@
-"""The kinds of faults, and the cases that follow from the requests of the first run."""
+"""The kinds of faults, and the cases derived from the first run's requests."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ Kind: TypeAlias = Literal[
 Source: TypeAlias = Literal["request", "renewal", "watch event", "call"]
 
 KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
-"""In the order of each turn of the search. The first four take no time, and a partition takes the most."""
+"""All kinds, in search order. The first four are instantaneous, and a partition is the slowest."""
 DEFAULT_KINDS: Final[tuple[Kind, ...]] = ("lost response", "lost request", "late request", "isolated leader")
-"""The others cause errors that a correct program may pass on, so a test must ask for them."""
+"""The default kinds. The others are opt-in: they cause errors that a correct program may propagate."""
 ACTION_KINDS: Final[tuple[Kind, ...]] = ("late action", "lost action")
 CALL_KINDS: Final[tuple[Kind, ...]] = (*ACTION_KINDS, "slow call")
-"""A test asks for these by using `participant_url`."""
+"""The kinds that a test enables by using `participant_url`."""
 KINDS_BY_NAME: Final = {kind.replace(" ", "-"): kind for kind in KINDS if kind != "partition"}
-"""What the marker's `faults` selects from. Partitions have an argument of their own."""
+"""The valid names for the marker's `faults` argument. Partitions have a separate argument."""
 
 _SOURCES: Final[dict[Kind, tuple[Source, ...]]] = {
     "lost response": ("request", "call"),
@@ -56,8 +56,8 @@ GRACE_S: Final = 1.0
 """How long a fault lasts after the election or the expiry that it causes, so that other clients can act."""
 
 ATTACHED: Final = b"attached"
-"""Serves as the key of a renewal, to number leases in the order in which they got their first keys. That puts
-the holder of a lock first, whereas chance decides whether it renews before those that wait."""
+"""A pseudo-key for renewals, which numbers leases in the order in which they got their first keys. This
+puts a lock's holder first, whereas the order of the holder's and waiters' renewals is random."""
 
 TTL_TOO_LONG: Final = "the leases would take over half of timeout_s to expire"
 LEASES_HIDDEN: Final = "authentication hides the leases"
@@ -70,13 +70,13 @@ class Event(NamedTuple):
 
     request: Request
     numbers: Mapping[bytes, int]
-    """By key: it is the first, second or a later request with its operation and that key. b"" is any key."""
+    """The request's ordinal among those with the same operation and key, for each key. b"" means any key."""
     lease_ttl_s: int | None = 0
-    """In a run without faults: how long the leases of its client would take to expire. None if the search
-    is not allowed to see them."""
+    """The time that the client's leases would take to expire, measured in a run without faults. None if the
+    search is not authorized to see them."""
     source: Source = "request"
     step: Step = Step()
-    """Of a call, once its run has ended. A workflow may record a step only after its call."""
+    """A call's step, filled in when the run ends, since a workflow may record a step only after its call."""
 
     def suits(self, kind: Kind) -> bool:
         if kind == "abandoned write" and not self.request.written_keys:
@@ -87,7 +87,7 @@ class Event(NamedTuple):
 
 
 class Case(NamedTuple):
-    """A fault at the request with this number, among those with this operation and key."""
+    """A fault at the `number`th request with this operation and key."""
 
     operation: str
     key: bytes
@@ -128,12 +128,12 @@ class Case(NamedTuple):
 
 
 def is_searched(request: Request) -> bool:
-    """Return False for what a client sends in the background: how often depends on time, not on the test."""
+    """Return False for a client's background requests, whose number depends on timing, not on the test."""
     return not (request.is_probe or request.controls_watch or request.operation == "lease_keep_alive")
 
 
 def why_no_case(kind: Kind) -> str:
-    """Return what a run lacks if none of its events suits this kind."""
+    """Return the reason why no event of a run suits this kind."""
     match _SOURCES.get(kind):
         case ("watch event",):
             return "no watch had an event"
@@ -145,7 +145,7 @@ def why_no_case(kind: Kind) -> str:
 
 
 def keys_of(request: Request) -> list[bytes]:
-    """Return the keys by which a case can name a request. For `OTHER`, its path serves as one."""
+    """Return the keys by which a case can identify a request. For `OTHER`, the path serves as the key."""
     if isinstance(request, Call):
         step = f"{request.branch_id}/{request.op}"
         return [b"", f"{step}{request.path}".encode(), step.encode()]
@@ -162,9 +162,9 @@ def cases_at(
     kinds: Collection[Kind] = DEFAULT_KINDS,
     zones: Sequence[str] = (),
 ) -> Iterator[tuple[Case, str | None]]:
-    """Yield each fault at each event, with the reason why it must be left out, or else with None.
+    """Yield each fault at each event, with the reason for skipping it, or None.
 
-    `again` are the events of another run. A case names only a key that both have, and so no random one.
+    `again` holds another run's events. Cases use only keys that occur in both runs, never random ones.
     """
     recurring = {(event.request.operation, key) for event in again for key in event.numbers}
     for kind in kinds:
@@ -189,7 +189,7 @@ def cases_at(
 
 
 def _sides(size: int, zones: Sequence[str]) -> list[tuple[str, ...]]:
-    """Return each node and each zone, but only one of those that split the cluster in the same way."""
+    """Return each node and each zone as a side, omitting sides that split the cluster identically."""
     names = [f"n{number + 1}" for number in range(size)]
     groups: list[tuple[str, ...]] = [(name,) for name in names]
     if len(set(zones)) > 1:

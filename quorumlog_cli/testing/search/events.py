@@ -1,10 +1,10 @@
-"""Numbers the traffic of a run at which faults can be injected, and notes what `without_faults` hides.
+"""Numbers a run's fault injection points, and records the traffic that `without_faults` hides.
 
-How often a client renews a lease or probes a node depends on time, not on the test. So only the first renewal
-of each lease counts, and no probe does.
+How often a client renews a lease or probes a node depends on timing, not on the test, so only the first
+renewal of each lease is counted, and probes never are.
 
 `without_faults` hides all requests, but only the events of watches that were opened within it. An event
-follows its write at an unknown time, so otherwise chance would decide whether it gets a case.
+follows its write at an unknown time, so whether it gets a case would otherwise be random.
 For the same reason, it hides no call of a transaction that began outside it.
 """
 
@@ -20,7 +20,7 @@ from quorumlog_cli.testing.responses import Response
 from quorumlog_cli.testing.search.cases import ATTACHED, Event, Source, is_searched, keys_of
 
 EVENTS_MAX: Final = 10_000
-"""No budget reaches further, and each event keeps its request in memory."""
+"""No budget allows more events, and each event keeps its request in memory."""
 
 
 class Hidden(NamedTuple):
@@ -28,20 +28,20 @@ class Hidden(NamedTuple):
 
     request: Request
     may_be_application: bool
-    """Whether it is a write after the test's setup, which the block is not known to have made itself."""
+    """Whether this is a write after the test's setup that is not known to come from the block itself."""
 
 
 class Events:
     def __init__(self) -> None:
         self.noted: list[Event] = []
         self.pauses = 0
-        """How many blocks of `without_faults` are open."""
+        """The number of open `without_faults` blocks."""
         self._hidden: list[Hidden] = []
         self._hidden_renewals: dict[frozenset[int], Hidden] = {}
         self._hidden_watches: WeakSet[Sent] = WeakSet()
         self._renewed: set[int] = set()
         self._attached_at: dict[int, int] = {}
-        """By lease: the revision at which it got its first key."""
+        """The revision at which each lease got its first key."""
         self._searched_gids: set[str] = set()
         self._counts: Counter[tuple[Source, str, bytes]] = Counter()
 
@@ -56,7 +56,7 @@ class Events:
             self._hidden_watches.clear()
 
     def at_request(self, sent: Sent, *, is_own: bool) -> Event | None:
-        """Count a request if it gets cases. `is_own`: a block of `without_faults` has made it itself."""
+        """Count a request if it gets cases. `is_own` is true if a `without_faults` block itself sent it."""
         request = sent.request
         if request.operation == "lease_keep_alive":
             return self._at_renewal(request)
@@ -72,7 +72,7 @@ class Events:
         return None
 
     def at_response(self, response: Response) -> None:
-        """Note the leases to which its request has attached keys."""
+        """Record the leases to which the response's request attached keys."""
         request = response.request
         if response.revision and (response.written_keys or request.operation in ("lock", "campaign")):
             for lease in request.leases:

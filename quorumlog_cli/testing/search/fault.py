@@ -13,18 +13,18 @@ class Fault(ABC):
     """A fault in progress. It sees the traffic of all clients and services, as an `Interceptor` does."""
 
     remark: str | None = None
-    """For the summary: why the fault has had less effect than its name suggests."""
+    """A note for the summary, if the fault had less effect than its name suggests."""
     omission: str | None = None
-    """Why a test that passes has not withstood the fault."""
+    """The reason, if any, why a passing run does not show that the test withstands the fault."""
     delay_s = 0.0
-    """Of a slow call: how much later its caller got a result. 0 if it got none."""
+    """For a slow call, the delay until its caller got a result, or 0 if it got none."""
 
     @abstractmethod
     async def run(self) -> None:
-        """Return when the fault is over. This is cancelled if the test function ends first."""
+        """Run until the fault ends. This is cancelled if the test function returns first."""
 
     def begin_checks(self) -> None:
-        """Record that the test waits for the end of the fault, to enter `without_faults`."""
+        """Record that the test is waiting for the fault to end, in order to enter `without_faults`."""
         return
 
     async def before_request(self, exchange: Exchange) -> None:

@@ -1,4 +1,4 @@
-"""Follows the traffic of one run, and injects its fault. It runs on the cluster's event loop."""
+"""Monitors the traffic of one run, and injects its fault. It runs on the cluster's event loop."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ from quorumlog_cli.testing.search.timeline import Timeline
 from quorumlog_cli.testing.search.transactions import Transactions
 
 SCRATCH_KEY: Final = "~quorumlog-search"
-"""The store can compact an event only once it has a later revision. Putting and deleting this makes one."""
+"""A key that is put and deleted to advance the revision: only events before the latest can be compacted."""
 
 _READS: Final = ("/Status", "/status", "/MemberList", "/member/list")
-"""How the paths end with which etcd's clients discover a cluster."""
+"""The path suffixes of the requests that etcd clients use for discovery."""
 
 
 class Injector(Interceptor):
@@ -44,8 +44,7 @@ class Injector(Interceptor):
         options: Options,
         stalls_s: Sequence[float],
     ) -> None:
-        """Prepare one run. `store` bypasses the client links. `stalls_s` are event loop stalls to
-        reproduce."""
+        """Prepare one run. `store` bypasses the client links. `stalls_s` lists loop stalls to reproduce."""
         self.cluster = cluster
         self._store = store
         self._case = case
@@ -54,37 +53,37 @@ class Injector(Interceptor):
         self._partition_s = min(options.partition_s, self._limit_s)
         self._planned_stalls_s = iter(stalls_s)
         self.stalls_s: list[float] = []
-        """For each `with without_faults()` on an event loop: how long it waited for the fault."""
+        """The time that each `with without_faults()` on an event loop waited for the fault."""
         self.events = Events()
         self.transactions = Transactions()
         self.plain_requests = 0
-        """How many requests to services got no case because they belong to no transaction."""
+        """The number of requests to services that got no case because they belong to no transaction."""
         self.injected_at: Event | None = None
         self.omission: str | None = None
-        """Why the fault could not be injected."""
+        """The reason why the fault could not be injected."""
         self.fault: Fault | None = None
         self.has_lasting_effects = False
         """Whether emptying the store would not be enough for another run."""
         self.is_armed = False
-        """Whether the test function is running. Its fixtures meet no faults."""
+        """Whether the test function is running. No faults are injected into its fixtures."""
         nodes = cluster._members()
         self._coordinator_ports = {node.coordinator_port for node in nodes}
         self._timeline = Timeline(
             {port: node.name for node in nodes for port in (node.client_port, node.coordinator_port)}
         )
         self._first_revision = max(cluster._recorder.start_revision, 1) + 1
-        """Of this run's changes that the store has not compacted."""
+        """The first uncompacted revision of this run."""
         self._named_leases: WeakKeyDictionary[Conversation, set[int]] = WeakKeyDictionary()
         self._has_granted_lease = False
         self._renewed_s: dict[int, float] = {}
         self._unanswerable: dict[Exchange, Event] = {}
         self._lasting: asyncio.Task[None] | None = None
-        """Ends a fault that lasts for some time."""
+        """The task that runs a long-lasting fault."""
         self._lease_lookup = asyncio.Lock()
         """Held while a late request or an expired lease looks up the leases that it will let expire."""
 
     async def end(self) -> None:
-        """Cut the fault short, and add its step to each call."""
+        """End the fault early, and attach each call's step to its event."""
         self.is_armed = False
         for index, event in enumerate(self.events.noted):
             if isinstance(event.request, Call):
@@ -99,7 +98,7 @@ class Injector(Interceptor):
                 await control.wait_until_caught_up(self.cluster._members())
 
     async def timeline(self) -> list[str]:
-        """Return what has happened so far. The store's changes are missing if they cannot be read."""
+        """Return the timeline so far. The store's changes are omitted if they cannot be read."""
         changes = None
         with suppress(ClientError, TimeoutError):
             revisions = range(self._first_revision, self._first_revision + EVENTS_MAX)
@@ -110,16 +109,16 @@ class Injector(Interceptor):
         if blocks_loop:
             await asyncio.sleep(next(self._planned_stalls_s, 0))
         else:
-            # A fault is skipped if `without_faults` is open when its lookup ends, so let it begin first.
+            # A fault is skipped if `without_faults` is open when its lookup ends, so let it start first.
             # A blocked event loop does not wait for that, since its healthy clients would lose their leases.
             async with self._lease_lookup:
                 pass
-        began_s, waited_s = time.monotonic(), 0.0
+        start_s, waited_s = time.monotonic(), 0.0
         if self.fault is not None:
             self.fault.begin_checks()
         if self._lasting is not None and not self._lasting.done():
             await asyncio.wait([self._lasting])
-            waited_s = round(time.monotonic() - began_s, 1)
+            waited_s = round(time.monotonic() - start_s, 1)
         if blocks_loop:
             self.stalls_s.append(waited_s)
         self.events.pauses += 1
@@ -185,7 +184,7 @@ class Injector(Interceptor):
         return await (forward() if self.fault is None else self.fault.call(call, forward))
 
     async def _leases(self, event: Event, exchange: Exchange) -> list[LeaseStatus] | None:
-        """Return the leases that would expire if this request were held. None if access is refused."""
+        """Return the leases that would expire if this request were held. None if access is denied."""
         if event.source == "request":
             return await leases_of_client(self._store, self._named_leases[exchange.conversation])
         leases = await leases_of_client(self._store, event.request.leases)
@@ -267,7 +266,7 @@ class Injector(Interceptor):
         return self._lasting
 
     async def _compact(self) -> None:
-        """Compact all events so far, at whichever node the watch resumes."""
+        """Compact all events so far on every node, since the watch may resume at any of them."""
         self.has_lasting_effects = True
         try:
             await self._store.put(SCRATCH_KEY)

@@ -1,16 +1,16 @@
 """The fault "late request": a request is held until the leases of its client have expired.
 
-Which leases are the client's? Those that were named on its gRPC connection. Other connections do not tell one
-client from another, so there, and if none was named, all leases count.
+A client's leases are those that were named on its gRPC connection. If none was named, or the connection is
+not gRPC and so does not identify a client, all leases count.
 
-They expire one after the other, because their renewals are held too. The lease of the oldest key comes first.
-That is the holder of a lock, so the next in line keeps its own lease long enough to take over.
+The leases expire one by one, because their renewals are held too. The lease with the oldest key expires
+first. It belongs to the lock's holder, so the next waiter keeps its own lease long enough to take over.
 
-Once one has expired, the request arrives at the worst moment: just after another write to one of its keys.
-If there is none, it arrives `GRACE_S` after the last expiry.
+After an expiry, the request arrives at the worst moment: just after another write to one of its keys. If
+there is no such write, it arrives `GRACE_S` after the last expiry.
 
-The fault "expired lease" does the same to a renewal, and lets only that lease expire. The store may take a
-second longer than the TTL, by chance, which would hide a bug. So the fault ends it when its TTL is over.
+The fault "expired lease" does the same to a renewal, and lets only that lease expire. The store may randomly
+overrun the TTL by a second, which would hide a bug, so the fault revokes the lease once its TTL elapses.
 """
 
 from __future__ import annotations
@@ -33,24 +33,24 @@ GRACE_STEPS = 10
 """`GRACE_S` is split into this many sleeps. A write after each one waits out any stall of the cluster."""
 
 _NO_CHANGE = Txn().when(Compare("VERSION", "any", "=", 0)).then(Delete("any"))
-"""Goes through the log like any write, but deletes its key only if that does not exist."""
+"""A no-op that goes through the log like any write: it deletes its key only if the key does not exist."""
 
 
 async def leases_of_client(store: Client, named: Collection[int]) -> list[LeaseStatus] | None:
-    """Return the client's leases, in the order in which they are to expire. None if access is refused."""
+    """Return the client's leases, in the order in which they are to expire. None if access is denied."""
 
     async def first_revision(lease: LeaseStatus) -> float:
-        found = [await store.get(key) for key in lease.keys[:1]]
-        return min((kv.create_revision for kv in found if kv), default=math.inf)
+        kvs = [await store.get(key) for key in lease.keys[:1]]
+        return min((kv.create_revision for kv in kvs if kv), default=math.inf)
 
     try:
         alive = await store.lease_list()
-        own = [each for each in alive if each in named] or alive
-        leases = [lease for each in own if (lease := await store.lease_status(each, keys=True))]
+        lease_ids = [lease_id for lease_id in alive if lease_id in named] or alive
+        leases = [lease for lease_id in lease_ids if (lease := await store.lease_status(lease_id, keys=True))]
         revisions = {lease.id: await first_revision(lease) for lease in leases}
     except RequestRefused:
         return None
-    except ClientError:  # the test has a fault of its own
+    except ClientError:  # the test injected a fault of its own
         return []
     return sorted(leases, key=lambda lease: revisions[lease.id])
 
@@ -91,13 +91,13 @@ class LateRequest(Fault):
             self._renewals.append(exchange)
 
     async def after_message(self, response: Response) -> None:
-        own, other = self._exchange.request.written_keys, response.request.written_keys
-        is_overtaken = self._is_held and any(a.overlaps(b) for a in own for b in other)
+        held_keys, other_keys = self._exchange.request.written_keys, response.request.written_keys
+        is_overtaken = self._is_held and any(a.overlaps(b) for a in held_keys for b in other_keys)
         if is_overtaken and not await self._exists(self._leases[0]):
             await self._deliver()
 
     async def _let_others_write(self) -> None:
-        """Wait for `GRACE_S` at most. The time in which the cluster's writes stall does not count."""
+        """Wait for at most `GRACE_S`, not counting time during which the cluster's writes stall."""
         for _ in range(GRACE_STEPS):
             if not self._is_held:
                 return
@@ -137,7 +137,7 @@ class ExpiredLease(LateRequest):
         timeline: Timeline,
         renewed_s: Mapping[int, float],
     ) -> None:
-        """Hold a renewal. `renewed_s` has the time of the latest grant or renewal of each lease."""
+        """Hold a renewal. `renewed_s` maps each lease to the time of its last grant or renewal."""
         super().__init__(store, exchange, [lease], timeline)
         self._ttl_s = lease.ttl_s
         self._renewed_s = renewed_s
@@ -158,6 +158,6 @@ class ExpiredLease(LateRequest):
 
     async def _has_expired(self) -> bool:
         if time.monotonic() > self._renewed_s.get(self._expiring, math.inf) + self._ttl_s:
-            with suppress(ClientError):  # it is gone, or access is refused, and it expires by itself
+            with suppress(ClientError):  # already gone, or access is denied and it expires naturally
                 await self._store.lease_revoke(self._expiring)
         return await super()._has_expired()

@@ -14,7 +14,7 @@ from quorumlog_cli.testing.search.timeline import Timeline
 
 
 class NetworkFault(Fault):
-    """A fault that cuts links. Cutting and healing briefly block the loop: a thread could outlast the
+    """A fault that cuts links. Cutting and healing briefly block the loop, since a thread could outlive the
     test."""
 
     def __init__(self, cluster: LocalCluster, timeline: Timeline) -> None:
@@ -36,7 +36,7 @@ class NetworkFault(Fault):
 
     @abstractmethod
     async def _cut_and_wait(self) -> None:
-        """Cut the links, set `has_begun`, and return when they are to heal."""
+        """Cut the links, set `has_begun`, and return when it is time to heal them."""
 
 
 class IsolatedLeader(NetworkFault):

@@ -33,9 +33,9 @@ from quorumlog_cli.testing.warnings import FaultNotInjected
 Reports: TypeAlias = list[pytest.TestReport]
 
 INTERRUPT_INTERVAL_S: Final = 2.0
-"""A test that was interrupted may block again while it unwinds, as in the `with` block of a thread pool."""
+"""The interval between interrupts: a test may block again while unwinding, as in a thread pool's `with`."""
 _INTERRUPT: Final = signal.SIGVTALRM
-"""Not SIGALRM, which pytest-timeout uses."""
+"""The interrupt signal. SIGALRM is taken by pytest-timeout."""
 
 _HINT: Final = (
     "If the test's own setup or check met the fault, put it in a fixture or in "
@@ -59,7 +59,7 @@ _NOT_REPEATABLE: Final = (
 
 class SharedCluster:
     store: Client
-    """For the search itself, on the cluster's event loop. It bypasses the client links."""
+    """The search's own client, which runs on the cluster's event loop and bypasses the client links."""
 
     def __init__(self, user: str, password: str) -> None:
         self._user, self._password = user, password
@@ -69,7 +69,7 @@ class SharedCluster:
     def take(self, start: Callable[[], AbstractContextManager[LocalCluster]]) -> LocalCluster:
         """Return a cluster with an empty store and no faults. Call `start` if a new one is needed.
 
-        Its first node leads, so that a case meets the same leader whenever it is run.
+        The first node is made leader, so that a case always runs against the same leader.
         """
         if self._cluster is not None:
             try:
@@ -91,7 +91,7 @@ class SharedCluster:
 
 @dataclass
 class _Progress:
-    """What is known of the run in progress."""
+    """The state of the current run."""
 
     case: Case | None = None
     stalls_s: Sequence[float] = ()
@@ -105,8 +105,7 @@ class PytestRuns:
     """The runs of one test. The plugin calls `cluster`, `calling` and `note` during each."""
 
     def __init__(self, item: pytest.Item, options: Options, timer: Any) -> None:
-        """Prepare the runs. `timer` has pytest-timeout's settings, if that limits the test with its
-        fixtures."""
+        """Prepare the runs. `timer` holds pytest-timeout's settings, if its limit includes fixtures."""
         self._timer = timer
         self._item = item
         self._options = options
@@ -120,8 +119,8 @@ class PytestRuns:
         return not self._is_first or self._current.case is not None
 
     def search(self, only: Case | None, nextitem: pytest.Item | None) -> Reports:
-        """Make all runs, and return the reports that stand for them."""
-        began_s = time.monotonic()
+        """Perform all runs, and return one set of reports that represents them."""
+        start_s = time.monotonic()
         search = Search(self._options, self._run)
         keeps_going = self._item.config.getoption("quorumlog_keep_going")
         with closing(self._nodes):
@@ -137,8 +136,8 @@ class PytestRuns:
         else:
             lines = []
         main = next((report for report in reports if not report.passed), None) or reports[1]
-        main.duration = time.monotonic() - began_s
-        vars(main)["quorumlog_search"] = lines  # xdist sends along the attributes of a report
+        main.duration = time.monotonic() - start_s
+        vars(main)["quorumlog_search"] = lines  # xdist forwards a report's attributes
         if not (teardown := self._tear_down_wider_fixtures(nextitem)).passed:
             reports[-1] = teardown
         return reports
@@ -152,7 +151,7 @@ class PytestRuns:
 
     @contextmanager
     def calling(self) -> Iterator[None]:
-        """Surrounds the test function."""
+        """Wrap the call of the test function."""
         injector = self._current.injector
         if injector is None:
             pytest.fail(
@@ -166,7 +165,7 @@ class PytestRuns:
             injector.cluster._run(injector.end())
 
     def note(self, call: pytest.CallInfo[None]) -> None:
-        """Take the outcome of the setup, the call or the teardown."""
+        """Record the outcome of the setup, the call or the teardown."""
         if self._current.error is None and call.excinfo is not None:
             self._fail(call.excinfo.value)
 
@@ -219,7 +218,7 @@ class PytestRuns:
 
     @contextmanager
     def _time_limit(self) -> Iterator[None]:
-        """Fail a test that still runs after `timeout_s`. Only the main thread can be interrupted."""
+        """Fail a test that is still running after `timeout_s`. Only the main thread can be interrupted."""
         if threading.current_thread() is not threading.main_thread():
             yield
             return
@@ -253,15 +252,15 @@ class PytestRuns:
         path = os.path.relpath(item.path, item.config.invocation_params.dir)
         lines: list[str] = []
         details: list[str] = []
-        for each in search.failures:
-            assert each.case is not None and each.injected_at is not None
-            option = f"--quorumlog-case={each.case}"
-            fault = f"{each.case.fault} at {each.injected_at.request}"
-            lines.append(f"{fault}: {_error_text(each)}. To run only this case: {option}")
+        for failed in search.failures:
+            assert failed.case is not None and failed.injected_at is not None
+            option = f"--quorumlog-case={failed.case}"
+            fault = f"{failed.case.fault} at {failed.injected_at.request}"
+            lines.append(f"{fault}: {_error_text(failed)}. To run only this case: {option}")
             command = shlex.join(["pytest", f"{path}::{item.nodeid.partition('::')[2]}", option])
-            details += [lines[-1], "", *each.timeline, "", command, ""]
+            details += [lines[-1], "", *failed.timeline, "", command, ""]
         notes = list(dict.fromkeys(filter(None, map(_hint, search.failures))))
-        if stall_s := max((sum(each.stalls_s) for each in search.failures), default=0):
+        if stall_s := max((sum(failed.stalls_s) for failed in search.failures), default=0):
             notes.append(_STALL_HINT.format(stall_s))
         if search.unrepeatable:
             notes += [f"without a fault: {_error_text(search.unrepeatable)}", _NOT_REPEATABLE]
@@ -274,7 +273,7 @@ class PytestRuns:
         return lines
 
     def _tear_down_wider_fixtures(self, nextitem: pytest.Item | None) -> pytest.TestReport:
-        """Do what the runs have left out, since none of them knew that it was the last."""
+        """Tear down the wider-scoped fixtures, which every run kept in case another run followed."""
         item = self._item
         capture: Any = item.config.pluginmanager.getplugin("capturemanager")
         capturing = capture.item_capture("teardown", item) if capture else nullcontext()
@@ -282,7 +281,7 @@ class PytestRuns:
             return self._report("teardown", partial(item.session._setupstate.teardown_exact, nextitem))
 
     def _warned(self, text: str) -> pytest.TestReport | None:
-        """Warn. Return the report of a failure if the warning is one."""
+        """Issue a warning. Return a failure report if warnings are treated as errors."""
         path, line, _ = self._item.reportinfo()
         try:
             FaultNotInjected(text).warn_at(str(path), (line or 0) + 1)
@@ -314,7 +313,7 @@ def _error_text(run: Run[Reports]) -> str:
 def restarted_timer(item: pytest.Item, settings: Any, extra_s: float = 0) -> Iterator[None]:
     """Restart pytest-timeout's timer, so that its limit applies to each run and not to the whole search.
 
-    The block gets the test's limit, and `extra_s` more. `settings` are pytest-timeout's, or None.
+    The block gets the test's limit plus `extra_s`. `settings` are pytest-timeout's, or None.
     """
     if settings is None:
         yield

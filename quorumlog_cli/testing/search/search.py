@@ -1,4 +1,4 @@
-"""The order of a test's runs, its budget, and its summary. It knows nothing of pytest."""
+"""Orders a test's runs, enforces the budget, and builds the summary, independently of pytest."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ from quorumlog_cli.testing.verdict import Inconclusive
 Report = TypeVar("Report")
 
 STALL_FACTOR: Final = 1.5
-"""A stall is reproduced with this margin. Depending on when a lease was last renewed, a stall costs it after
-two thirds of its TTL, or only after all of it."""
+"""The margin with which a stall is reproduced. Depending on its last renewal, a lease is lost after a stall
+of anywhere from two thirds of its TTL to the full TTL."""
 
 _NO_BUDGET: Final = "the budget was spent"
 _NOT_REACHED: Final = "the fault did not occur, since the requests differed from those of the first run"
@@ -49,7 +49,7 @@ _REMEDIES: Final = {
     ENDED_TOO_SOON: "wait until the transaction has finished, and check within without_faults()",
     _STALLED: "use `async with` for without_faults(), so that it does not block the event loop",
 }
-"""For the reasons to leave out a case that deserve a warning."""
+"""The remedy for each reason for skipping a case that deserves a warning."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -100,7 +100,7 @@ class Options:
 
 @dataclass(frozen=True)
 class Run(Generic[Report]):
-    """How one run has ended."""
+    """The outcome of one run."""
 
     report: Report
     case: Case | None
@@ -111,32 +111,31 @@ class Run(Generic[Report]):
     """The number of nodes."""
     has_timed_out: bool = False
     timeline: Sequence[str] = ()
-    """Only if it has failed after a fault."""
+    """The timeline, present only if the run failed after a fault."""
     hidden: Sequence[Hidden] = ()
     stalls_s: Sequence[float] = ()
-    """For each `with without_faults()` on an event loop: how long it waited for the fault."""
+    """The time that each `with without_faults()` on an event loop waited for the fault."""
     omission: str | None = None
-    """Why the fault could not be injected, or could not take effect."""
+    """The reason why the fault could not be injected, or could not take effect."""
     remark: str | None = None
-    """Why the fault has had less effect than its name suggests."""
+    """The reason why the fault had less effect than its name suggests."""
     delay_s: float = 0.0
-    """Of a slow call: how much later its caller got a result. 0 if it got none."""
+    """For a slow call, the delay until its caller got a result, or 0 if it got none."""
     zones: Sequence[str] = ()
     has_transactions: bool = False
-    """Whether it has used the coordinator or `participant_url`."""
+    """Whether the run used the coordinator or `participant_url`."""
     unseen_services: Collection[str] = ()
-    """The addresses that its transactions name, other than those from `participant_url`."""
+    """The service addresses in the run's transactions that did not come from `participant_url`."""
     plain_requests: int = 0
-    """How many requests to services belonged to no transaction."""
+    """The number of requests to services that belonged to no transaction."""
 
 
 class Search(Generic[Report]):
     def __init__(self, options: Options, run: Callable[[Case | None, Sequence[float]], Run[Report]]) -> None:
-        """Prepare a search. `run` executes a case, and reproduces the given stalls of the test's event
-        loop."""
+        """Prepare a search. `run` executes a case, reproducing the given event loop stalls."""
         self._options = options
         self._run = run
-        self._began_s = time.monotonic()
+        self._start_s = time.monotonic()
         self._cases_run = 0
         self._raised: Counter[str] = Counter()
         self._remarks: Counter[str] = Counter()
@@ -145,12 +144,12 @@ class Search(Generic[Report]):
         self._hidden: Sequence[Hidden] = ()
         self._service_gaps: list[str] = []
         self.failures: list[Run[Report]] = []
-        """The runs that have failed because of their faults."""
+        """The runs that failed because of their faults."""
         self.unrepeatable: Run[Report] | None = None
-        """A run that shows that the test passes at first, but fails when it is merely repeated."""
+        """A run showing that the test passes at first, but fails when simply repeated."""
 
     def everywhere(self, *, keeps_going: bool = False) -> Run[Report]:
-        """Return the first run that has failed, or else the first of all."""
+        """Run the whole search. Return the first failed run, or else the initial run."""
         first, options = self._run(None, ()), self._options
         if first.error is not None:
             return first
@@ -167,11 +166,11 @@ class Search(Generic[Report]):
             kinds=options.kinds,
             zones=first.zones,
         )
-        # Slow calls have a budget of their own: a strict test must keep passing if its budget fits the rest.
+        # Slow calls get a separate budget: a strict test whose budget covers the other cases must still pass.
         slow_calls_s = 0.0
-        for turn, case, reason in _in_turns(cases):
+        for turn, case, reason in _round_robin(cases):
             now_s = time.monotonic()
-            spent_s = slow_calls_s if case.kind == "slow call" else now_s - self._began_s - slow_calls_s
+            spent_s = slow_calls_s if case.kind == "slow call" else now_s - self._start_s - slow_calls_s
             if not reason and (self.unrepeatable or (self.failures and not keeps_going)):
                 reason = _AFTER_FAILURE
             elif not reason and turn > 1 and spent_s > options.budget_s:
@@ -193,14 +192,14 @@ class Search(Generic[Report]):
         return run
 
     def allows(self, run: Run[Report]) -> bool:
-        """Return whether a run has ended with an error that the test permits after a fault."""
+        """Return whether a run ended with an error that the test permits after a fault."""
         is_assertion = isinstance(run.error, AssertionError) or not isinstance(run.error, Exception)
         return (
             run.injected_at is not None and not is_assertion and isinstance(run.error, self._options.raises)
         )
 
     def _note_gaps(self, first: Run[Report]) -> None:
-        """Note the kinds of faults and the requests that get no cases."""
+        """Record the kinds of faults and the requests that get no cases."""
         self._hidden = first.hidden
         for kind in KINDS:
             if kind in CALL_KINDS and not first.has_transactions:
@@ -221,8 +220,7 @@ class Search(Generic[Report]):
             )
 
     def _try(self, case: Case) -> str | None:
-        """Run a case. If it fails, check that its fault is the cause. Return why it does not count, or
-        None."""
+        """Run a case, and verify that any failure is due to its fault. Return a skip reason, or None."""
         run = self._run(case, ())
         if case.kind == "slow call" and run.injected_at and (reason := self._slow_call_omission(case, run)):
             return reason
@@ -231,7 +229,7 @@ class Search(Generic[Report]):
         if case.kind == "compacted watch" and run.injected_at and isinstance(run.error, Inconclusive):
             return _UNCHECKABLE
         if run.error is not None and not self.allows(run):
-            if run.delay_s:  # its control run has passed
+            if run.delay_s:  # its control run passed
                 self.failures.append(run)
             # After a timeout, the run's threads may still be running, and fail a repetition.
             elif run.injected_at is None or (not run.has_timed_out and self._fails_without_fault(())):
@@ -244,8 +242,8 @@ class Search(Generic[Report]):
         return None
 
     def _slow_call_omission(self, case: Case, run: Run[Report]) -> str | None:
-        """Return why a slow call does not count, or None. It takes a backoff, for which no test has to
-        wait."""
+        """Return why a slow call does not count, or None. Its retry follows a backoff, which a test is not
+        required to wait for."""
         if not run.delay_s:
             return _NOT_REPEATED
         if run.error is None or self.allows(run):
@@ -268,15 +266,15 @@ class Search(Generic[Report]):
     def summary(self, *, names_cases: bool) -> list[str]:
         """Return how many cases ran, and which were left out and why."""
         left_out = sum(map(len, self._left_out.values()))
-        took_s = time.monotonic() - self._began_s
+        took_s = time.monotonic() - self._start_s
         lines = [f"{_cases(self._cases_run)} ran in {took_s:.1f} s, {left_out} left out"]
         for name, count in self._raised.items():
             lines.append(f"{count} ended early with {shown(name)}, which `raises` allows")
         lines += [f"{count} {remark}" for remark, count in self._remarks.items()]
         for reason, cases in self._left_out.items():
             kinds = Counter(case.kind for case in cases)
-            which = map(str, cases) if names_cases else (f"{kind} ({n})" for kind, n in kinds.items())
-            lines.append(f"left out because {reason}: {', '.join(which)}")
+            labels = map(str, cases) if names_cases else (f"{kind} ({n})" for kind, n in kinds.items())
+            lines.append(f"left out because {reason}: {', '.join(labels)}")
         for reason, unused in self._unused_kinds.items():
             lines.append(f"not tried because {reason}: {', '.join(unused)}")
         lines += self._service_gaps
@@ -313,11 +311,11 @@ class Search(Generic[Report]):
         return None
 
 
-def _in_turns(cases: Iterable[tuple[Case, str | None]]) -> list[tuple[int, Case, str | None]]:
-    """Return the first case of each kind, then the second, and so on, each after the number of its turn.
+def _round_robin(cases: Iterable[tuple[Case, str | None]]) -> list[tuple[int, Case, str | None]]:
+    """Return the first case of each kind, then the second, and so on, each with its round number.
 
-    A case with a reason to be left out takes no turn. The faults at calls count as kinds of their own, and
-    begin each turn, since that is where the bugs of a transaction are most likely.
+    A skipped case does not use up a round. Faults at calls count as separate kinds, and come first in each
+    round, since they are the most likely to expose a transaction's bugs.
     """
     turns: Counter[tuple[Kind, bool]] = Counter()
     numbered = []

@@ -7,7 +7,7 @@ A client has given up when its call is cancelled, has passed its deadline, or ha
     its client gives up                 arrives          is lost `GRACE_S` later
     its client has waited for `hold_s`  arrives          arrives
 
-So an application meets each outcome of a timeout: applied, not applied, and applied after its retry.
+An application thus sees every outcome of a timeout: applied, not applied, and applied after its retry.
 """
 
 from __future__ import annotations
@@ -55,18 +55,18 @@ class SlowRequest(Fault):
                 self._exchange.release()
 
     async def before_request(self, exchange: Exchange) -> None:
-        own = self._exchange
-        if own.request.written_keys:
-            if self._is_given_up():  # the write must arrive before what the client does about its timeout
+        held = self._exchange
+        if held.request.written_keys:
+            if self._is_given_up():  # the write must arrive before the client reacts to its timeout
                 await self._deliver()
-        elif self._is_held and not self._is_given_up() and exchange.request == own.request:
-            if exchange.conversation.node_port != own.conversation.node_port:
+        elif self._is_held and not self._is_given_up() and exchange.request == held.request:
+            if exchange.conversation.node_port != held.conversation.node_port:
                 exchange.hold()  # otherwise a client that hedges its reads would never time out
                 self._hedges.append(exchange)
 
     async def after_message(self, response: Response) -> None:
         keys = self._exchange.request.keys
-        if self._is_held and any(own.overlaps(other) for other in response.written_keys for own in keys):
+        if self._is_held and any(held.overlaps(other) for other in response.written_keys for held in keys):
             await self._deliver()
 
     def _is_given_up(self) -> bool:
@@ -79,13 +79,13 @@ class SlowRequest(Fault):
         await self._deliver()
 
     async def _deliver(self) -> None:
-        """Deliver the request unless that has been done. Wait for a delivery that is in progress."""
+        """Deliver the request if it is still held, or wait for a delivery in progress."""
         async with self._delivering:
             if self._stop_holding():
                 self._timeline.arrival(self._exchange, await self._exchange.deliver())
 
     def _stop_holding(self) -> bool:
-        """Return whether the request was still held."""
+        """Stop holding the request and its hedges. Return whether it was still held."""
         was_held, self._is_held = self._is_held, False
         while self._hedges:
             self._hedges.pop().release()

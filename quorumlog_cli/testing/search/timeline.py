@@ -1,4 +1,4 @@
-"""The timeline of a run: requests, calls to services, responses, the fault, and the changes of the store.
+"""The timeline of a run: requests, calls to services, responses, the fault, and store changes.
 
 It shows keys and revisions, but no values.
 """
@@ -26,7 +26,7 @@ CONTEXT_LINES: Final = 14
 """Lines to show before and after each step of the fault."""
 LAST_LINES: Final = 4
 REPEATS_SHOWN: Final = 3
-"""Of a line that recurs, as when a client polls."""
+"""The number of times to show a repeated line, as when a client polls."""
 
 _FAULT: Final = "FAULT"
 
@@ -37,9 +37,9 @@ class Line:
     who: str
     text: str
     revision: int = 0
-    """The changes of the store up to this revision came before this line."""
+    """Store changes up to this revision happened before this line."""
     is_write: bool = False
-    """Whether this line has made that revision, which is therefore shown after it."""
+    """Whether this line created `revision`, which is then shown after it."""
 
     def __str__(self) -> str:
         when = "" if self.at_s is None else f"{self.at_s:.2f} s"
@@ -48,10 +48,10 @@ class Line:
 
 class Timeline:
     def __init__(self, nodes: Mapping[int, str]) -> None:
-        """Begin a timeline. `nodes` maps ports to node names."""
+        """Start a timeline. `nodes` maps ports to node names."""
         self._nodes = nodes
         self._lines: list[Line] = []
-        self._began_s = 0.0
+        self._start_s = 0.0
         self._numbers = itertools.count(1)
         self._names: WeakKeyDictionary[Conversation, str] = WeakKeyDictionary()
         self._unanswered: WeakKeyDictionary[Sent, Line] = WeakKeyDictionary()
@@ -63,7 +63,7 @@ class Timeline:
         self._unanswered[exchange.sent] = self._add(self._name(exchange), text)
 
     def response(self, exchange: Exchange, response: Response) -> None:
-        """Add the response to a request of the timeline, or one that tells of a watch or of a lost lease."""
+        """Add the response to a listed request, or a response that reports on a watch or a lost lease."""
         line = self._unanswered.pop(exchange.sent, None)
         if line is None and not _is_notable(response):
             return
@@ -77,7 +77,7 @@ class Timeline:
             line.text += ": NOT RECEIVED, the connection is closed"
 
     def arrival(self, exchange: Exchange, response: Response | None) -> None:
-        """Add that a held request was delivered, with the response if its client had given up."""
+        """Add the delivery of a held request, with the response if its client had given up."""
         line = self._add(_FAULT, f"the held {exchange.request} arrives")
         if response is not None:
             line.text += f" -> {response}: NOT RECEIVED"
@@ -85,12 +85,12 @@ class Timeline:
 
     async def call(self, call: Call, forward: Forward) -> Reply:
         """Forward a call to its service, and add it with the status of its reply."""
-        who = f"service at :{call.port}"
+        actor = f"service at :{call.port}"
         text = f"{call}, branch {shown(call.branch_id)} of {shown(call.gid)}" if call.gid else str(call)
-        line = self._add(who, text)
+        line = self._add(actor, text)
         reply = await forward()
         if line is not self._lines[-1]:
-            line = self._add(who, f"({text})")
+            line = self._add(actor, f"({text})")
         line.text += f" -> HTTP status {reply.status}"
         return reply
 
@@ -99,7 +99,7 @@ class Timeline:
         self._add(_FAULT, text)
 
     def render(self, changes: Changes) -> list[str]:
-        """Return the lines around the fault and the last ones, with these changes of the store among them."""
+        """Return the lines around the fault and the final lines, interleaved with the store's `changes`."""
         lines = list(_without_repeats(list(self._with_changes(changes))))
         kept = set(range(len(lines) - LAST_LINES, len(lines)))
         for index, line in enumerate(lines):
@@ -137,8 +137,8 @@ class Timeline:
         return self._names[conversation]
 
     def _add(self, who: str, text: str) -> Line:
-        self._began_s = self._began_s or time.monotonic()
-        line = Line(time.monotonic() - self._began_s, who, text)
+        self._start_s = self._start_s or time.monotonic()
+        line = Line(time.monotonic() - self._start_s, who, text)
         if len(self._lines) < LINES_MAX:
             self._lines.append(line)
         return line

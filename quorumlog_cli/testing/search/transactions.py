@@ -10,11 +10,11 @@ from urllib.parse import urlsplit
 from quorumlog_cli.testing.requests import Call
 
 _URL_FIELDS: Final = ("confirm", "cancel", "url")
-"""Of a request that registers a branch."""
+"""The URL fields of a request that registers a branch."""
 
 
 class Step(NamedTuple):
-    """What can follow an action that fails. The defaults are those of a try."""
+    """The ways in which a failed action can be followed up. The defaults describe a try."""
 
     has_compensation: bool = True
     has_check_back: bool = False
@@ -26,11 +26,11 @@ class Transactions:
     def __init__(self) -> None:
         self.has_any = False
         self.services: set[str] = set()
-        """Their addresses."""
+        """The addresses of the services."""
         self._steps: dict[tuple[str, str], Step] = {}
 
     def note(self, fields: Mapping[str, Any]) -> list[str]:
-        """Take the body of a request to the coordinator, which may be invalid. Return the ids in it."""
+        """Process the body of a coordinator request, which may be invalid. Return its transaction ids."""
         parts = [each for each in (fields, *_objects(fields.get("commands"))) if "gid" in each]
         for part in parts:
             self._note_steps(str(part["gid"]), part)
@@ -46,7 +46,7 @@ class Transactions:
                 has_check_back=bool(step.get("check_back")),
                 can_give_up=bool(fields.get("timeout_to_fail") or fields.get("retry_limit")),
             )
-        for entry in _objects(fields.get("entries")):  # of a workflow's journal
+        for entry in _objects(fields.get("entries")):  # from a workflow's journal
             if entry.get("type") == "post":
                 urls += entry.get("name"), entry.get("undo")
                 branch = gid, str(entry.get("id"))
