@@ -26,8 +26,8 @@ can_make_venv() { "$1" -c 'import ensurepip, venv' 2>/dev/null; }
 source "$top/tools/build-tools.sh"
 
 # The minor versions of Python 3 that will do. Every dependency has wheels up to $newest_with_wheels.
-oldest=11 newest_with_wheels=14 newest=15
-! is_macos || oldest=12 newest=14 # plyvel has no wheels for macOS, and plyvel-next only for these
+oldest=14 newest_with_wheels=14 newest=15
+! is_macos || newest=14 # plyvel has no wheels for macOS, and plyvel-next only for these
 
 # is_python PROGRAM CONDITION : whether it is a Python 3 whose `minor` and `sys` meet the condition.
 is_python() { "$1" -c "import sys; major, minor = sys.version_info[:2]; sys.exit(not (major == 3 and $2))" 2>/dev/null; }
@@ -42,7 +42,7 @@ pythons() {
     if [[ -n ${PYTHON:-} ]]; then
         set -- "$PYTHON"
     else
-        set -- {/usr/bin/,}python3.{12,11,13,14,15} python3
+        set -- {/usr/bin/,}python3.{14,15} python3
         [[ $(command -v python3) == */shims/* ]] || set -- python3 "$@"
     fi
     for is_suitable in has_wheels is_supported; do
