@@ -21,7 +21,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from types import CodeType, FrameType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from bench import runner
 from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest
@@ -31,8 +31,6 @@ from kvstore.store import Store
 from quorumlog_server.compiled import missing_modules
 from raft import Node, NodeConfig, members_at
 from tests.support.ports import free_ports
-
-T = TypeVar("T")
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 KEY: Final = b"/kv/1"
@@ -90,7 +88,7 @@ class SteppedLoop(asyncio.SelectorEventLoop):
             self.now_s += step_s
             self.step()
 
-    def complete(self, work: Coroutine[Any, Any, T], step_s: float = TICK_S / 4) -> T:
+    def complete[T](self, work: Coroutine[Any, Any, T], step_s: float = TICK_S / 4) -> T:
         """Run `work`, and advance the clock by `step_s` for each iteration."""
         task = self.create_task(work)
         self.step_until(task.done, step_s)
@@ -102,7 +100,7 @@ def _is_busy(thread: str) -> bool:
     try:
         with open(f"/proc/self/task/{thread}/stat", "rb") as stat:
             return stat.read().rpartition(b") ")[2][:1] in (b"R", b"D")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 
@@ -173,7 +171,6 @@ def counting() -> Iterator[dict[CodeType, int]]:
         return on_opcode
 
     previous = sys.gettrace()
-    sys._getframe().f_trace_opcodes = True  # Python 3.12 reports no opcodes unless this precedes settrace
     sys.settrace(on_call)
     try:
         yield counts

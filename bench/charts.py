@@ -9,14 +9,14 @@ import argparse
 from collections.abc import Callable
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from bench.reports import Report
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-Draw: TypeAlias = Callable[["Figure", Report], None]
+type Draw = Callable[["Figure", Report], None]
 
 INK, BLUE, ORANGE = "#767c85", "#2f7fd6", "#c9601c"
 STYLE = {

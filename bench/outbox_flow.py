@@ -267,7 +267,7 @@ def _benchmark(arguments: argparse.Namespace) -> Result:
     for row, systems in figures.items():
         baseline = next(iter(systems.values()))
         for system, rounds in systems.items():
-            ratios = list(map(truediv, rounds, baseline))
+            ratios = list(map(truediv, rounds, baseline, strict=False))
             ratio = f"{median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f})"
             table.append([row, system, f"{median(rounds):.0f}", "" if rounds is baseline else ratio])
     return Result(columns(table), {"schema": SCHEMA, "settings": runner.settings(arguments), "rows": figures})

@@ -23,7 +23,7 @@ def choose_etcd() -> str:
         os.environ[ETCD_VARIABLE] = _newest_etcd() or _debians_etcd() or program("etcd")
     try:
         version = etcd_version()
-    except (subprocess.CalledProcessError, IndexError):
+    except subprocess.CalledProcessError, IndexError:
         raise ClusterError(f"{os.environ[ETCD_VARIABLE]} does not report a version of etcd") from None
     print(f"the peer is etcd {version}", file=sys.stderr, flush=True)
     return version

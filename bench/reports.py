@@ -99,7 +99,8 @@ def markdown(rows: Sequence[Sequence[str]]) -> str:
     alignment = ["---", *["--:"] * (len(header) - 1)]
     widths = [max(map(len, column)) for column in zip(alignment, *rows, strict=True)]
     padded = (
-        [row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:])] for row in (header, alignment, *body)
+        [row[0].ljust(widths[0]), *map(str.rjust, row[1:], widths[1:], strict=False)]
+        for row in (header, alignment, *body)
     )
     return "\n".join(f"| {' | '.join(row)} |" for row in padded)
 

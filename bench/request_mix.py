@@ -139,7 +139,7 @@ class Keys:
         name, _, exponent = distribution.partition(":")
         try:
             zipf = {"uniform": 0.0, "zipf": float(exponent or 0.99)}[name]
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             zipf = -1.0
         if not 0 <= zipf <= 10 or (name == "uniform" and exponent) or (name == "zipf" and not zipf):
             raise ValueError(f"key distribution {distribution}: uniform, zipf or zipf:EXPONENT, up to 10")

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from bench import charts, peer
 from bench.reports import Report, sentence, write_json
@@ -20,8 +20,6 @@ from quorumlog_cli.bench.conditions import Conditions
 from quorumlog_cli.bench.cpu import MemberDied
 from quorumlog_cli.bench.driver import DriverError
 from tests.support.cluster.cluster import ClusterError, LocalCluster
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +131,7 @@ def progress(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-def alternating(systems: Sequence[T], rounds: int) -> list[Sequence[T]]:
+def alternating[T](systems: Sequence[T], rounds: int) -> list[Sequence[T]]:
     """Return the order of each round (A B, B A, ...), so that a drift in speed favours no system."""
     return [systems[::-1] if number % 2 else systems for number in range(rounds)]
 

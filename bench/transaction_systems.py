@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import count, cycle, islice
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import uvloop
 
@@ -38,7 +38,7 @@ READY_S_MAX = 60.0
 WORKFLOW = "workflow"
 """The model that has no coordinator: a durable function."""
 
-Times: TypeAlias = Mapping[str, float]
+type Times = Mapping[str, float]
 """Seconds of CPU time by the name of the process that used them."""
 
 

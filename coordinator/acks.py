@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from enum import StrEnum
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 
 class Verdict(StrEnum):
@@ -48,7 +48,7 @@ class Ack(NamedTuple):
         return self.allows_success or (self.verdict is Verdict.UNMET and not self.is_before_apply)
 
 
-AckBarrier: TypeAlias = Callable[[], Awaitable[Ack | None]]
+type AckBarrier = Callable[[], Awaitable[Ack | None]]
 """Waits for the policy, at most for its timeout. Returns None at once if no policy is on. Never raises."""
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Literal, TypeAlias
+from typing import Literal
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,5 +77,5 @@ class Cluster:
     """The store that these members belong to. For etcd, the view is built from the members' own reports."""
 
 
-Observer: TypeAlias = Callable[[], Awaitable[Cluster]]
+type Observer = Callable[[], Awaitable[Cluster]]
 """Returns the current view within about a second, even without a quorum."""

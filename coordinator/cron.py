@@ -19,14 +19,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from functools import lru_cache
-from typing import Final, Literal, NamedTuple, TypeAlias, get_args
+from typing import Final, Literal, NamedTuple, get_args
 from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
 from quorumlog._text.durations import duration_s
 
-Missed: TypeAlias = Literal["last", "all", "none"]
+Missed = Literal["last", "all", "none"]
 """The catch-up policy: which of the missed runs start late."""
 MISSED: Final[Sequence[str]] = get_args(Missed)
 
@@ -67,7 +67,7 @@ def parse(text: str, zone: str) -> Times:
     """Return the times that an expression means in a time zone. Raises ValueError with a user-facing text."""
     try:
         time_zone = ZoneInfo(zone)
-    except (LookupError, OSError, ValueError):
+    except LookupError, OSError, ValueError:
         raise ValueError(f"there is no time zone {zone!r} here: write e.g. UTC or Europe/Berlin") from None
     line = normalize(text).lower()
     fields = _NICKNAMES.get(line, line).split()
@@ -179,7 +179,7 @@ def _occurrences(times: Iterable[datetime], zone: ZoneInfo) -> Iterator[int]:
                 yield unix_s
 
 
-Times: TypeAlias = _Interval | _Cron
+type Times = _Interval | _Cron
 """The times of a schedule. `after(t)` returns the first one after t, and `until(t)` the last one up to t."""
 
 

@@ -135,14 +135,14 @@ def _look_up(reference: str, answer: Any) -> str:
     try:
         for name in reference.split("/")[1:]:
             answer = answer[int(name) if isinstance(answer, list) else name]
-    except (KeyError, IndexError, TypeError, ValueError):
+    except KeyError, IndexError, TypeError, ValueError:
         answer = _NOTHING
     if answer is _NOTHING:
         raise MissingResult(f"the payload refers to {reference}, which is in no answer that can be read")
     try:
         text = _write(answer)
         text.encode()
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         problem = "an unpaired surrogate, NaN, or too much nesting"
         raise MissingResult(f"the payload refers to {reference}, which has {problem}") from None
     return text
@@ -161,7 +161,7 @@ def _parse(answer: str) -> Any:
     """Return the value of an answer; _NOTHING if that is not JSON, or is nested too deeply."""
     try:
         return json.loads(answer.removeprefix("\ufeff"), parse_int=_Number, parse_float=_Number)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return _NOTHING
 
 

@@ -11,7 +11,7 @@ may succeed. "unknown" never becomes "no" (known bug 46). The gRPC server sends 
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple
 
 from raft import (
     AcksMissing,
@@ -28,9 +28,9 @@ from raft import (
     TransferFailed,
 )
 
-Applied: TypeAlias = Literal["yes", "no", "unknown"]
+Applied = Literal["yes", "no", "unknown"]
 
-Trailers: TypeAlias = tuple[tuple[str, str], ...]
+type Trailers = tuple[tuple[str, str], ...]
 """gRPC trailing metadata, sent with a response or an error."""
 
 

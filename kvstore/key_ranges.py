@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from typing import Final
 
 EVERY_KEY_FROM: Final = b"\0"
 """A range end that means no upper bound."""
@@ -10,7 +10,7 @@ EVERY_KEY_FROM: Final = b"\0"
 RESERVED_PREFIX: Final = b"quorumlog/tx/"
 """Key prefix of the coordinator's records, which clients hide and leave untouched."""
 
-KeyRange: TypeAlias = tuple[bytes, bytes]
+type KeyRange = tuple[bytes, bytes]
 """A key and a range end."""
 
 

@@ -87,7 +87,7 @@ def _instance_from(key: bytes, value: bytes) -> ServiceInstance | None:
     name = key.removeprefix(PREFIX).partition(b"/")[0].decode(errors="replace")
     try:
         fields = json.loads(value)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     address = fields.get("Addr") if isinstance(fields, dict) else None
     if not _NAME.fullmatch(name) or not isinstance(address, str) or not is_address(address):

@@ -21,14 +21,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import count, repeat
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from kvstore.commands import CommandKind
 from kvstore.errors import ApiError
 from kvstore.pb.rpc_pb2 import AlarmResponse, DeleteRangeResponse, PutResponse, TxnResponse
 
-Revision: TypeAlias = int
-WriteResponse: TypeAlias = PutResponse | DeleteRangeResponse | TxnResponse
+Revision = int
+WriteResponse = PutResponse | DeleteRangeResponse | TxnResponse
 
 RESPONSE_TYPES: Final[dict[int, type[WriteResponse]]] = {
     CommandKind.PUT: PutResponse,
@@ -96,7 +96,7 @@ class Renewed(NamedTuple):
     """Lease TTLs in command order; 0 for leases that do not exist."""
 
 
-Result: TypeAlias = (
+type Result = (
     Revision
     | FirstRevision
     | LeaderAcked

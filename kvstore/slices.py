@@ -13,12 +13,9 @@ from collections import deque
 from collections.abc import Callable, Generator
 from math import inf
 from time import perf_counter
-from typing import TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
 
-T = TypeVar("T")
-
-Sliced: TypeAlias = Generator[None, None, T]
+type Sliced[T] = Generator[None, None, T]
 """Work that yields at every point where it may pause, and returns a T."""
 
 SLICE_BYTES = 128 * 1024
@@ -118,7 +115,7 @@ class _ReadScheduler:
 _schedulers: WeakKeyDictionary[asyncio.AbstractEventLoop, _ReadScheduler] = WeakKeyDictionary()
 
 
-def run_at_once(work: Sliced[T]) -> T:
+def run_at_once[T](work: Sliced[T]) -> T:
     """Run `work` to completion without yielding to the event loop."""
     while True:
         try:
@@ -128,7 +125,7 @@ def run_at_once(work: Sliced[T]) -> T:
             return result
 
 
-async def run_in_background(work: Sliced[T], share: float = BACKGROUND_SHARE) -> T:
+async def run_in_background[T](work: Sliced[T], share: float = BACKGROUND_SHARE) -> T:
     """Run `work` in a small share of the loop's time."""
     quantum_s = QUANTUM_SECONDS
     try:
@@ -147,7 +144,7 @@ async def run_in_background(work: Sliced[T], share: float = BACKGROUND_SHARE) ->
         work.close()
 
 
-async def run_sliced(work: Sliced[T], activity: Callable[[], int] | None = None) -> T:
+async def run_sliced[T](work: Sliced[T], activity: Callable[[], int] | None = None) -> T:
     """Run `work`, yielding to the event loop about every `QUANTUM_SECONDS`. Concurrent reads share a time
     budget, and long ones are throttled to half of the loop's time, unless `activity` shows `Idleness`."""
     loop = asyncio.get_running_loop()

@@ -23,7 +23,6 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import TypeVar
 
 from kvstore import accelerated
 from kvstore.auth.state import Auth
@@ -94,9 +93,6 @@ SMALL_RANGE_KEYS = 128
 REPAIR_WAIT_S = 2.0
 """How long a read waits for corrupt values to be repaired (a backup waits this long per value). A repair
 takes a few round trips."""
-
-T = TypeVar("T")
-Part = TypeVar("Part")
 
 
 class ValueUnavailable(ApiError):
@@ -406,7 +402,7 @@ class State(ABC):
         task.add_done_callback(lambda _: reading.close())  # it may have been cancelled before it began
         return task
 
-    async def _scan_in_background(self, work: Callable[[SnapshotView], Sliced[T]]) -> T:
+    async def _scan_in_background[T](self, work: Callable[[SnapshotView], Sliced[T]]) -> T:
         with _Reading(self) as view:
             return await run_in_background(self._full_scan(view, work(view), HASH_ENDED))
 
@@ -436,7 +432,7 @@ class State(ABC):
         *,
         has_footer: bool = False,
         ack_policy: str | None = None,
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield the current state, in the format of kvstore.snapshots.backup, piece by piece.
 
         Each piece, which may be empty, is produced on demand in one short step. The caller must yield to the
@@ -507,7 +503,7 @@ class State(ABC):
             self._view(), self._db.files, self.format, lambda error: self._read_error(error, database)
         )
 
-    def _full_scan(
+    def _full_scan[Part, T](
         self, view: SnapshotView, work: Generator[Part, None, T], ended: Fault
     ) -> Generator[Part, None, T]:
         """Run `work`, a full scan of `view`. Raises `ended` if the scan is aborted to free disk space."""
@@ -528,7 +524,7 @@ class State(ABC):
 
     # -- views of the current state -----------------------------------------------------------------------
 
-    async def read(self, work: Callable[[SnapshotView], Sliced[T]]) -> T:
+    async def read[T](self, work: Callable[[SnapshotView], Sliced[T]]) -> T:
         """Run `work` on a view of the current state, in slices. If it hits a corrupt value that is then
         repaired, run it again on a new view. Raises ApiError."""
         auth, end_s = self.auth, 0.0

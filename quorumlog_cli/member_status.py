@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias
 from urllib.parse import urlsplit
 
 from kvstore.client import AuthenticationFailed, Client, ClientError, Member, MemberStatus, PermissionDenied
 
-Answers: TypeAlias = dict[str, MemberStatus | ClientError]
+type Answers = dict[str, MemberStatus | ClientError]
 """The status or error of each endpoint."""
 
 

@@ -160,7 +160,7 @@ def pytest_refuse_wrong_marker(item: pytest.Item) -> None:
 
 # An old-style wrapper, which pytest 7 also supports.
 @pytest.hookimpl(specname="pytest_runtest_call", hookwrapper=True)
-def pytest_inject_faults(item: pytest.Item) -> Generator[None, Any, None]:
+def pytest_inject_faults(item: pytest.Item) -> Generator[None, Any]:
     runs = item.stash.get(_RUNS, None)
     with runs.calling() if runs else nullcontext():
         yield
@@ -175,7 +175,7 @@ def pytest_runtest_call(item: pytest.Item) -> None:
 
 
 @pytest.hookimpl(hookwrapper=True)
-def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, None]:
+def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any]:
     """Add the faults and logs of each cluster fixture to the report of a failed test."""
     report = (yield).get_result()
     if runs := item.stash.get(_RUNS, None):

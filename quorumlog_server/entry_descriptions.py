@@ -43,7 +43,7 @@ def describe(entry: LogEntry) -> Description:
             return _command(command)
         if (membership := entry.membership) is not None:
             return _configuration(membership)
-    except (DecodeError, ValueError, IndexError, RecursionError):
+    except DecodeError, ValueError, IndexError, RecursionError:
         return Description(f"unreadable {entry.kind}")
     if entry.kind == "noop" and entry.data:
         return Description(f"term {entry.term} begins")

@@ -14,11 +14,9 @@ import selectors
 import sys
 from collections.abc import Coroutine
 from contextlib import AsyncExitStack, closing, suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from quorumlog_cli.cluster.relay import Relay, Splice
-
-T = TypeVar("T")
 
 CHUNK_BYTES_MAX: Final = 64 * 1024
 IN_FLIGHT_CHUNKS_MAX: Final = 4096
@@ -82,7 +80,7 @@ class DelayingRelay(Relay):
             receiving.cancel()
 
 
-def run_with_precise_timers(work: Coroutine[Any, Any, T]) -> T:
+def run_with_precise_timers[T](work: Coroutine[Any, Any, T]) -> T:
     """Like `asyncio.run`, but with select(). epoll and uvloop round timers to whole milliseconds, which is
     as much as the delay between zones."""
     with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(selectors.SelectSelector())) as runner:

@@ -16,7 +16,7 @@ from hashlib import sha256
 from hmac import compare_digest
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 from urllib.parse import unquote
 
 from coordinator.api.messages import Request
@@ -27,7 +27,7 @@ from quorumlog._text.words import unquoted
 
 _HOST: Final = re.compile(r"\[(?P<ipv6>[^\]]+)\](:\d*)?|(?P<name>[^:\[\]]+)(:\d*)?")
 
-StoreRequirement: TypeAlias = Callable[[bool], str | None]
+type StoreRequirement = Callable[[bool], str | None]
 """Takes `Request.is_tls`. Returns the credential that the store requires and the client has not presented,
 such as "a login", or None."""
 

@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import orjson
 
@@ -45,7 +45,7 @@ CACHED_STEPS_MAX: Final = 16
 CACHED_BYTES_MAX: Final = 4_096
 """Longer or larger step lists are not cached, which keeps the cache within a few megabytes."""
 
-CheckUrl: TypeAlias = Callable[[str], object]
+type CheckUrl = Callable[[str], object]
 """A function that raises ValueError if the coordinator may not call a URL."""
 
 _PROTOCOLS: Final = frozenset({"", "http", "grpc", "json-rpc"})
@@ -188,7 +188,7 @@ def _cached_steps(steps: list[object], model: str, check_url: CheckUrl) -> Seque
         found, urls = _steps_in(text, model)
         for url in urls:
             check_url(url)
-    except (orjson.JSONEncodeError, BadRequest, ValueError):
+    except orjson.JSONEncodeError, BadRequest, ValueError:
         return ()
     return found
 

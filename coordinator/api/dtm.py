@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from coordinator.acks import AckBarrier
 from coordinator.api import acks, bodies
@@ -79,7 +79,7 @@ ERROR_CHARACTERS_MAX: Final = 100
 """How much of a failing participant's response to quote. Some return a whole HTML page."""
 
 
-Operation: TypeAlias = Callable[[Fields, Request], Awaitable[dict[str, Any]]]
+Operation = Callable[[Fields, Request], Awaitable[dict[str, Any]]]
 """Executes a request with these parameters, and returns additional response fields."""
 
 _STATUSES: Final = {"succeed": CallStatus.SUCCEED, "failed": CallStatus.FAILED}

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from coordinator.api.fields import Fields
 from coordinator.errors import CoordinatorError, Denied
@@ -64,5 +63,5 @@ class Request(http_messages.Request):
     succeeded."""
 
 
-Handler: TypeAlias = Callable[[Request], Awaitable[Response]]
+type Handler = Callable[[Request], Awaitable[Response]]
 """Answers a request. Raises CoordinatorError."""

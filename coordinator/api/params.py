@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Mapping
 from math import ceil
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import parse_qs
 
 from coordinator.api.messages import Request
@@ -13,8 +13,6 @@ from coordinator.errors import BadRequest
 from quorumlog._text.durations import duration_s
 from quorumlog._text.times import time
 from quorumlog._text.words import plain
-
-T = TypeVar("T")
 
 _UNIX_SECONDS: Final = re.compile(r"(?!(?:19|20)([0-9]{2}){1,3}$)[0-9]{1,11}(\.[0-9]{1,9})?")
 """Excludes 2026, 202601 and 20260131, which are dates. As seconds they would fall in 1970."""
@@ -39,7 +37,7 @@ class Params:
     def texts(self, name: str) -> tuple[str, ...]:
         return tuple(value for value in self._values.get(name, ()) if value)
 
-    def choice(self, name: str, choices: Mapping[str, T]) -> T:
+    def choice[T](self, name: str, choices: Mapping[str, T]) -> T:
         """Return the value that `choices` maps the parameter to. The key "" is the default."""
         text = self.text(name)
         text = plain(text).lower() or text  # a blank must not select the default

@@ -104,7 +104,7 @@ class Routes:
         segments = [unquote(part) for part in request.path.split("/")]
         for path, methods in self._all.items():
             parts = path.split("/")
-            if len(parts) == len(segments) and all(map(_fits, parts, segments)):
+            if len(parts) == len(segments) and all(map(_fits, parts, segments, strict=False)):
                 named = zip(parts, segments, strict=True)
                 request.path_params = {part[1:-1]: value for part, value in named if part.startswith("{")}
                 return methods

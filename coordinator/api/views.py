@@ -13,7 +13,7 @@ from base64 import b64encode
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from coordinator.api import explanations
 from coordinator.api.explanations import Situation
@@ -29,7 +29,7 @@ from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Options,
 from quorumlog._protocol.payloads import Payload, as_bytes, as_text
 from quorumlog._protocol.redaction import MASK, redact, redact_url
 
-Json: TypeAlias = dict[str, object]
+type Json = dict[str, object]
 
 HIDDEN_REASON: Final = "its last calls have failed"
 """Replaces a participant's last error, which may contain its response to another service."""
@@ -377,5 +377,5 @@ class ServiceView:
         return replace(state, unfinished=unfinished, attention=attention, participants=(*awaited.values(),))
 
 
-Context: TypeAlias = Coordinator | ServiceView
+type Context = Coordinator | ServiceView
 """Supplies the information about a transaction that is not part of its stored state."""

@@ -136,7 +136,7 @@ class _Retention:
             began_s = loop.time()
             try:
                 stored = await records.read(kv, keys.gid_of(item.key))
-            except (encoding.UnknownVersion, Unreadable):
+            except encoding.UnknownVersion, Unreadable:
                 continue  # a newer executor will remove it, or a later scan once it is repaired
             if stored is None or item.key not in stored.indexes:
                 stale.append(Write({item.key: item.revision}, deletes=[item.key]))

@@ -84,7 +84,7 @@ class Trimmer:
         """Return the key range that a transaction no longer needs; None if it must not be trimmed."""
         try:
             stored, state = await records.read(self._kv, gid), await self._kv.get(keys.state_key(gid))
-        except (encoding.UnknownVersion, Unreadable):
+        except encoding.UnknownVersion, Unreadable:
             return None
         if stored is None or state is None or stored.was_removed or await parents.need(stored.transaction):
             return None

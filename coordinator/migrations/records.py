@@ -29,7 +29,7 @@ def _service_in_call(custom_data: str) -> str:
     try:
         call = json.loads(custom_data)
         return str(call["service"]) if "arguments" in call else ""
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return ""
 
 

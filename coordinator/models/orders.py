@@ -9,9 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from functools import reduce
 from operator import or_
-from typing import TypeAlias
 
-Orders: TypeAlias = Mapping[int, Collection[int]]
+type Orders = Mapping[int, Collection[int]]
 
 
 class Cycle(ValueError):

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from heapq import heappop, heappush
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from coordinator.models.orders import Orders, sequential
 from coordinator.transaction import Call, CallKey, CallStatus, Transaction
@@ -38,7 +38,7 @@ class Plan(NamedTuple):
     """False if the outcome of a call may still change the plan."""
 
 
-Planner: TypeAlias = Callable[[Transaction], Plan]
+type Planner = Callable[[Transaction], Plan]
 
 
 def at_once(transaction: Transaction, op: str) -> Plan:

@@ -15,7 +15,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from operator import attrgetter
-from typing import Final, TypeAlias
+from typing import Final
 from weakref import WeakValueDictionary
 
 from coordinator.errors import CoordinatorError
@@ -26,7 +26,7 @@ from coordinator.transaction import Branch, Transaction
 WRITE_BRANCHES_MAX: Final = 64
 """The most branches in one write. Each is checked against all earlier ones, which must not stall the node."""
 
-Change: TypeAlias = Callable[[Transaction], bool]
+type Change = Callable[[Transaction], bool]
 """Changes a transaction, or returns False if there is nothing to do. Raises CoordinatorError."""
 
 

@@ -74,7 +74,7 @@ async def _prepare(kv: KV, gid: str, condition: Write) -> None:
             transaction.effects = Effects.UNEXPECTED
         if has_lost_calls or transaction.effects:
             await kv.write(combined([condition, stored.update()]))
-    except (encoding.UnknownVersion, Unreadable):
+    except encoding.UnknownVersion, Unreadable:
         logger.warning("transaction %s cannot be read: if it is rolled back, check its later steps", gid)
 
 

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from functools import lru_cache, partial
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from math import inf
-from typing import Final, TypeAlias
+from typing import Final
 
 from coordinator.participants.target import (
     DEFAULT_PORTS,
@@ -36,7 +36,7 @@ from coordinator.participants.target import (
 from quorumlog.io import LoopIo
 from quorumlog.names import NAMES_MAX, host_named
 
-Network: TypeAlias = IPv4Network | IPv6Network
+type Network = IPv4Network | IPv6Network
 
 _SENSITIVE: Final = tuple(
     ip_network(text)
@@ -63,7 +63,7 @@ a subnet of one of these allows them. Host name rules and wider networks such as
 _ENTRY: Final = re.compile(r"(?:\[(?P<ipv6>[^\]]*)\]|(?P<host>[^\[\]:]*))(?::(?P<ports>[^:]*))?")
 _PORTS: Final = re.compile(r"([0-9]{1,5})(?:-([0-9]{1,5}))?")
 
-Lookup: TypeAlias = Callable[[str], Awaitable[Sequence[Address]]]
+type Lookup = Callable[[str], Awaitable[Sequence[Address]]]
 
 _IO: Final = LoopIo()
 

@@ -6,7 +6,7 @@ import ssl
 import time
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 from coordinator.clocks.timeouts import Timeout, Timeouts
 from coordinator.participants import grpc_protocol
@@ -34,7 +34,7 @@ from quorumlog._protocol.signing import Keys
 ROTATIONS_MAX: Final = 4096
 """Bounds the round-robin state, since clients choose service names. At this size, the state is cleared."""
 
-Find: TypeAlias = Callable[[str], Awaitable[Sequence[str]]]
+type Find = Callable[[str], Awaitable[Sequence[str]]]
 """Returns the addresses (HOST:PORT) of the instances of a service, or grpcs://HOST:PORT for those that have
 registered with TLS. Raises OSError."""
 

@@ -122,7 +122,7 @@ class Parents:
                 is_over = stored is None or stored.transaction.status.is_final
                 journal = [] if is_over else await read_all(self._kv, parent)
                 self._unsettled[parent] = _unsettled_children(journal)
-        except (encoding.UnknownVersion, Unreadable):
+        except encoding.UnknownVersion, Unreadable:
             return True
         return bool(parent) and finished.gid in self._unsettled[parent]
 

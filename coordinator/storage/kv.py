@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, Protocol
 
 
 class Item(NamedTuple):
@@ -77,13 +77,13 @@ class KVUnavailable(Exception):
         """Whether the failed write may have been applied, or may still be."""
 
 
-Receiver: TypeAlias = Callable[[Sequence[Change] | None], None]
+type Receiver = Callable[[Sequence[Change] | None], None]
 """Receives changes in their order. None means that some were lost: read the state again."""
 
-Writer: TypeAlias = Callable[[Write], Awaitable[int | None]]
+type Writer = Callable[[Write], Awaitable[int | None]]
 """Applies a write, and returns its revision; None if a condition did not hold."""
 
-DeleteRange: TypeAlias = Callable[[str, str], Awaitable[None]]
+type DeleteRange = Callable[[str, str], Awaitable[None]]
 """Deletes the keys in [start, end) unconditionally, even in a store that is too full for any `Write`. Raises
 KVUnavailable."""
 

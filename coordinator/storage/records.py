@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from operator import attrgetter
 from types import MappingProxyType
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from coordinator.migrations.records import has_model_entry
 from coordinator.storage.checked_kv import incomplete
@@ -64,7 +64,7 @@ from coordinator.transaction import (
 LOG_SLACK_CALLS: Final = 100
 """Extra calls that a log may hold before compaction, so that short logs are not compacted constantly."""
 
-Calls: TypeAlias = Mapping[str, Any]
+type Calls = Mapping[str, Any]
 """The stored form of calls by name; None for a call that was withdrawn."""
 
 ATTEMPTS_IN_STATE: Final = 8

@@ -13,7 +13,7 @@ import json
 import re
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from kvstore.errors import ApiError
@@ -29,7 +29,7 @@ REGISTRATIONS_BYTES_MAX: Final = 4 << 20
 """The total size limit of these keys and values, since a client may name a range that holds
 unrelated data."""
 
-Items: TypeAlias = Iterable[tuple[bytes, bytes]]
+type Items = Iterable[tuple[bytes, bytes]]
 
 _KRATOS_ENDPOINT: Final = re.compile(r"grpc(?P<tls>s)?://(?P<address>[^/?]+)/?(?P<query>\?.*)?")
 
@@ -81,7 +81,7 @@ def _grpc_endpoints(instance: bytes) -> Iterator[str]:
     """Yield the addresses at which an instance of Kratos serves gRPC, with grpcs:// if that needs TLS."""
     try:
         endpoints = [_KRATOS_ENDPOINT.fullmatch(each) for each in json.loads(instance)["endpoints"]]
-    except (ValueError, RecursionError, KeyError, TypeError):
+    except ValueError, RecursionError, KeyError, TypeError:
         return
     for found in filter(None, endpoints):
         if is_address(found["address"]):

@@ -12,7 +12,7 @@ from base64 import b64decode
 from collections.abc import Callable, Collection, Mapping
 from functools import lru_cache
 from types import MappingProxyType
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from coordinator.cron import MISSED
 from coordinator.models import MODELS
@@ -28,7 +28,7 @@ NOT_PACKED: Final = "its binary value is damaged"
 INCOMPLETE: Final = "another record of its transaction is missing, or does not fit to it"
 """The problems that a record can have. They never quote its value."""
 
-Shape: TypeAlias = Callable[[Any], Any]
+type Shape = Callable[[Any], Any]
 """The type of a JSON value, or a function that returns whether a value fits."""
 
 
@@ -333,7 +333,7 @@ def _value_problem(shape: Shape | None, value: bytes) -> str | None:
             value.decode()
             return None
         return None if _fits(encoding.decode(value), shape) else WRONG_SHAPE
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return NOT_JSON
 
 
@@ -344,5 +344,5 @@ def has_newer_version(state: bytes) -> bool:
     """Return whether a later release wrote a stored state. `state` may be corrupt."""
     try:
         return is_newer(encoding.decode(state))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False

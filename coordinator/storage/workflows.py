@@ -158,7 +158,7 @@ def call_of(transaction: Transaction) -> FunctionCall | None:
     try:
         known = encoding.decode(transaction.custom_data.encode())
         return FunctionCall(known["service"], known["name"], known["arguments"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
 
 

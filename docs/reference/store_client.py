@@ -11,7 +11,7 @@ import re
 import textwrap
 from collections.abc import Iterator, Sequence
 from importlib import import_module
-from typing import Final, TypeAlias
+from typing import Final
 
 import kvstore.client
 from docs.reference.markup import WIDTH, blocks, code, items, link
@@ -33,7 +33,7 @@ INTERNAL_METHODS: Final = {"metadata", "to_request"}
 
 _MODULE_PREFIX: Final = re.compile(r"\b(acks|results|wire)\.")
 
-Function: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef
+Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 def store_client_page() -> Iterator[str]:

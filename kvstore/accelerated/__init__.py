@@ -12,16 +12,14 @@ delete or txn does must be mirrored in _apply.pyx; tests/kvstore/mvcc/test_compi
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Protocol, TypeAlias, TypeVar
+from typing import Protocol
 
 from kvstore.commands import CommandKind
 from kvstore.results import RESPONSE_TYPES, FirstRevision, PlainOutcome, Result, Revision
 from ngrpc.extensions import load
 from raft import Command
 
-T = TypeVar("T")
-
-Records: TypeAlias = dict[bytes, bytes | None]
+type Records = dict[bytes, bytes | None]
 
 routines: Routines | None = load("kvstore.accelerated._apply", version=15)
 key_index = load("kvstore.accelerated._known_keys", version=4)
@@ -47,7 +45,7 @@ class Routines(Protocol):
         """Return whether a batchable write is plain; None for any other request."""
 
     def fill_batch(self, batch: object, records: Records, known_keys: object) -> int: ...
-    def changes(
+    def changes[T](
         self,
         records: Mapping[bytes, bytes | None],
         prefix: bytes,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, MutableSequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.auth.state import ROOT, parse_state
 from kvstore.errors import (
@@ -42,8 +42,6 @@ TOO_LARGE: Final = Fault(
     Code.FAILED_PRECONDITION, "etcdserver: users, roles and permissions would exceed 1 MiB; delete some first"
 )
 NAME_TOO_LONG: Final = Fault(Code.INVALID_ARGUMENT, f"etcdserver: name is longer than {NAME_BYTES_MAX} bytes")
-
-Named = TypeVar("Named", User, Role)
 
 
 def apply(record: bytes | None, command: AuthCommand) -> bytes:
@@ -182,20 +180,20 @@ def _keys_of(permission: Permission) -> tuple[bytes, bytes]:
     return permission.key, permission.range_end
 
 
-def _position(items: MutableSequence[Named], name: str) -> tuple[int, bool]:
+def _position[Named: (User, Role)](items: MutableSequence[Named], name: str) -> tuple[int, bool]:
     """Return where `name` belongs in a sorted list of users or roles, and whether it is there."""
     at = bisect_left(items, name, key=lambda item: item.name)
     return at, at < len(items) and items[at].name == name
 
 
-def _get(items: MutableSequence[Named], name: str, missing: Fault) -> Named:
+def _get[Named: (User, Role)](items: MutableSequence[Named], name: str, missing: Fault) -> Named:
     at, is_there = _position(items, name)
     if not is_there:
         raise missing.error()
     return items[at]
 
 
-def _insert(items: MutableSequence[Named], item: Named, exists: Fault) -> None:
+def _insert[Named: (User, Role)](items: MutableSequence[Named], item: Named, exists: Fault) -> None:
     if len(item.name.encode()) > NAME_BYTES_MAX:
         raise NAME_TOO_LONG.error()
     at, is_there = _position(items, item.name)

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import bcrypt
 
@@ -42,7 +42,6 @@ INVALID_HASH: Final = Fault(
     "etcdserver: hashedPassword must be a bcrypt hash with a cost of 4 to 14, in base64",
 )
 
-T = TypeVar("T")
 
 CACHED_MAX: Final = 20_000
 """How many results are cached: enough for every user's password, and an outdated one."""
@@ -103,7 +102,7 @@ class Passwords:
             return False
         return await self._run(lambda: bcrypt.checkpw(encoded, password_hash), WAITING_MAX)
 
-    async def _run(self, work: Callable[[], T], waiting_max: int) -> T:
+    async def _run[T](self, work: Callable[[], T], waiting_max: int) -> T:
         if self._waiting >= waiting_max:
             raise TOO_MANY_REQUESTS.error()
         self._waiting += 1

@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from operator import attrgetter, eq, gt, lt, ne
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple
 
 from kvstore.checking.changes import Change
 
@@ -129,8 +129,8 @@ class Watch:
     """The first revision that the watch must receive."""
 
 
-LeaseRequest: TypeAlias = Grant | Renew | Revoke
-Request: TypeAlias = Put | Delete | Range | Txn | LeaseRequest | LeaseEnd | Watch
+LeaseRequest = Grant | Renew | Revoke
+type Request = Put | Delete | Range | Txn | LeaseRequest | LeaseEnd | Watch
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,9 +171,9 @@ class Events:
     changes: tuple[Change, ...]
 
 
-Result: TypeAlias = PutResult | DeleteResult | RangeResult | TxnResult | LeaseResult | Events
-State: TypeAlias = Mapping[bytes, Kv]
-Effects: TypeAlias = dict[bytes, Kv | None]
+type Result = PutResult | DeleteResult | RangeResult | TxnResult | LeaseResult | Events
+type State = Mapping[bytes, Kv]
+type Effects = dict[bytes, Kv | None]
 """The changes of one revision; None for a deleted key."""
 
 

@@ -62,7 +62,7 @@ class Fields:
                 return base64.b64decode(value["base64"], validate=True)
         except UnicodeEncodeError:
             raise Fault(self._path_of(name), 'holds half a surrogate pair; use {"base64": ...}') from None
-        except (binascii.Error, TypeError, ValueError):
+        except binascii.Error, TypeError, ValueError:
             raise Fault(self._path_of(name), "is not base64") from None
         raise Fault(self._path_of(name), 'is neither a string nor {"base64": ...}')
 

@@ -25,7 +25,7 @@ def parse_state(text: bytes, name: str) -> State:
     except Fault as fault:
         where = f", field {fault.field!r}" if fault.field else ""
         raise StateUnreadable(f"{name}{where}: {fault}") from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise StateUnreadable(f"{name} is not the output of `get --from-key '' -o json`") from None
     return State(name, revision, kvs, is_file=True)
 

@@ -69,7 +69,7 @@ def report_from(trailers: Mapping[str, str]) -> AckReport | None:
     try:
         acked, needed = int(trailers["quorumlog-acked"]), int(trailers["quorumlog-ack-needed"])
         return AckReport(met, acked, needed, trailers["quorumlog-ack-state"])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
 
 
@@ -77,5 +77,5 @@ def leader_ack_from(trailers: Mapping[str, str]) -> LeaderAck | None:
     """Parse the leader-only acknowledgement in a write's trailers. Return None if there is none."""
     try:
         return LeaderAck(int(trailers["quorumlog-ack-term"]), int(trailers["quorumlog-ack-index"]))
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import ParamSpec, TypeAlias, TypeVar
 
-StrOrBytes: TypeAlias = "str | bytes"
+type StrOrBytes = "str | bytes"
 """A key or a value. The store holds bytes; text is encoded as UTF-8."""
 
-Fields = ParamSpec("Fields")
-Built = TypeVar("Built")
 
 _ARGUMENTS = {"ID": "member_id", "isLearner": "is_learner", "peerURLs": "peer_urls", "targetID": "target_id"}
 """Maps field names in etcd's messages to the client's argument names, where they differ."""
@@ -40,11 +37,13 @@ def check_seconds(name: str, value: float) -> None:
         raise ValueError(f"{name} must be larger than 0")
 
 
-def build(make: Callable[Fields, Built], *args: Fields.args, **fields: Fields.kwargs) -> Built:
+def build[**Fields, Built](
+    make: Callable[Fields, Built], *args: Fields.args, **fields: Fields.kwargs
+) -> Built:
     """Build a protobuf message with `make(**fields)`. Unlike protobuf's errors, ours name the bad field."""
     try:
         return make(*args, **fields)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         for name, value in fields.items():
             try:
                 make(**{name: value})  # type: ignore[arg-type, call-arg]

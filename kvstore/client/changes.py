@@ -87,7 +87,7 @@ class HistoryReader:
 
     async def kvs(
         self, key: bytes, range_end: bytes, revision: int, *, keys_only: bool = False
-    ) -> AsyncGenerator[KeyValue, None]:
+    ) -> AsyncGenerator[KeyValue]:
         """Yield the keys of a range at `revision` (0 for the newest), in ascending order."""
         async for page in self.client.range_pages(
             key,
@@ -110,7 +110,7 @@ class HistoryReader:
 
     async def changes(
         self, keys: KeyRange, after: int, through: int, *, response_bytes_max: int, fragment: bool = False
-    ) -> AsyncGenerator[KeyValue, None]:
+    ) -> AsyncGenerator[KeyValue]:
         """Yield a range's changes in the revisions (after, through], in order. A delete has version 0. Raises
         HistoryCompacted, or RequestRefused with COMPACTED_TEXT or for an oversized response.
 
@@ -127,7 +127,7 @@ class HistoryReader:
 
     async def _watch(
         self, calls: Failover, wanted: rpc_pb2.WatchCreateRequest, after: int, through: int
-    ) -> AsyncGenerator[KeyValue, None]:
+    ) -> AsyncGenerator[KeyValue]:
         yielded = 0  # events yielded from revision `after + 1`, which the next stream resends
         while after < through:
             wanted.start_revision = after + 1
@@ -217,7 +217,7 @@ class _EndDetector:
             raise self._failure
         return False
 
-    async def ask_progress(self, connection: Connection) -> AsyncGenerator[rpc_pb2.WatchRequest, None]:
+    async def ask_progress(self, connection: Connection) -> AsyncGenerator[rpc_pb2.WatchRequest]:
         """Yield progress requests. Even an inconclusive notification makes the reader check again."""
         request = rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest())
         self._notifies_in_order = None
@@ -272,7 +272,7 @@ async def narrowed(
                         if len(keys) > TXN_OPERATIONS_MAX:
                             keys, is_sparse = {min(keys), max(keys)}, False
                 subranges += [(each, b"") for each in sorted(keys)] if is_sparse else [span_of(sorted(keys))]
-    except (TimeoutError, RequestRefused):  # a rejection that matters will recur in the comparison
+    except TimeoutError, RequestRefused:  # a rejection that matters will recur in the comparison
         return ranges
     return subranges
 
@@ -283,7 +283,7 @@ async def changed_keys(
     after: int,
     through: int,
     on_compared: Callable[[], None] = lambda: None,
-) -> AsyncGenerator[dict[bytes, int], None]:
+) -> AsyncGenerator[dict[bytes, int]]:
     """Yield, in ascending order, the keys in a range that differ between revisions `after` and `through`.
     Each key maps to its `mod_revision` at `through`, or 0 if it is absent. Keys are yielded in runs that fit
     in a txn, even counting the unchanged keys in between.

@@ -19,7 +19,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
 from dataclasses import replace
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from google.protobuf.message import Message
 
@@ -66,9 +66,6 @@ close together, so the write completes soon after an outage."""
 WRITES_SOON_MAX = 1000
 """The maximum number of writes retried in the background. They revoke lost leases; beyond the limit, such
 leases simply expire."""
-
-Response = TypeVar("Response", bound=Message)
-Item = TypeVar("Item")
 
 
 class Failover:
@@ -152,7 +149,7 @@ class Failover:
 
         await despite_cancellation(disconnect)
 
-    async def ask(
+    async def ask[Response: Message](
         self, endpoint: str, method: Method[Response], request: Message, timeout_s: float | None = None
     ) -> Response:
         """Send a request to this endpoint only."""
@@ -170,7 +167,7 @@ class Failover:
             else:
                 return await connection.call(method, request, deadline)
 
-    async def write(
+    async def write[Response: Message](
         self,
         method: Method[Response],
         request: Message,
@@ -190,7 +187,7 @@ class Failover:
             lambda each: each.call_with_trailers(method, request, deadline, metadata), deadline
         )
 
-    async def write_exactly_once(
+    async def write_exactly_once[Response: Message](
         self, method: Method[Response], request: Message, timeout_s: float | None, metadata: Metadata
     ) -> tuple[Response, dict[str, str]]:
         """Like `write`, but also retry after an unknown outcome, if the cluster has sessions."""
@@ -202,7 +199,7 @@ class Failover:
         finally:
             write.end()
 
-    async def _write_with_retries(
+    async def _write_with_retries[Response: Message](
         self, write: SessionWrite[Response] | IdempotentWrite[Response], deadline: Deadline
     ) -> tuple[Response, dict[str, str]]:
         try:
@@ -212,7 +209,7 @@ class Failover:
                 raise
             raise write.unknown from None
 
-    async def _write(
+    async def _write[Item](
         self,
         attempt: Callable[[Connection], Awaitable[Item]],
         deadline: Deadline,
@@ -245,14 +242,14 @@ class Failover:
                 errors, deadline, backoff_s, is_write=True, is_in_doubt=is_in_doubt
             )
 
-    def write_soon(self, method: Method[Response], request: Message) -> None:
+    def write_soon[Response: Message](self, method: Method[Response], request: Message) -> None:
         """Send an idempotent write in the background, retrying until a server responds or `close`."""
         if self.is_open and len(self._soon) < WRITES_SOON_MAX:
             task = asyncio.create_task(self._write_until_done(method, request))
             self._soon.add(task)
             task.add_done_callback(self._soon.discard)
 
-    async def _write_until_done(self, method: Method[Response], request: Message) -> None:
+    async def _write_until_done[Response: Message](self, method: Method[Response], request: Message) -> None:
         while True:
             try:
                 await self.write(method, request, _ATTEMPT_TIMEOUT_S)
@@ -263,7 +260,7 @@ class Failover:
             else:
                 return
 
-    async def read(
+    async def read[Response: Message](
         self,
         method: Method[Response],
         request: Message,
@@ -284,7 +281,7 @@ class Failover:
             read = self._nearest.read_monotonically(read, ask, deadline)
         return await read
 
-    async def first_answer(
+    async def first_answer[Response: Message](
         self,
         ask: Callable[[Connection, Deadline], Awaitable[Response]],
         timeout_s: float | None,
@@ -301,9 +298,9 @@ class Failover:
                 return response
             backoff_s = await _back_off_or_raise(errors, deadline, backoff_s)
 
-    async def stream(
+    async def stream[Response: Message](
         self, method: Method[Response], request: Message, timeout_s: float | None = None
-    ) -> AsyncGenerator[Response, None]:
+    ) -> AsyncGenerator[Response]:
         """Yield the responses to a read. `timeout_s` applies to each response. There is no failover after the
         first response."""
         deadline = self.deadline(timeout_s)
@@ -329,13 +326,13 @@ class Failover:
                     errors.append(error)
             backoff_s = await _back_off_or_raise(errors, deadline, backoff_s)
 
-    async def subscribe(
+    async def subscribe[Response: Message](
         self,
         method: Method[Response],
         next_request: Callable[[], Message],
         timeout_s: float | None = None,
         more: Callable[[Connection], AsyncIterator[Message]] | None = None,
-    ) -> AsyncGenerator[Response | None, None]:
+    ) -> AsyncGenerator[Response | None]:
         """Yield the responses of an endless stream, such as a watch, and None whenever the stream breaks.
         Then resume at another endpoint with the result of `next_request`, retrying indefinitely. `timeout_s`
         applies until the first response. `more` generates further requests for each stream."""
@@ -375,19 +372,19 @@ class Failover:
             else:
                 backoff_s = await _back_off_or_raise(errors, deadline, backoff_s)
 
-    async def until_closed(self, items: AsyncGenerator[Item, None]) -> AsyncGenerator[Item, None]:
+    async def until_closed[Item](self, items: AsyncGenerator[Item]) -> AsyncGenerator[Item]:
         """Yield from `items`, and stop without an error when the client closes."""
         was_open = self.is_open
         try:
             async with aclosing(items):
                 async for item in items:
                     yield item
-        except (asyncio.CancelledError, RuntimeError):
+        except asyncio.CancelledError, RuntimeError:
             task = asyncio.current_task()
             if not was_open or self.is_open or (task is not None and task.cancelling()):
                 raise
 
-    async def _read_round(
+    async def _read_round[Response: Message](
         self,
         ask: Callable[[Connection, Deadline], Awaitable[Response]],
         deadline: Deadline,

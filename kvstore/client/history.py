@@ -44,7 +44,7 @@ class HistoryEvent:
 
 async def history(
     reader: HistoryReader, key: bytes, range_end: bytes, *, include_reserved: bool
-) -> AsyncGenerator[HistoryEvent, None]:
+) -> AsyncGenerator[HistoryEvent]:
     """See `Client.history`."""
     shows_reserved = include_reserved or key.startswith(RESERVED_PREFIX)
     gap = None
@@ -87,7 +87,7 @@ async def moved_keys(reader: HistoryReader, keys: KeyRange, after: int, through:
     return moved
 
 
-async def _events(reader: HistoryReader, key: bytes, range_end: bytes) -> AsyncGenerator[HistoryEvent, None]:
+async def _events(reader: HistoryReader, key: bytes, range_end: bytes) -> AsyncGenerator[HistoryEvent]:
     newest = await reader.newest_revision(key)
     listed = resume_at = 1  # the revision of an empty store
     reason, fragment, retried_at = "", False, 0
@@ -132,7 +132,7 @@ async def _events(reader: HistoryReader, key: bytes, range_end: bytes) -> AsyncG
 
 async def _read_revision(
     reader: HistoryReader, keys: KeyRange, revision: int
-) -> AsyncGenerator[HistoryEvent, None]:
+) -> AsyncGenerator[HistoryEvent]:
     """Yield the changes of one revision without a watch, in key order."""
     async with aclosing(changed_keys(reader, keys, revision - 1, revision)) as runs:
         async for run in runs:

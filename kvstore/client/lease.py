@@ -285,7 +285,7 @@ class _Stream:
         self._reading = asyncio.ensure_future(anext(self._responses))
         return await asyncio.shield(self._reading)
 
-    async def _later_requests(self) -> AsyncGenerator[LeaseKeepAliveRequest, None]:
+    async def _later_requests(self) -> AsyncGenerator[LeaseKeepAliveRequest]:
         while await self._is_due.wait():
             self._is_due.clear()
             yield self._request

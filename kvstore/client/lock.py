@@ -262,7 +262,7 @@ class Lock:
         while True:
             try:
                 return await self._client._idempotent_txn(no_change)
-            except (PolicyUnmet, OutcomeUnknown, Unavailable):
+            except PolicyUnmet, OutcomeUnknown, Unavailable:
                 await asyncio.sleep(RETRY_BACKOFF_S)
 
     def _previous(self, queue: TxnResult) -> KeyValue | None:
@@ -313,7 +313,7 @@ def leader_among(prefix: bytes, kvs: Iterable[KeyValue]) -> KeyValue | None:
     return oldest if oldest and oldest.lease and oldest.key == prefix + b"%x" % oldest.lease else None
 
 
-async def follow_leader(client: BasicClient, name: StrOrBytes) -> AsyncGenerator[KeyValue, None]:
+async def follow_leader(client: BasicClient, name: StrOrBytes) -> AsyncGenerator[KeyValue]:
     """See `Client.watch_leader`."""
     last, prefix = None, to_bytes("name", name) + b"/"
     async with aclosing(states(client, prefix)) as updates:

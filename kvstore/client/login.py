@@ -30,7 +30,6 @@ from kvstore.client.connection import (
     Deadline,
     Metadata,
     Method,
-    Response,
 )
 from kvstore.client.errors import (
     PERMISSION_DENIED_TEXT,
@@ -94,7 +93,7 @@ class AuthenticatedConnection(Connection):
         """False until logged in: no password is sent before the port has responded in HTTP/2."""
         return self._login.token is not None and super().can_send_early
 
-    async def _ask(
+    async def _ask[Response: Message](
         self, method: Method[Response], request: Message, deadline: Deadline, metadata: Metadata
     ) -> tuple[Response, dict[str, str]]:
         token = await self._token(deadline, metadata, method.is_write)
@@ -112,9 +111,9 @@ class AuthenticatedConnection(Connection):
         token = await self._token(deadline, metadata, method.is_write)
         return await super()._ask(method, request, deadline, (*metadata, *token))
 
-    def stream(
+    def stream[Response: Message](
         self, method: Method[Response], request: Message, silence_s: float, metadata: Metadata = ()
-    ) -> AsyncGenerator[Response, None]:
+    ) -> AsyncGenerator[Response]:
         stream = super().stream
         return self._responses(
             lambda token: stream(method, request, silence_s, (*metadata, *token)),
@@ -123,31 +122,31 @@ class AuthenticatedConnection(Connection):
             asyncio.Event(),
         )
 
-    def subscribe(
+    def subscribe[Response: Message](
         self,
         method: Method[Response],
         request: Message,
         first_s: float,
         metadata: Metadata = (),
         more: AsyncIterator[Message] | None = None,
-    ) -> AsyncGenerator[Response, None]:
+    ) -> AsyncGenerator[Response]:
         subscribe = super().subscribe
         accepted = asyncio.Event()
 
-        def begin(token: Metadata) -> AsyncGenerator[Response, None]:
+        def begin(token: Metadata) -> AsyncGenerator[Response]:
             # `more` can be iterated only once, so it is kept for the stream that the server accepts.
             later = None if more is None else _after(accepted, more)
             return subscribe(method, request, first_s, (*metadata, *token), later)
 
         return self._responses(begin, first_s, metadata, accepted)
 
-    async def _responses(
+    async def _responses[Response: Message](
         self,
-        begin: Callable[[Metadata], AsyncGenerator[Response, None]],
+        begin: Callable[[Metadata], AsyncGenerator[Response]],
         login_s: float,
         metadata: Metadata,
         accepted: asyncio.Event,
-    ) -> AsyncGenerator[Response, None]:
+    ) -> AsyncGenerator[Response]:
         """Yield responses from the stream that `begin` opens with a token, setting `accepted` on the first.
 
         If the token is rejected before the first response, reopen the stream once with a new token. If it is
@@ -225,7 +224,7 @@ def _token_rejection(response: Message) -> str | None:
     return reason if reason.endswith((*TOKEN_REJECTED_TEXTS, PERMISSION_DENIED_TEXT)) else None
 
 
-async def _after(event: asyncio.Event, messages: AsyncIterator[Message]) -> AsyncGenerator[Message, None]:
+async def _after(event: asyncio.Event, messages: AsyncIterator[Message]) -> AsyncGenerator[Message]:
     await event.wait()
     async for message in messages:
         yield message

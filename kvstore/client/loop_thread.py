@@ -9,15 +9,12 @@ import weakref
 from collections.abc import Callable, Coroutine
 from concurrent.futures import FIRST_COMPLETED, CancelledError, Future, wait
 from contextlib import AbstractAsyncContextManager, suppress
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 try:
     from uvloop import new_event_loop as _new_fast_loop
 except ImportError:
     from asyncio import new_event_loop as _new_fast_loop  # type: ignore[assignment]
-
-Result = TypeVar("Result")
-Item = TypeVar("Item")
 
 
 class Closed(RuntimeError):
@@ -87,7 +84,7 @@ class LoopThread:
         """False after `stop`, and in a forked process, which has no copy of the thread."""
         return self._thread.is_alive()
 
-    def begin(self, work: Coroutine[Any, Any, Result]) -> Future[Result]:
+    def begin[Result](self, work: Coroutine[Any, Any, Result]) -> Future[Result]:
         """Schedule `work` on the event loop. Raises Closed."""
         with self._lock:
             if not self.is_ending:
@@ -97,7 +94,7 @@ class LoopThread:
         self._block_if_exiting()
         raise Closed
 
-    def run(self, work: Coroutine[Any, Any, Result]) -> Result:
+    def run[Result](self, work: Coroutine[Any, Any, Result]) -> Result:
         """Run `work` and return its result. Cancel it if this thread is interrupted, e.g. by Ctrl-C."""
         future = self.begin(work)
         try:
@@ -106,7 +103,7 @@ class LoopThread:
             future.cancel()
             raise
 
-    def result_of(self, future: Future[Result]) -> Result:
+    def result_of[Result](self, future: Future[Result]) -> Result:
         """Wait for a future returned by `begin`."""
         try:
             return future.result()
@@ -136,7 +133,7 @@ class LoopThread:
                 self._thread.join()
 
 
-class BlockingContext(Generic[Item]):
+class BlockingContext[Item]:
     """An adapter that lets a blocking thread use an async context manager on the client's event loop."""
 
     def __init__(

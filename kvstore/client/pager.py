@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 
 from kvstore.client.errors import ClientError
 from kvstore.client.operations import LARGEST_INT64
@@ -12,8 +12,6 @@ if TYPE_CHECKING:
     from kvstore.client.results import RangeResult
     from kvstore.pb.rpc_pb2 import RangeResponse
 
-Page = TypeVar("Page", "RangeResult", "RangeResponse")
-Page_co = TypeVar("Page_co", covariant=True)
 
 _SHRINK_FACTOR: Final = 32
 """The page size divisor after a rejection. It is large because etcd reads a rejected page in full."""
@@ -22,13 +20,13 @@ _SMALL_PAGE_KEYS: Final = 32
 """If a page of at most this many keys times out, its size is not the cause."""
 
 
-class ReadRange(Protocol[Page_co]):
+class ReadRange[Page](Protocol):
     """Reads keys in ascending order, as `Client.range` does."""
 
-    def __call__(self, key: bytes, range_end: bytes, *, limit: int, revision: int) -> Awaitable[Page_co]: ...
+    def __call__(self, key: bytes, range_end: bytes, *, limit: int, revision: int) -> Awaitable[Page]: ...
 
 
-class Pager(Generic[Page]):
+class Pager[Page: ("RangeResult", "RangeResponse")]:
     """A cursor over the keys in [key, range_end): `while pager.has_more: await pager.read(100)`.
 
     All pages are read at `revision`, which defaults to the first page's revision. With `pin_revision=False`,
@@ -84,7 +82,7 @@ class Pager(Generic[Page]):
                 self._fitting_keys = max(1, len(page.kvs) * self._page_bytes // size_of(page))
 
 
-def size_of(page: Page) -> int:
+def size_of[Page: ("RangeResult", "RangeResponse")](page: Page) -> int:
     """Return the total size of a page's keys and values."""
     return sum(len(kv.key) + len(kv.value) for kv in page.kvs)
 

@@ -23,7 +23,7 @@ class PrefixCache:
 
 async def states(
     client: BasicClient, prefix: bytes, *, tell_stale: bool = False
-) -> AsyncGenerator[PrefixCache, None]:
+) -> AsyncGenerator[PrefixCache]:
     """Yield all keys that begin with `prefix` initially and after each revision that changes them. The same
     object is yielded each time, until the history is compacted."""
     while True:
@@ -46,7 +46,7 @@ async def states(
                         yield keys
 
 
-async def follow_prefix(client: BasicClient, prefix: StrOrBytes) -> AsyncGenerator[RangeResult, None]:
+async def follow_prefix(client: BasicClient, prefix: StrOrBytes) -> AsyncGenerator[RangeResult]:
     """See `Client.follow_prefix`."""
     async with aclosing(states(client, to_bytes("prefix", prefix), tell_stale=True)) as updates:
         async for keys in updates:

@@ -39,7 +39,7 @@ def _request(calls: Failover, operation: Range, timeout_s: float | None) -> Awai
 
 async def read_pages(
     calls: Failover, operation: Range, timeout_s: float | None
-) -> AsyncGenerator[RangeResponse, None]:
+) -> AsyncGenerator[RangeResponse]:
     """Yield the whole range. The limit and the timeout apply to each page."""
     page = await _request(calls, operation, timeout_s)
     yield page

@@ -91,7 +91,7 @@ class Registration:
         return self.instance.name, self.instance.address
 
 
-async def follow(client: BasicClient, name: str) -> AsyncGenerator[tuple[ServiceInstance, ...], None]:
+async def follow(client: BasicClient, name: str) -> AsyncGenerator[tuple[ServiceInstance, ...]]:
     """See `Client.service_watch`."""
     check_name(name)
     last = None

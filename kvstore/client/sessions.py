@@ -18,12 +18,12 @@ import asyncio
 import os
 from collections.abc import Awaitable
 from dataclasses import dataclass
-from typing import Final, Generic
+from typing import Final
 
 from google.protobuf.message import Message
 
 from kvstore.client import connection as wire
-from kvstore.client.connection import Connection, Deadline, Metadata, Method, Response
+from kvstore.client.connection import Connection, Deadline, Metadata, Method
 from kvstore.client.errors import (
     LOGIN_FAILED_TEXT,
     SESSION_EXPIRED_TEXT,
@@ -131,7 +131,7 @@ class Sessions:
         self._idle, self._opened, self._recheck = [], SessionsOpenResponse(), Deadline(0)
 
 
-class SessionWrite(Generic[Response]):
+class SessionWrite[Response: Message]:
     """The retry state of one exactly-once write."""
 
     __slots__ = ("_deadline", "_metadata", "_method", "_request", "_session", "_sessions", "unknown")
@@ -211,7 +211,7 @@ class SessionWrite(Generic[Response]):
         return answer
 
 
-class IdempotentWrite(Generic[Response]):
+class IdempotentWrite[Response: Message]:
     """The retry state of a write that needs no session because repeating it changes nothing."""
 
     def __init__(

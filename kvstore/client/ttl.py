@@ -71,7 +71,7 @@ class TtlLeases:
         self.leased_txn(txn).to_request()  # an invalid argument must raise before any lease is granted
 
     @asynccontextmanager
-    async def granted(self) -> AsyncGenerator[None, None]:
+    async def granted(self) -> AsyncGenerator[None]:
         """Grant the leases for the write in the block, and revoke them if it is not applied."""
         try:
             await self._grant()

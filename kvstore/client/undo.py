@@ -26,7 +26,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
-from typing import ClassVar, Final, Literal, NamedTuple, TypeAlias
+from typing import ClassVar, Final, Literal, NamedTuple
 
 from kvstore import registry
 from kvstore.client.auth import Auth
@@ -62,7 +62,7 @@ _WRITE_BYTES: Final = 32
 _ATTEMPTS_MAX: Final = 20
 """The number of races that one txn may lose. Another client may keep putting a key with the same value."""
 
-UndoProgress: TypeAlias = Callable[[Literal["checking", "writing"], int, int], None]
+type UndoProgress = Callable[[Literal["checking", "writing"], int, int], None]
 """A callback that receives the stage, the number of keys done in it, and the total (0 while unknown)."""
 
 
@@ -340,7 +340,7 @@ class Undo:
                 await self._write(page)
         self._raise_on_conflict()
 
-    async def _pages(self, ranges: Sequence[KeyRange]) -> AsyncGenerator[list[_Write], None]:
+    async def _pages(self, ranges: Sequence[KeyRange]) -> AsyncGenerator[list[_Write]]:
         """Classify the keys and yield the required writes, in pages that each fit in a txn."""
         page: list[_Write] = []
         size_bytes = 0

@@ -77,7 +77,7 @@ async def watch(
     prev_kv: bool = False,
     tell_stale: bool = False,
     timeout_s: float | None = None,
-) -> AsyncGenerator[WatchEvent, None]:
+) -> AsyncGenerator[WatchEvent]:
     """See `Client.watch`."""
     wanted = build(
         rpc_pb2.WatchCreateRequest,
@@ -139,7 +139,7 @@ class _Gap:
         self._needed = 0
         """The revision that the watch must reach to have caught up."""
 
-    async def ask_progress(self, connection: Connection) -> AsyncGenerator[rpc_pb2.WatchRequest, None]:
+    async def ask_progress(self, connection: Connection) -> AsyncGenerator[rpc_pb2.WatchRequest]:
         """While there is a gap, send progress requests. Before each, a linearizable read finds the latest
         acknowledged revision and confirms that the member has a majority.
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any, AnyStr, Generic, NamedTuple, TypeAlias
+from typing import Any, AnyStr, NamedTuple
 
 from kvstore import accelerated
 from kvstore.key_ranges import prefix_range
@@ -31,7 +31,7 @@ from kvstore.mvcc.keys import (
 from kvstore.mvcc.range_tombstones import RangeTombstone, overlapping
 
 
-class KeyChange(NamedTuple, Generic[AnyStr]):
+class KeyChange[AnyStr: (bytes, str)](NamedTuple):
     """One change to a key."""
 
     key: AnyStr
@@ -64,11 +64,11 @@ class AppliedGroup(NamedTuple):
                 yield record, event
 
 
-Receiver: TypeAlias = Callable[[Sequence[KeyChange[AnyStr]] | None], None]
+type Receiver[AnyStr: (bytes, str)] = Callable[[Sequence[KeyChange[AnyStr]] | None], None]
 """Receives changes in order. None stands for changes under the prefix that cannot be listed: a large delete,
 or an installed snapshot. The subscriber must then reread everything."""
 
-GroupReceiver: TypeAlias = Callable[[AppliedGroup | None], None]
+type GroupReceiver = Callable[[AppliedGroup | None], None]
 """Receives all groups in order. None means that a snapshot has replaced the state."""
 
 

@@ -396,7 +396,7 @@ def write_deferred_slice(
     return rest, done
 
 
-def _versions_before(view: SnapshotView, deleted: RangeTombstone) -> Generator[Version | None, None, None]:
+def _versions_before(view: SnapshotView, deleted: RangeTombstone) -> Generator[Version | None]:
     """Yield the keys whose tombstones may be unwritten, as they were just before `deleted`."""
     if deleted.lease_id:
         return versions_with_lease(view, deleted)

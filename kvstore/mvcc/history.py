@@ -80,9 +80,7 @@ class Version(NamedTuple):
         return bool(self.record) and self.flag != INDEX_TOMBSTONE
 
 
-def versions_at(
-    view: View, start: bytes, stop: bytes, revision: int
-) -> Generator[Version | None, None, None]:
+def versions_at(view: View, start: bytes, stop: bytes, revision: int) -> Generator[Version | None]:
     """Yield every key with `k` records in [start, stop), in order. None is a yield point, before which all
     earlier keys have been yielded. Unwritten tombstones are ignored."""
     bound = pack_revision(revision + 1, 0)
@@ -169,7 +167,7 @@ def stored_at(view: View, index_record: bytes, key: bytes) -> bytes:
     return stored_of_event(event, key)
 
 
-def versions_with_lease(view: View, deleted: RangeTombstone) -> Generator[Version | None, None, None]:
+def versions_with_lease(view: View, deleted: RangeTombstone) -> Generator[Version | None]:
     """Yield, in order, every key in the key index of the lease of `deleted`, from the first unwritten
     tombstone on. The version is a put if the key was still attached just before the delete. None at yield
     points."""

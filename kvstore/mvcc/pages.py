@@ -16,7 +16,7 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Iterator, Sequence
 from itertools import chain
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from kvstore.mvcc.history import lookup
 from kvstore.mvcc.keys import EVENT, Span, key_of_event, pack_revision, stored_of_event, unpack_header
@@ -35,9 +35,6 @@ BOUND_BYTES_MAX: Final = 4096
 EVENT_UNIT_BYTES: Final = 2048
 """An event costs one unit, like a history record, plus one per this many bytes."""
 SLICE_UNITS: Final = 256
-
-Name = TypeVar("Name")
-Fact = TypeVar("Fact")
 
 
 class KeyDiff(NamedTuple):
@@ -163,7 +160,7 @@ def _has_short_bounds(span: Span) -> bool:
     return max(len(span.key), len(span.end or b"")) <= BOUND_BYTES_MAX
 
 
-def _remember(cache: dict[Name, Fact], name: Name, fact: Fact, count_max: int) -> None:
+def _remember[Name, Fact](cache: dict[Name, Fact], name: Name, fact: Fact, count_max: int) -> None:
     """Insert a cache entry, evicting the least recently inserted one if the cache is full."""
     cache.pop(name, None)
     cache[name] = fact

@@ -18,7 +18,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from heapq import merge
 from itertools import accumulate, chain, islice
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from kvstore import accelerated
 from kvstore.errors import COMPACTED, FUTURE_REVISION, RESPONSE_TOO_LARGE, TOO_MANY_REQUESTS
@@ -46,7 +46,7 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.slices import Sliced
 
-Item: TypeAlias = tuple[bytes, bytes]
+type Item = tuple[bytes, bytes]
 """A key and its stored header and value. With keys_only, the value is omitted."""
 
 RESPONSE_BYTES_MAX = 512 * 1024 * 1024

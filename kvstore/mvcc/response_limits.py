@@ -12,11 +12,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.errors import RESPONSE_TOO_LARGE, TOO_MANY_REQUESTS, ApiError
-
-T = TypeVar("T")
 
 MIB: Final = 1024 * 1024
 
@@ -70,7 +68,7 @@ class ResponseShare:
         self._taken_bytes = 0
         self._is_exhausted = False
 
-    async def run(self, read: Callable[[], Awaitable[T]]) -> T:
+    async def run[T](self, read: Callable[[], Awaitable[T]]) -> T:
         """Run `read`, which grows this share, and retry it whenever it had to wait for memory.
 
         The wait lasts until the call is cancelled, for example at its deadline, because etcd clients would

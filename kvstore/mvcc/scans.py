@@ -13,12 +13,12 @@ import sys
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from itertools import accumulate, chain
-from typing import Final, TypeAlias
+from typing import Final
 
 from kvstore.slices import SLICE_BYTES
 
-Record: TypeAlias = tuple[bytes, bytes]
-Scan: TypeAlias = Iterator[list[Record]]
+type Record = tuple[bytes, bytes]
+type Scan = Iterator[list[Record]]
 
 SLICE_RECORDS = 512
 

@@ -11,7 +11,7 @@ The pointer leads to header and value, which together are the whole `c` record.
 from __future__ import annotations
 
 from struct import Struct
-from typing import Final, TypeAlias
+from typing import Final
 
 from kvstore.mvcc.keys import EVENT, EVENT_HEAD_BYTES, HEADER_BYTES, LATEST, unpack_event_head
 
@@ -22,7 +22,7 @@ compresses them, and reads many at once."""
 POINTER: Final = Struct(">QQII")
 """File number, offset, length and CRC-32."""
 POINTER_BYTES: Final = POINTER.size
-Pointer: TypeAlias = tuple[int, int, int, int]
+type Pointer = tuple[int, int, int, int]
 
 FAMILIES: Final = (EVENT, LATEST)
 """The records that hold values."""

@@ -30,7 +30,7 @@ from copy import copy
 from itertools import chain, islice
 from math import inf
 from time import perf_counter
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from kvstore.mvcc.exact_ranges import ExactRanges
 from kvstore.mvcc.keys import (
@@ -69,7 +69,7 @@ SLOW_STEP_S = 100e-6
 READ_AHEAD_MAX = 64
 """Once a scan has passed the `needed` records, its lists start small and grow to this length."""
 
-Expand: TypeAlias = Callable[[bytes, bytes], bytes]
+type Expand = Callable[[bytes, bytes], bytes]
 """Converts a record that may be a stub to the form that a view returns."""
 
 

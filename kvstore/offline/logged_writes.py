@@ -124,7 +124,7 @@ def _meaning(command: bytes | None) -> tuple[Request | None, bool, tuple[Request
         if kind == CommandKind.DELETE_RANGE:
             return _delete(rpc_pb2.DeleteRangeRequest.FromString(body)), True, ()
         return _txn(rpc_pb2.TxnRequest.FromString(body)), True, ()
-    except (DecodeError, ValueError):
+    except DecodeError, ValueError:
         return None, True, ()
 
 

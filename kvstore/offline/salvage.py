@@ -128,7 +128,7 @@ def salvage(
             with closing(_open_copy(slot, path, base)) as store:
                 if has_log or store.applied_index or store.base:
                     return _salvage(found if has_log else None, store, target)
-        except (StateCorrupt, plyvel.CorruptionError):
+        except StateCorrupt, plyvel.CorruptionError:
             problem = _NO_METADATA
         except (StorageError, StateError, plyvel.Error) as error:
             problem = reason_of(error)

@@ -150,7 +150,7 @@ def snapshot_pieces(
     header: SnapshotHeader,
     scan: Scan,
     pack: Callable[[list[Record]], Iterable[bytes]] = lambda batch: [pack_records(batch)],
-) -> Generator[bytes, None, None]:
+) -> Generator[bytes]:
     """Yield a backup in pieces, up to the SHA-256 of its trailer.
 
     An empty list in `scan` gives an empty piece. Chunk boundaries do not depend on list boundaries.
@@ -306,7 +306,7 @@ class SnapshotReader:
                 raise SnapshotDamaged(begin, str(error)) from None
             count += len(records)
             keys = [*map(itemgetter(0), records)]
-            if not all(map(lt, [last, *keys], keys)):
+            if not all(map(lt, [last, *keys], keys, strict=False)):
                 raise SnapshotDamaged(begin, "the records are not in order")
             last = keys[-1]
             for key, value in between(records, META, META_END):

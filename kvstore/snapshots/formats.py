@@ -6,7 +6,7 @@ import errno
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from typing import BinaryIO, TypeAlias
+from typing import BinaryIO
 
 from kvstore.snapshots.backup import MAGIC, SnapshotReader
 from kvstore.snapshots.etcd import bolt
@@ -14,7 +14,7 @@ from kvstore.snapshots.etcd.history import History
 from kvstore.snapshots.etcd.reader import EtcdReader
 from kvstore.snapshots.progress import OnProgress, no_progress
 
-Reader: TypeAlias = SnapshotReader | EtcdReader
+type Reader = SnapshotReader | EtcdReader
 
 
 def is_from_etcd(file: BinaryIO) -> bool:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeAlias
 
-OnProgress: TypeAlias = Callable[[str, float], None]
+type OnProgress = Callable[[str, float], None]
 """Called very often, with the name of the current stage and its completed fraction."""
 
 

@@ -68,7 +68,7 @@ class StateSource:
         self._files = files
         self._format = state_format
         self._read_error = read_error
-        self._running: list[Generator[SnapshotChunk, None, None]] = []
+        self._running: list[Generator[SnapshotChunk]] = []
         self._is_closed = False
         try:
             position = view.get(META_POSITION)
@@ -95,7 +95,7 @@ class StateSource:
         if self._is_closed:
             raise RuntimeError("this snapshot is closed")
 
-    def _chunks(self, position: bytes) -> Generator[SnapshotChunk, None, None]:
+    def _chunks(self, position: bytes) -> Generator[SnapshotChunk]:
         records: list[tuple[bytes, bytes]] = []
         cost = 0
         before, offset = split_position(position)

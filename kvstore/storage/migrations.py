@@ -36,7 +36,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from itertools import islice
 from time import monotonic
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from kvstore.mvcc.history import Version, versions_at
 from kvstore.mvcc.keys import (
@@ -80,10 +80,10 @@ FAMILIES: Final = (INDEX, EVENT, LATEST)
 
 _CHANGED_AT_ONCE: Final = 1000
 
-_Change: TypeAlias = tuple[bytes, bytes | None]
+type _Change = tuple[bytes, bytes | None]
 """A record and its new value; None to remove it."""
 
-Reached: TypeAlias = Callable[[bytes], None]
+type Reached = Callable[[bytes], None]
 """A progress callback, given the record that the pass has reached. It may raise to stop the pass."""
 
 

@@ -342,7 +342,7 @@ class SpaceMonitor:
     def _all_published(self) -> Mapping[int, PublishRequest]:
         try:
             return self._context.store.published_members()
-        except (ApiError, StateError):
+        except ApiError, StateError:
             return {}  # the state is missing or closed, so nothing can be written here
 
     async def keep_publishing(self) -> None:

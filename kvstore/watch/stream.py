@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
 
 from kvstore.pb.rpc_pb2 import WatchResponse
 from kvstore.watch.events import Part
@@ -38,7 +38,7 @@ COMPACTED_IDS_MAX: Final = 1024
 
 _FRAGMENT: Final = WatchResponse(fragment=True).SerializeToString()
 
-WriteNowait: TypeAlias = Callable[[int, bytes, bytes], bool]
+type WriteNowait = Callable[[int, bytes, bytes], bool]
 """Takes the revision, the `Watcher.head` and the events of a reply. Writes the reply if that is possible
 without blocking, and returns whether it did."""
 

@@ -13,12 +13,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from math import inf
-from typing import Generic, TypeVar
 
 from ngrpc.http_server.connection import Connection
 from ngrpc.http_server.messages import HttpError, Request, Response
-
-AnyRequest = TypeVar("AnyRequest", bound=Request)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,7 +39,7 @@ class HttpSettings:
     """Added to every response."""
 
 
-class HttpServer(Generic[AnyRequest]):
+class HttpServer[AnyRequest: Request]:
     """Call this object to get the protocol for a new connection."""
 
     def __init__(

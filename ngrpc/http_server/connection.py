@@ -14,7 +14,7 @@ from functools import lru_cache
 from http import HTTPStatus
 from math import inf
 from time import time
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import httptools
 
@@ -35,7 +35,7 @@ the client could lose the response."""
 _CHUNK_BYTES_MAX: Final = 8
 """The overhead of a chunk with a single byte."""
 
-_Handler: TypeAlias = Callable[[Request], Awaitable[Response]]
+type _Handler = Callable[[Request], Awaitable[Response]]
 
 
 class Connection(asyncio.Protocol):

@@ -48,6 +48,6 @@ def one_call(
                 if not data:
                     return None
                 http2.receive(data)
-    except (OSError, _http2.ConnectionFault):
+    except OSError, _http2.ConnectionFault:
         return None
     return stream.take() if (b"grpc-status", b"0") in (stream.trailers or ()) else None

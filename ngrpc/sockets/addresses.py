@@ -10,14 +10,13 @@ import socket
 import stat
 from collections.abc import Callable
 from math import inf
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from quorumlog.keepalive import enable_keepalive
 
 BACKLOG: Final = 1024
 """Connections that may wait to be accepted. The kernel may allow fewer."""
 
-Protocol = TypeVar("Protocol", bound=asyncio.BaseProtocol)
 
 NEXT_ADDRESS_DELAY_S: Final = 0.25
 """How long an address may take to answer before the next one of the same name is tried, too (RFC 8305)."""
@@ -156,7 +155,9 @@ async def look_up(name: str) -> tuple[str, ...]:
         raise error.__cause__ or error from None
 
 
-async def connect(endpoint: HostPort | str, protocol_factory: Callable[[], Protocol], **tls: Any) -> Protocol:
+async def connect[Protocol: asyncio.BaseProtocol](
+    endpoint: HostPort | str, protocol_factory: Callable[[], Protocol], **tls: Any
+) -> Protocol:
     """Connect to an address that `resolve_endpoint` has returned. Raises OSError.
 
     The event loop must create the socket. If it were given one, and the other side closed the connection

@@ -109,7 +109,7 @@ class Listener:
         for _ in range(_ACCEPTED_MAX):
             try:
                 accepted, _ = self._listening.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:
                 self._warn_of_shortage(
@@ -164,7 +164,7 @@ class Listener:
                 await self._loop.connect_accepted_socket(
                     self._make_protocol, accepted, ssl=tls, ssl_handshake_timeout=self._handshake_timeout_s
                 )
-            except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
+            except ssl.SSLEOFError, ssl.SSLZeroReturnError:
                 pass
             except ssl.SSLError as error:
                 refused(_reason_of(error))

@@ -6,9 +6,7 @@ import asyncio
 import errno
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
-from typing import Any, Final, TypeVar
-
-Result = TypeVar("Result")
+from typing import Any, Final
 
 _VAGUENESS: Final = {
     errno.ECONNREFUSED: 1,
@@ -19,7 +17,7 @@ _VAGUENESS: Final = {
 """A name often has an IPv6 address that is not in use. Its error must not hide a refused certificate."""
 
 
-async def first_success(
+async def first_success[Result](
     attempts: Iterable[Callable[[], Coroutine[Any, Any, Result]]], delay_s: float
 ) -> Result:
     """Return the result of the first attempt that succeeds, and cancel the others. Each begins `delay_s`

@@ -47,7 +47,7 @@ class Handshake(ssl.SSLContext):
         if not self._has_failed:
             try:
                 type(connection).do_handshake(connection)
-            except (ssl.SSLWantReadError, ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError):
+            except ssl.SSLWantReadError, ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError:
                 raise
             except ssl.SSLError as error:
                 self._has_failed = True

@@ -115,7 +115,7 @@ def _refusal(reason: str) -> ssl.SSLCertVerificationError:
 
 def _serials(connection: Any) -> list[int]:
     """Return the serial numbers of the certificates that the other side has presented."""
-    # The public method needs Python 3.13, and returns the certificates undecoded.
+    # The public method returns the certificates undecoded.
     chain = connection._sslobj.get_unverified_chain() or ()
     decoded = [connection.getpeercert(), *(certificate.get_info() for certificate in chain)]
     return [int(certificate["serialNumber"], 16) for certificate in decoded]

@@ -80,7 +80,7 @@ def commit(checkout: Path) -> str | None:
 def _output(*command: str) -> str | None:
     try:
         result = subprocess.run(command, capture_output=True, text=True, timeout=10, check=True)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     return result.stdout.strip()
 

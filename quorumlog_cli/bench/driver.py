@@ -73,7 +73,7 @@ async def connect(
     try:
         try:
             await asyncio.wait_for(asyncio.gather(*(chan.channel_ready() for chan in channels)), timeout_s)
-        except (TimeoutError, OSError):
+        except TimeoutError, OSError:
             listed = ", ".join(dict.fromkeys(endpoints))
             raise DriverError(f"no connection within {timeout_s:g} s to {listed}") from None
         yield [_sender(channel, timeout_s, client) for channel in channels]

@@ -10,12 +10,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, Literal, NamedTuple, TypeAlias, get_args
+from typing import Final, Literal, NamedTuple, get_args
 
 from kvstore.client import AckSettings
 
-Workload: TypeAlias = Literal["put", "get", "semi-sync put", "saga"]
-Target: TypeAlias = Literal["leader", "followers"]
+Workload = Literal["put", "get", "semi-sync put", "saga"]
+Target = Literal["leader", "followers"]
 
 _ROUND_S: Final = 0.5
 _LONG_ROUND_S: Final = 2.0

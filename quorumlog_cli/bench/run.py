@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 import uvloop
 
@@ -43,12 +43,11 @@ from quorumlog_cli.console.runner import report_output_failure
 from quorumlog_cli.console.signals import interruptible
 from quorumlog_server.descriptors import raise_limit
 
-_Counts: TypeAlias = tuple[float, int, Histogram, Counter[str]]
+type _Counts = tuple[float, int, Histogram, Counter[str]]
 """`seconds`, `ok`, `latencies` and `errors` of a Result."""
 
 SETUP_TIMEOUT_S: Final = 60.0
 _CONNECTIONS_PER_NODE: Final = 4
-T = TypeVar("T")
 
 _COMMAND: Final = "quorumlog bench"
 _ON_DISK: Final = Path("/var/tmp")  # noqa: S108 (only the parent of a private directory)
@@ -245,7 +244,7 @@ async def _measure(settings: Settings, parent: Path, show: Callable[[str], None]
     return [Row(step, rounds) for step, rounds in zip(steps, results, strict=True)]
 
 
-async def _with_progress(text: str, work: Awaitable[T]) -> T:
+async def _with_progress[T](text: str, work: Awaitable[T]) -> T:
     """Await `work`, and show `text` meanwhile if standard error is a terminal."""
     with Progress() as progress:
         timer = asyncio.get_running_loop().call_later(_PROGRESS_DELAY_S, progress.update, f"{text} ...")

@@ -7,7 +7,7 @@ its own faults.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from quorumlog._text.words import split_list
 from quorumlog_cli.cluster.node import Node
@@ -29,9 +29,9 @@ from quorumlog_server.faults.client import (
 
 TIMEOUT_S: Final = 3.0
 
-Request: TypeAlias = dict[str, Any]
-Requests: TypeAlias = dict[Node, Request]
-Answers: TypeAlias = dict[Node, dict[str, Any] | AskError]
+type Request = dict[str, Any]
+type Requests = dict[Node, Request]
+type Answers = dict[Node, dict[str, Any] | AskError]
 
 
 def _set_request(*links: dict[str, Any]) -> Request:

@@ -5,20 +5,18 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.client import Client, ClientError, OutcomeUnknown, Unavailable
 from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.record import Cluster
 from quorumlog_cli.console.exits import login_hint
 
-T = TypeVar("T")
-
 REQUEST_S: Final = 5.0
 RETRY_INTERVAL_S: Final = 0.2
 
 
-def request(cluster: Cluster, action: Callable[[Client], Awaitable[T]], failed: str) -> T:
+def request[T](cluster: Cluster, action: Callable[[Client], Awaitable[T]], failed: str) -> T:
     """Run `action` with a client of the cluster. Raises ClusterError, whose message begins with `failed`."""
 
     async def connected() -> T:

@@ -6,9 +6,9 @@ import os
 import time
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
-State: TypeAlias = Literal["running", "paused", "stopped"]
+type State = Literal["running", "paused", "stopped"]
 
 POLL_S: Final = 0.02
 
@@ -64,7 +64,7 @@ class Node:
         """Return the process id and the state. The id is 0 if the node is stopped."""
         try:
             pid, started = map(int, self.pid_file.read_text().split())
-        except (OSError, ValueError):  # never started, or the disk was full
+        except OSError, ValueError:  # never started, or the disk was full
             return 0, "stopped"
         state, actual_start = process_state(pid)
         if actual_start != started or state == "stopped":
@@ -112,7 +112,7 @@ def process_state(pid: int) -> tuple[State, int]:
         has_exited = status in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD) and process.num_threads() <= 1
         # The start time must survive clock changes. Linux records it relative to boot, and macOS as a date.
         started_s = process.create_time() - (psutil.boot_time() if psutil.LINUX else 0)
-    except (psutil.Error, ValueError, OverflowError):  # it is gone or another user's, or the id is invalid
+    except psutil.Error, ValueError, OverflowError:  # it is gone or another user's, or the id is invalid
         return "stopped", 0
     started = round(started_s * os.sysconf("SC_CLK_TCK"))
     return "stopped" if has_exited else "paused" if status == psutil.STATUS_STOPPED else "running", started

@@ -99,7 +99,7 @@ def lacks_compiled_modules(node: Node) -> bool:
     """Return whether a node reports missing compiled modules; False if it does not respond."""
     try:
         return bool(_metrics(node).get(MISSING_METRIC))
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return False
 
 

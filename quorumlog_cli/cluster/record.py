@@ -267,7 +267,7 @@ def cluster_at(endpoints: Collection[str], environ: Mapping[str, str] = os.envir
     """
     try:
         cluster = load(settings_of(environ, PROGRAM))
-    except (ClusterError, UsageError, OSError):  # `quorumlog cluster status` explains it
+    except ClusterError, UsageError, OSError:  # `quorumlog cluster status` explains it
         return None
     members = {cluster.node(number).endpoint for number in (*cluster.numbers, *cluster.gone)}
     if members.isdisjoint(_numeric(endpoints)) or all(node.state == "stopped" for node in cluster.nodes):

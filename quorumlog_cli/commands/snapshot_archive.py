@@ -89,7 +89,7 @@ def _period_s(text: str) -> float:
 def _time_ms(text: str) -> int:
     try:
         return (datetime.fromisoformat(text).astimezone(UTC) - _EPOCH) // timedelta(milliseconds=1)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise argparse.ArgumentTypeError(
             f"{text!r} is not a date and time: write e.g. 2027-01-04T09:30:00Z, or '2027-01-04 10:30'"
         ) from None

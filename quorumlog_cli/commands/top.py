@@ -109,7 +109,7 @@ def run_top(args: argparse.Namespace) -> Exit:
 
 async def _readings(
     client: Client, interval_s: float, timeout_s: float, tls: ssl.SSLContext | None
-) -> AsyncGenerator[Reading, None]:
+) -> AsyncGenerator[Reading]:
     """Yield a reading after each interval. Raises Unavailable if no member responds initially."""
     import asyncio
 

@@ -101,7 +101,7 @@ def _target(args: argparse.Namespace) -> _Target:
     if revision is None:
         try:
             revision, key = count(key or ""), None
-        except (argparse.ArgumentTypeError, ValueError):
+        except argparse.ArgumentTypeError, ValueError:
             raise UsageError("give REVISION as a number, or --to REVISION with KEY or --prefix") from None
     elif key == "" or (key is None) == (prefix is None):
         raise UsageError("--to needs either KEY or --prefix PREFIX; --prefix '' selects all keys")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 from collections.abc import Awaitable
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from quorumlog._text.words import plain
 from quorumlog_cli.console import output as out
@@ -16,7 +16,6 @@ from quorumlog_cli.console.output import Output, OutputError
 if TYPE_CHECKING:
     from kvstore.client import AckReport, AckWish
 
-T = TypeVar("T")
 
 REPLICAS_MAX: Final = 255
 """raft.internal.ACK_REPLICAS_MAX, copied so that a usage error need not wait for an import."""
@@ -70,7 +69,7 @@ def ack_wish(args: argparse.Namespace) -> AckWish | None:
     return AckWish(args.ack_replicas or 0, args.ack_stage, args.ack_timeout)
 
 
-async def or_unmet_json(output: Output, write: Awaitable[T]) -> T:
+async def or_unmet_json[T](output: Output, write: Awaitable[T]) -> T:
     """Return the result of `write`. If the policy was not met, the write is still committed, so print its
     JSON before re-raising the error."""
     from kvstore.client import PolicyUnmet

@@ -8,7 +8,7 @@ import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, BinaryIO, Final, NoReturn, TypeVar
+from typing import Any, BinaryIO, Final, NoReturn
 
 from quorumlog._text import durations
 from quorumlog._text.autocorrect import option_meant, quoted_meant
@@ -18,8 +18,6 @@ from quorumlog_cli.console.login import add_login_options
 from quorumlog_cli.console.output import FORMATS
 from quorumlog_cli.console.typos import did_you_mean
 from quorumlog_server.environment import ENV_PREFIX, plain_setting
-
-T = TypeVar("T")
 
 ENDPOINTS_VARIABLE: Final = "QUORUMLOG_ENDPOINTS"
 NEAREST_VARIABLE: Final = "QUORUMLOG_NEAREST"
@@ -44,7 +42,7 @@ class _Formatter(argparse.RawDescriptionHelpFormatter):
     def __init__(self, prog: str) -> None:
         try:
             columns = int(os.environ.get("COLUMNS") or os.get_terminal_size(1).columns)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             columns = 0
         super().__init__(prog, width=(columns if columns > 0 else 80) - 2)
 
@@ -309,7 +307,7 @@ def tls_files(args: argparse.Namespace) -> tuple[str, ...]:
     )
 
 
-def argument_type(parse: Callable[[str], T]) -> Callable[[str], T]:
+def argument_type[T](parse: Callable[[str], T]) -> Callable[[str], T]:
     """Wrap `parse` as an argument type that shows its ValueError message, which argparse would hide."""
 
     def parsed(text: str) -> T:

@@ -11,7 +11,7 @@ def is_same_file(path: str, other: str | int) -> bool:
     """Return whether both refer to the same file; False if either does not exist."""
     try:
         return os.path.samestat(os.stat(path), os.stat(other))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from quorumlog_cli.console.arguments import endpoints_text, tls_files, wants_nearest
 from quorumlog_cli.console.exits import Exit, UsageError, complain, report_failure, report_unwritten
@@ -15,9 +15,9 @@ from quorumlog_cli.console.output import Output, OutputError
 if TYPE_CHECKING:
     from kvstore.client import Client
 
-Action: TypeAlias = "Callable[[Client, Output], Awaitable[Exit | None]]"
+type Action = "Callable[[Client, Output], Awaitable[Exit | None]]"
 """A coroutine that sends requests, prints the results, and returns the exit status (None for OK)."""
-Command: TypeAlias = Callable[[argparse.Namespace], Exit]
+Command = Callable[[argparse.Namespace], Exit]
 
 
 def run(
@@ -69,7 +69,7 @@ def run(
         return report_failure(command, error)
     except OutputError as error:
         return report_output_failure(command, error)
-    except (KeyboardInterrupt, asyncio.CancelledError):  # a command may turn signals into cancellations
+    except KeyboardInterrupt, asyncio.CancelledError:  # a command may turn signals into cancellations
         caveat = "; the write may have been applied" if is_write else ""
         complain(command, f"interrupted{caveat}")
         return Exit.INTERRUPTED

@@ -8,11 +8,8 @@ import signal
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from quorumlog_cli.console.exits import Exit, complain
-
-T = TypeVar("T")
 
 
 def on_interrupt(callback: Callable[[], object]) -> None:
@@ -25,7 +22,7 @@ def on_interrupt(callback: Callable[[], object]) -> None:
         loop.add_signal_handler(number, callback)
 
 
-async def interruptible(work: Awaitable[T]) -> T:
+async def interruptible[T](work: Awaitable[T]) -> T:
     """Await `work`. The signals of `on_interrupt` cancel the current task, so that it can clean up."""
     task = asyncio.current_task()
     assert task is not None

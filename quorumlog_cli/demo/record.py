@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import Final, Literal, NamedTuple, TypeAlias, get_args
+from typing import Final, Literal, NamedTuple, get_args
 
 from kvstore.checking.history import History
 from quorumlog_cli.cluster.record import PROGRAM
@@ -138,7 +138,7 @@ class Leadership(NamedTuple):
     end_s: float
 
 
-Column: TypeAlias = tuple[str, Kind, Outcome]
+type Column = tuple[str, Kind, Outcome]
 """The heading of a column, and what is counted in it."""
 COLUMNS: Final[tuple[Column, ...]] = (
     ("writes: ok", "write", "acknowledged"),

@@ -29,20 +29,13 @@ _ROTATE: Final = (
 def presented(connection: ssl.SSLSocket) -> list[Certificate]:
     """Return the server's certificate, followed by the earliest-expiring CA in its chain if that CA expires
     sooner. The member itself may not have the root certificate."""
-    chain = _verified_chain(connection) or _from_der([connection.getpeercert(binary_form=True) or b""])
+    chain = _from_der(connection.get_verified_chain()) or _from_der(
+        [connection.getpeercert(binary_form=True) or b""]
+    )
     if not chain:
         return []
     first = first_to_expire(chain[:1], chain + _from_der(connection.context.get_ca_certs(binary_form=True)))
     return [*dict.fromkeys((chain[0], first))]
-
-
-def _verified_chain(connection: ssl.SSLSocket) -> list[Certificate]:
-    """Return the verified chain, or [] if it is unavailable: the method is public only since Python 3.13."""
-    try:
-        verified = connection._sslobj.get_verified_chain()  # type: ignore[attr-defined]
-        return from_pem("".join(each.public_bytes() for each in verified).encode())
-    except (AttributeError, TypeError):
-        return []
 
 
 def _from_der(certificates: Iterable[bytes]) -> list[Certificate]:

@@ -104,7 +104,7 @@ async def try_read(client: Client, endpoint: str, status: MemberStatus, metrics:
     try:
         async with client.elsewhere([endpoint]) as member:
             await member.member_list(linearizable=True)
-    except (AuthenticationFailed, PermissionDenied):
+    except AuthenticationFailed, PermissionDenied:
         return None
     except ClientError as error:
         return error.message

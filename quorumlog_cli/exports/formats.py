@@ -309,7 +309,7 @@ class Reader:
     def _base64(self, fields: dict[str, Any], name: str) -> bytes:
         try:
             return binascii.a2b_base64(self._required(fields, name), strict_mode=True)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise self._error(f'"{name}" is not valid base64') from None
 
     def _required(self, fields: dict[str, Any], name: str) -> Any:

@@ -11,7 +11,7 @@ import before it starts.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 from kvstore.client import (
     Client,
@@ -39,9 +39,9 @@ _NO_LEASE_TEXT: Final = (
     "keys permanent"
 )
 
-Change: TypeAlias = Literal["create", "change"]
-OnProgress: TypeAlias = Callable[[float], None]
-_Step: TypeAlias = Callable[[list[Entry]], Awaitable[None]]
+type Change = Literal["create", "change"]
+type OnProgress = Callable[[float], None]
+type _Step = Callable[[list[Entry]], Awaitable[None]]
 
 
 class Importer:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
-from typing import Any, BinaryIO, Final
+from typing import Any, BinaryIO, Final, cast
 
 from quorumlog._text.autocorrect import quoted_meant
 from quorumlog._text.files import NotText, decoded_pieces
@@ -133,9 +133,8 @@ class JsonStream:
     def _string(self) -> str:
         while True:
             try:
-                text: str
                 text, self._offset = _DECODER.raw_decode(self._text, self._offset)
-                return text
+                return cast(str, text)
             except json.JSONDecodeError as error:
                 is_truncated = error.msg.startswith("Unterminated")
                 buffered = len(self._text) - self._offset

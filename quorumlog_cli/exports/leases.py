@@ -19,7 +19,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 from kvstore.client import Client, PolicyUnmet, RequestRefused
 from quorumlog_cli.exports.formats import Entry, FileLease
@@ -28,7 +28,6 @@ from quorumlog_cli.exports.origin import Origin
 _CONCURRENT_REQUESTS: Final = 32
 """The concurrency limit. Every key may have its own lease, and each request covers only one lease."""
 
-T = TypeVar("T")
 _Action = Literal["use", "skip", "renew", "grant", "refuse"]
 
 
@@ -96,7 +95,7 @@ class ImportLeases:
         self._actions[lease] = "use"
 
 
-async def for_each_lease(request: Callable[[int], Awaitable[T]], leases: Iterable[int]) -> dict[int, T]:
+async def for_each_lease[T](request: Callable[[int], Awaitable[T]], leases: Iterable[int]) -> dict[int, T]:
     """Return the result of `request` for each lease. The requests run concurrently."""
     results: dict[int, T] = {}
     remaining = iter(leases)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from kvstore.checking.history import (
     Compare,
@@ -24,9 +24,7 @@ from kvstore.checking.history import (
 )
 from kvstore.pb import rpc_pb2
 
-KeyRequest: TypeAlias = (
-    rpc_pb2.PutRequest | rpc_pb2.DeleteRangeRequest | rpc_pb2.RangeRequest | rpc_pb2.TxnRequest
-)
+KeyRequest = rpc_pb2.PutRequest | rpc_pb2.DeleteRangeRequest | rpc_pb2.RangeRequest | rpc_pb2.TxnRequest
 
 # Each in the order of its protobuf enum.
 _TARGETS: Final[tuple[Target, ...]] = ("version", "create", "mod", "value", "lease")

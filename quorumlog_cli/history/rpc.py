@@ -9,7 +9,7 @@ import asyncio
 import re
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import grpc
 import grpc.aio
@@ -29,8 +29,6 @@ from kvstore.checking.history import (
 from kvstore.pb import rpc_pb2
 from ngrpc.fallback.grpcio_loops import ignore_poller_errors
 from quorumlog_cli.history.messages import result_from
-
-Reply = TypeVar("Reply", bound=Message)
 
 CONNECT_MS = 1000
 """The timeout for connecting and for the first bytes of HTTP/2. gRPC calls it min_reconnect_backoff_ms.
@@ -124,7 +122,9 @@ class Rpc:
             metadata = (*(metadata or ()), ("token", self.token))
         return call(request, timeout=timeout_s or self.timeout_s, metadata=metadata)
 
-    async def _call(self, method: str, request: Any, kind: type[Reply], timeout_s: float | None) -> Reply:
+    async def _call[Reply: Message](
+        self, method: str, request: Any, kind: type[Reply], timeout_s: float | None
+    ) -> Reply:
         reply: Reply = await self.start(method, request, kind.FromString, timeout_s)
         return reply
 

@@ -50,7 +50,7 @@ class Authority:
         certificate = _parsed(pair.certificate)
         try:
             key = serialization.load_pem_private_key(pair.key, password=None)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise ValueError("the key is damaged, or has a passphrase") from None
         if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != certificate.public_key():
             raise ValueError("the key does not belong to the certificate")
@@ -98,7 +98,7 @@ class Authority:
         parsed = _parsed(certificate)
         try:
             parsed.verify_directly_issued_by(self._certificate)
-        except (ValueError, TypeError, InvalidSignature):
+        except ValueError, TypeError, InvalidSignature:
             raise ValueError("another CA has issued this certificate") from None
         return parsed
 
@@ -117,7 +117,7 @@ class Authority:
             .issuer_name(self._certificate.subject)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         )
-        # From Python 3.13 on, clients reject a certificate that does not identify its issuer's key.
+        # Python's clients reject a certificate that does not identify its issuer's key.
         for each in (x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), *extensions):
             builder = builder.add_extension(each, critical=False)
         return builder.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)

@@ -99,7 +99,7 @@ class _Cluster(NamedTuple):
                 tuple(map(checked_address, record.get("load_balancers", []))),
                 bool(record.get("metrics")),
             )
-        except (ValueError, KeyError, TypeError, AttributeError):
+        except ValueError, KeyError, TypeError, AttributeError:
             raise DirectoryError(f"{folder / 'cluster.json'} is damaged") from None
         return cls(
             founders, cluster_token, operator_token, authority("members-ca"), authority("store-ca"), *options

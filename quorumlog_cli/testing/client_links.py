@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from quorumlog_cli.cluster.relay import Relay, Splice
 from quorumlog_cli.testing.exchanges import Conversation, Exchange, Interceptor, Loss
 
-Mode: TypeAlias = Literal["forward", "refuse", "hang"]
+type Mode = Literal["forward", "refuse", "hang"]
 
 
 class ClientLink(Relay):

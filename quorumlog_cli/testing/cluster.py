@@ -23,7 +23,7 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 from traceback import FrameSummary, extract_stack
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from kvstore.client import Client, SyncClient
 from kvstore.client.arguments import to_bytes
@@ -42,8 +42,6 @@ from quorumlog_cli.testing.peer_links import PeerLinks
 from quorumlog_cli.testing.recorder import Recorder
 from quorumlog_cli.testing.requests import OPERATIONS
 from quorumlog_cli.testing.warnings import FaultNotInjected, StaleRead
-
-T = TypeVar("T")
 
 LEADER_TIMEOUT_S: Final = 30.0
 LOG_LINES_SHOWN: Final = 40
@@ -534,10 +532,10 @@ class LocalCluster:
         now = datetime.now().isoformat(timespec="milliseconds")  # as in the nodes' logs
         self._events.append(f"{now} {text}")
 
-    def _run(self, work: Coroutine[Any, Any, T]) -> T:
+    def _run[T](self, work: Coroutine[Any, Any, T]) -> T:
         return self._submit(work).result()
 
-    def _submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+    def _submit[T](self, work: Coroutine[Any, Any, T]) -> Future[T]:
         if self._thread is None or not self._thread.is_alive():
             work.close()
             raise ClusterError("only the process that started the cluster can control it, not a forked child")

@@ -146,7 +146,7 @@ class Connection:
         if not self._is_invalid:
             try:
                 return [*pieces, *self._protocol.from_client(data)]
-            except (hpack.HPACKError, httptools.HttpParserError, httptools.HttpParserUpgrade):
+            except hpack.HPACKError, httptools.HttpParserError, httptools.HttpParserUpgrade:
                 self._is_invalid = True
         return [*pieces, Piece(data)]
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from google.protobuf import json_format
 from google.protobuf.message import DecodeError, Message
@@ -229,7 +229,7 @@ class Reply(NamedTuple):
     headers: Sequence[tuple[str, str]] = ()
 
 
-Forward: TypeAlias = Callable[[], Awaitable[Reply]]
+type Forward = Callable[[], Awaitable[Reply]]
 """Sends a call to its service, even if the caller has disconnected."""
 
 

@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import replace
-from typing import Final, TypeAlias
+from typing import Final
 
 from kvstore.checking.describe import operation_text
 from kvstore.checking.history import Effects, Kv, Operation, Put, Txn, apply, is_in_range, kvs_of, update
@@ -32,7 +32,7 @@ from quorumlog_cli.testing.recorder import SPARING_DELETE, Recorder
 
 VIOLATIONS_SHOWN: Final = 3
 
-Changes: TypeAlias = Mapping[int, Sequence[WatchEvent]]
+type Changes = Mapping[int, Sequence[WatchEvent]]
 """The store's events by revision. The check needs those that no response accounts for."""
 
 

@@ -19,7 +19,7 @@ from http.client import (
     RemoteDisconnected,
 )
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, unquote, urlencode, urlsplit
 
 from quorumlog._text.words import split_list
@@ -32,8 +32,8 @@ from quorumlog_cli.tx.hedging import hedged
 if TYPE_CHECKING:
     from quorumlog.tls import ClientTls
 
-Json: TypeAlias = Mapping[str, Any]
-Query: TypeAlias = Iterable[tuple[str, str]]
+type Json = Mapping[str, Any]
+type Query = Iterable[tuple[str, str]]
 
 DEFAULT_PORT: Final = 36789
 """DTM's default port, since the coordinator implements DTM's API."""
@@ -420,7 +420,7 @@ def _date(response: HTTPResponse) -> datetime:
 
     try:
         return parsedate_to_datetime(response.headers["Date"]).astimezone()
-    except (TypeError, ValueError):  # missing or invalid
+    except TypeError, ValueError:  # missing or invalid
         return datetime.now(UTC).astimezone()
 
 

@@ -9,9 +9,7 @@ from http.client import HTTPResponse
 from math import inf
 from threading import Thread
 from time import monotonic, sleep
-from typing import Final, TypeVar
-
-Node = TypeVar("Node")
+from typing import Final
 
 BACKOFF_S: Final = (0.1, 0.4, 1.0)
 """The delay before each retry at the same node."""
@@ -19,7 +17,7 @@ RESEND_AFTER_SHARE: Final = 0.5
 """The fraction of the timeout after which the request is resent to a silent node, on a new connection."""
 
 
-def hedged(
+def hedged[Node](
     send: Callable[[Node], HTTPResponse],
     nodes: Sequence[Node],
     delay_s: float | None,
@@ -76,7 +74,7 @@ def hedged(
             attempt.add_done_callback(_discard)
 
 
-def _start_attempt(send: Callable[[Node], HTTPResponse], node: Node) -> Future[HTTPResponse]:
+def _start_attempt[Node](send: Callable[[Node], HTTPResponse], node: Node) -> Future[HTTPResponse]:
     attempt: Future[HTTPResponse] = Future()
 
     def run() -> None:

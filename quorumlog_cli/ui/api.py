@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import nullcontext
 from http import HTTPStatus
 from pathlib import Path
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 import orjson
 
@@ -42,8 +42,7 @@ _STATIC: Final = Path(__file__).parent / "static"
 _SHARED_FILES: Final = ("/page.css", "/dialog.js", "/dom.js", "/refresh.js", "/time.js")
 _NODE_COMMANDS: Final = ("isolate", "pause", "resume", "kill", "restart")
 
-T = TypeVar("T")
-Route: TypeAlias = Callable[[Json], Awaitable[Json]]
+type Route = Callable[[Json], Awaitable[Json]]
 
 
 class Access:
@@ -272,7 +271,7 @@ def _parse(data: bytes) -> Json:
     return body
 
 
-def _field(body: Json, name: str, kind: type[T]) -> T:
+def _field[T](body: Json, name: str, kind: type[T]) -> T:
     value = body.get(name)
     if type(value) is not kind:
         raise HttpError(HTTPStatus.BAD_REQUEST, f"{name}: expected a value of type {kind.__name__}")

@@ -6,7 +6,7 @@ from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Collection, Mapping, MutableSequence, Sequence
 from itertools import pairwise
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple
 
 from quorumlog_cli.ui.states import Entry, Json, NodeState
 
@@ -21,7 +21,7 @@ OWN_ROWS_MAX: Final = 3
 """The number of a node's last rows that are shown even if the other logs are far ahead."""
 
 
-Fold: TypeAlias = Literal["", "bookkeeping", "load"]
+type Fold = Literal["", "bookkeeping", "load"]
 """The reason for folding entries. Bookkeeping between load entries counts as load."""
 
 

@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from http import HTTPStatus
 from itertools import chain
-from typing import Final, TypeAlias
+from typing import Final
 
 from kvstore.client import AckSettings, Client, ClientError
 from ngrpc.http_server.messages import HttpError
@@ -40,7 +40,7 @@ RECOVER_HOLD_MS: Final = 5000
 READ_TIMEOUT_S: Final = 15.0
 """Long enough for an election."""
 
-Flags: TypeAlias = dict[str, list[str]]
+type Flags = dict[str, list[str]]
 """The flags of `ack set`, keyed by setting name."""
 RENEW_INTERVAL_S: Final = 0.5
 LEASE_INTERVALS: Final = 30

@@ -6,14 +6,14 @@ import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple
 
 from quorumlog_cli.cluster.faults import TIMEOUT_S
 from quorumlog_cli.cluster.node import Node
 from quorumlog_server.faults.client import AskError, PendingRequest
 
-Json: TypeAlias = dict[str, Any]
-Process: TypeAlias = Literal["running", "silent", "paused", "stopped"]
+type Json = dict[str, Any]
+type Process = Literal["running", "silent", "paused", "stopped"]
 """A silent process exists but does not respond: it is starting or hung."""
 
 ZONE_LABEL: Final = "zone"

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.client import Client, ClientError, RequestRefused, Unavailable
 from kvstore.client.connection import ARCHIVE_BASE, ARCHIVE_LOG, REQUIRE_LEADER, Connection, Deadline
@@ -52,8 +52,6 @@ UNSYNCED_BYTES_MAX: Final = 8 * 1024 * 1024
 """A base is synced in steps of this size, so that a log sync never waits behind much unsynced data."""
 
 _UNSUPPORTED: Final = "a continuous backup needs a member of quorumlog, but no endpoint is one"
-
-T = TypeVar("T")
 
 
 class _LogCompacted(Exception):
@@ -353,7 +351,7 @@ def _now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-async def _in_thread(work: Callable[[OnProgress], T]) -> T:
+async def _in_thread[T](work: Callable[[OnProgress], T]) -> T:
     """Run `work` in a thread. After a cancellation, it is aborted at its next progress report."""
     is_wanted = True
 

@@ -94,7 +94,7 @@ class File(NamedTuple):
             )
         return header
 
-    def payloads(self) -> Generator[bytes, None, None]:
+    def payloads(self) -> Generator[bytes]:
         """Yield the verified payload of each record, starting with the header."""
         with self._open() as file:
             offset = 0
@@ -146,5 +146,5 @@ def intact_header(file: File) -> ArchiveHeader | None:
     """Return the header of `file`, or None if it is missing or unreadable."""
     try:
         return file.header()
-    except (FileDamaged, FileNotFoundError):
+    except FileDamaged, FileNotFoundError:
         return None

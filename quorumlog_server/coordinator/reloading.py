@@ -10,11 +10,9 @@ import asyncio
 import logging
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from quorumlog._text.files import decoded
-
-T = TypeVar("T")
 
 logger = logging.getLogger("quorumlog.serve")
 
@@ -22,7 +20,7 @@ POLL_S: Final = 0.5
 """A change is accepted once two consecutive polls see it, since the writer may not have finished."""
 
 
-class ReloadedFile(Generic[T]):
+class ReloadedFile[T]:
     """A text file whose latest valid content is kept, parsed, in `value`."""
 
     def __init__(self, path: Path, parse: Callable[[Path], T]) -> None:

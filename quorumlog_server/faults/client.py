@@ -110,7 +110,7 @@ class PendingRequest:
             raise NoAnswer(
                 f"no answer within {self._timeout_s:g} s: the member hangs or is paused{fate}"
             ) from None
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise NoAnswer("the member has ended without an answer") from None
         if not isinstance(answer, dict):
             raise NoAnswer("this version does not understand the member's answer")

@@ -109,7 +109,7 @@ class FaultControl:
             extra_fields = await self._execute(request)
         except (FaultRequestError, RaftError, TimeoutError) as error:
             return failure(str(error))
-        except (ValueError, OverflowError, RecursionError):
+        except ValueError, OverflowError, RecursionError:
             return failure(
                 "not a request: one JSON object on one line, as `quorumlog manual fault-testing` shows"
             )

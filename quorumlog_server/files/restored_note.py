@@ -6,14 +6,12 @@ import json
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.pb.ack_pb2 import Recovery
 from kvstore.snapshots.restore import REVISION_MAX, Base
 from quorumlog_server.files.part_file import PartFile
 from raft import StorageError
-
-T = TypeVar("T")
 
 RESTORED_NAME: Final = "restored.json"
 
@@ -52,7 +50,7 @@ def read_source(data_dir: str) -> tuple[int, int]:
     return _read(data_dir, parse) or (0, 0)
 
 
-def _read(data_dir: str, parse: Callable[[Any], T]) -> T | None:
+def _read[T](data_dir: str, parse: Callable[[Any], T]) -> T | None:
     path = os.path.join(data_dir, RESTORED_NAME)
     try:
         with open(path, "rb") as file:

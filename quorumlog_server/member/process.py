@@ -91,7 +91,7 @@ def queued_for_cpu_s(thread: int) -> float:
     try:
         with open(f"/proc/self/task/{thread}/schedstat", encoding="ascii") as counters:
             return int(counters.read().split()[1]) / 1e9
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return 0.0
 
 

@@ -24,7 +24,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from quorumlog_server.files import second_cluster, set_aside
 from quorumlog_server.files.disk_reserve import free_bytes
@@ -38,7 +38,7 @@ from raft.internal import address_of, logged_members
 
 logger = logging.getLogger("quorumlog.serve")
 
-_Labels: TypeAlias = tuple[tuple[str, str], ...]
+type _Labels = tuple[tuple[str, str], ...]
 
 SET_ASIDE_MAX: Final = 3
 """With this many quarantined directories, a member waits for an operator. Otherwise a disk that keeps

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from kvstore.errors import LEARNER_UNSUPPORTED, ApiError, from_raft
 from kvstore.pb.rpc_pb2 import AlarmType
@@ -26,7 +26,7 @@ SCRAPE_CHECK_S_MAX: Final = 1.0
 """The timeout of each check during a metrics scrape. Scrapers give up after a few seconds, and would get no
 metrics at all from a member without a majority."""
 
-Check: TypeAlias = Callable[[], Awaitable[str | None]]
+type Check = Callable[[], Awaitable[str | None]]
 """A function that returns a description of the problem, or None if healthy."""
 
 

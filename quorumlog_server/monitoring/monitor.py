@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from functools import partial
 from http import HTTPStatus
 from importlib import import_module
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from kvstore.server import ApiContext
 from kvstore.server.ports.grpc_server import GrpcServer
@@ -38,8 +38,8 @@ if TYPE_CHECKING:
 
 HANDSHAKE_S_MAX: Final = 5.0
 
-Query: TypeAlias = Mapping[str, Sequence[str]]
-Page: TypeAlias = Callable[[Query], Awaitable[Response]]
+type Query = Mapping[str, Sequence[str]]
+type Page = Callable[[Query], Awaitable[Response]]
 
 
 class Monitor:

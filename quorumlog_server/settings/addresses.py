@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from ssl import TLSVersion
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from ngrpc.tls.restrictions import UNRESTRICTED, Restrictions
@@ -15,7 +15,7 @@ from quorumlog_server.settings.sources import Option
 from raft import NO_NODE, InitialMember, NodeId
 from raft.internal import address_of
 
-_Parse: TypeAlias = Callable[[str, str], tuple[str, ...]]
+type _Parse = Callable[[str, str], tuple[str, ...]]
 """A function that parses URLs, given the setting's name and text."""
 
 CLIENT_OPTIONS: Final = (

@@ -14,12 +14,9 @@ with a timeout of 7 s are 8 MB of integers.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class Deadlines(Generic[T]):
+class Deadlines[T]:
     """Items bucketed by due time, in seconds on the caller's clock. An item expires up to one slot late,
     never early.
     """

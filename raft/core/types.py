@@ -12,21 +12,21 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, Protocol
 from zlib import crc32
 
 from raft.core.acks.types import NO_ACKS, AckPolicy, AckSettings
 
-NodeId: TypeAlias = int
+NodeId = int
 """Identifies a member for all time. Never 0, never used twice (known bug 47). 1 .. 2**64 - 1."""
 
-Labels: TypeAlias = tuple[tuple[str, str], ...]
+type Labels = tuple[tuple[str, str], ...]
 """Labels of a member, e.g. (("zone", "dr"),): sorted by name, each name once."""
 
-Term: TypeAlias = int
+Term = int
 """A period with at most one leader. 0 before the first election."""
 
-LogIndex: TypeAlias = int
+LogIndex = int
 """Position in the log. The first entry has index 1; 0 is the position before it."""
 
 NO_NODE: NodeId = 0

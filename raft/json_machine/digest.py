@@ -16,7 +16,7 @@ import json
 from collections.abc import Generator, Iterator
 from hashlib import sha256
 from itertools import islice
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from raft.json_machine.defaultdicts import Defaultdicts
 from raft.json_machine.encoding import (
@@ -31,8 +31,7 @@ from raft.json_machine.encoding import (
     tag_value,
 )
 
-T = TypeVar("T")
-Steps: TypeAlias = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 
 CHUNK_ITEMS: Final = 256
 """How many members of a large container are handled together."""
@@ -53,7 +52,7 @@ def digest_steps(state: object, defaultdicts: Defaultdicts) -> Steps[str]:
         for text in _json_pieces(state, set()):
             hasher.update(text)
             yield
-    except (_NotJson, ValueError, RecursionError):  # the latter two: a huge integer, or a great depth
+    except _NotJson, ValueError, RecursionError:  # the latter two: a huge integer, or a great depth
         hasher = sha256(dump((yield from _ContainerHasher(defaultdicts).hash(state, 0))))
     return hasher.hexdigest()
 

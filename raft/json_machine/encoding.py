@@ -68,7 +68,7 @@ def encode_state(state: object, defaultdicts: Defaultdicts | None = None) -> Enc
     if _is_plain(state):
         try:
             return Encoded(dump(state), is_tagged=False)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             pass  # a huge integer, which can be tagged, or a depth that tagging reports
     return Encoded(dump(_tag(state, {}, 0, defaultdicts)), is_tagged=True)
 

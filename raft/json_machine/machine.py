@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from raft.common.origin import VERSION_MAX
 from raft.core.types import LogIndex
@@ -17,10 +17,8 @@ from raft.runtime.components import Components
 from raft.runtime.state_check import CheckedMachine, StateCheck
 from raft.runtime.state_machine import Command, SnapshotSink
 
-S = TypeVar("S")
 
-
-class JsonMachine(CheckedMachine, Generic[S]):
+class JsonMachine[S](CheckedMachine):
     """A ready-made raft.SnapshotMachine: it calls `apply(state, command)` for each command, and handles
     persistence and snapshots itself.
 

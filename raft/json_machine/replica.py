@@ -18,7 +18,7 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from threading import Lock
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from raft.core.errors import Refused, StorageError, UpgradeRequired
 from raft.core.types import LogIndex
@@ -36,7 +36,6 @@ from raft.storage.errors import os_reason
 
 logger = logging.getLogger(__name__)
 
-S = TypeVar("S")
 
 COMMAND_OVERHEAD_BYTES: Final = 256
 """The fixed cost of a command in memory and replay time, expressed in bytes."""
@@ -56,7 +55,7 @@ ROLLBACKS_PER_FLUSH_MAX: Final = 256
 NEW_MEMBER: Final = Rebuild("this member is new")
 
 
-class Replica(Generic[S]):
+class Replica[S]:
     """One member's state, with its checkpoint and the commands applied since. The arguments are those of
     JsonMachine, except that `version` is 0 if there is none."""
 

@@ -11,7 +11,7 @@ import random
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from raft.core.config import Config
 from raft.core.raft import Raft
@@ -23,7 +23,7 @@ from raft.storage.log_store import LogOptions, LogStore
 from raft.storage.record import Identity
 from raft.storage.recovery import open_log
 
-RandomBits: TypeAlias = Callable[[int], int]
+type RandomBits = Callable[[int], int]
 """Returns an integer with the given number of random bits."""
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 import re
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
-CommandData: TypeAlias = bytes | list[Any] | tuple[Any, ...] | dict[str, Any]
+type CommandData = bytes | list[Any] | tuple[Any, ...] | dict[str, Any]
 """A command to propose. Anything but bytes is encoded as JSON."""
 
 COMMAND_DEPTH_MAX: Final = 100

@@ -319,6 +319,6 @@ def admits_peer(members: Members, directory: DataDirectory, node_id: NodeId, inc
         return directory.incarnations.get(node_id, incarnation) == incarnation
     try:
         directory.remember_incarnation(node_id, incarnation)
-    except (IncarnationMismatch, TooManyPeers, ValueError):
+    except IncarnationMismatch, TooManyPeers, ValueError:
         return False
     return True

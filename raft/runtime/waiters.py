@@ -12,19 +12,17 @@ An exception in that code is treated like one in any callback of the event loop.
 from __future__ import annotations
 
 import asyncio
-from typing import Any, Protocol, TypeVar
-
-T_contra = TypeVar("T_contra", contravariant=True)
+from typing import Any, Protocol
 
 
-class Waiter(Protocol[T_contra]):
+class Waiter[T](Protocol):
     """Gets the outcome of one call, at most once. An asyncio.Future is a waiter."""
 
     def done(self) -> bool:
         """Return whether the caller has stopped waiting. The node then drops the call if it still can. Must
         not raise."""
 
-    def set_result(self, result: T_contra, /) -> None: ...
+    def set_result(self, result: T, /) -> None: ...
 
     def set_exception(self, exception: Exception, /) -> None: ...
 

@@ -11,10 +11,10 @@ import asyncio
 import queue
 import threading
 from collections.abc import Callable
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
-Job: TypeAlias = Callable[[], Any]
-Done: TypeAlias = Callable[[Any, BaseException | None], None]
+type Job = Callable[[], Any]
+type Done = Callable[[Any, BaseException | None], None]
 """done(result, error), on the loop's thread; error is None if the job returned."""
 
 

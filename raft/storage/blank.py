@@ -21,7 +21,7 @@ def is_blank(directory: DataDirectory) -> bool:
     backup. Fast for a directory that is in use. Raises OSError."""
     try:
         high_water = find_high_water(directory.disk, directory.log_path)
-    except (StorageError, OSError):
+    except StorageError, OSError:
         return False  # opening the log will report it
     if high_water is None:
         return not directory.incarnations and not os.listdir(directory.state_path)

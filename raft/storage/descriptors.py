@@ -14,11 +14,10 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 SPARES: Final = 12
 LOOP_SPARES: Final = 4
@@ -58,7 +57,7 @@ def refill_spares() -> None:
             _spares.append(os.open(os.devnull, os.O_RDONLY))
 
 
-def with_descriptor(call: Callable[[str], T], path: str) -> T:
+def with_descriptor[T](call: Callable[[str], T], path: str) -> T:
     """Return `call(path)`, which opens one file. While a node runs, retry it if no descriptor is free."""
     is_loop = threading.get_ident() in _loop_threads
     kept, wait_s_max = (0, LOOP_WAIT_S_MAX) if is_loop else (LOOP_SPARES, WORKER_WAIT_S_MAX)

@@ -31,7 +31,7 @@ import os
 import secrets
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from raft.core.errors import ConfigError, StorageError
 from raft.core.membership_codec import decode_membership, encode_membership
@@ -65,8 +65,6 @@ PEERS_MAX = 1024
 flood of handshakes."""
 
 _ID_MAX = (1 << 64) - 1
-
-T = TypeVar("T")
 
 
 class InitialMember(NamedTuple):
@@ -288,7 +286,7 @@ class DataDirectory:
         """Record that this member has regained everything it acknowledged. Raises StorageError: fatal."""
         self._record_starts(self.starts.caught_up)
 
-    def _record_starts(self, step: Callable[[], T]) -> T:
+    def _record_starts[T](self, step: Callable[[], T]) -> T:
         try:
             return step()
         except OSError as error:

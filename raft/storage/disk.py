@@ -11,13 +11,10 @@ import errno
 import os
 from collections.abc import Callable
 from functools import wraps
-from typing import Concatenate, ParamSpec, Protocol, TypeAlias, TypeVar
+from typing import Concatenate, Protocol
 
 from raft.storage.descriptors import refill_spares, with_descriptor
 from raft.storage.sync import sync_file, sync_path
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class File(Protocol):
@@ -43,7 +40,7 @@ class File(Protocol):
     def close(self) -> None: ...
 
 
-FileWrite: TypeAlias = tuple[File, bytes, int]
+type FileWrite = tuple[File, bytes, int]
 """A file, and the arguments for its `write_at`."""
 
 
@@ -94,7 +91,9 @@ _READ_BYTES_MAX = 1 << 30
 """Linux transfers at most 2 GiB in one read or write call. Stay well below."""
 
 
-def _with_path_in_errors(method: Callable[Concatenate[OsFile, P], T]) -> Callable[Concatenate[OsFile, P], T]:
+def _with_path_in_errors[**P, T](
+    method: Callable[Concatenate[OsFile, P], T],
+) -> Callable[Concatenate[OsFile, P], T]:
     """Add the file's path to a method's OSError. A system call on a descriptor reports none."""
 
     @wraps(method)

@@ -374,7 +374,7 @@ def _inspect_segments(disk: Disk, log: str, inspection: Inspection) -> None:
             _inspect_segment(disk, info, inspection)
         except FileNotFoundError:
             continue  # dropped meanwhile
-        except (OSError, ValueError):
+        except OSError, ValueError:
             # Already reported if startup reads this segment. Keep what was read so far.
             pass
         inspection.segments.append(info)

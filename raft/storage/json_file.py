@@ -49,7 +49,7 @@ def parse_json(raw: bytes, path: str) -> dict[str, Any]:
     """Return the content of the file `path`, whose bytes are `raw`. Raises CorruptIdentity, FormatTooNew."""
     try:
         content = json.loads(raw.decode())
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise CorruptIdentity(path, "the file is not JSON; it was damaged or written by hand") from None
     if not isinstance(content, dict):
         raise CorruptIdentity(path, "the file does not hold a JSON object")

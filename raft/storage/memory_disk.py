@@ -29,9 +29,9 @@ import errno
 import os
 import random as random_module
 from dataclasses import dataclass, field
-from typing import Literal, TypeAlias
+from typing import Literal
 
-Operation: TypeAlias = Literal["write", "sync", "truncate", "open", "rename", "unlink", "read", "any"]
+Operation = Literal["write", "sync", "truncate", "open", "rename", "unlink", "read", "any"]
 """The operations that `fail_next` can fail. "sync" covers files and directories, "any" all but "read"."""
 
 _PIECE_BYTES = (4096, 512)
@@ -49,7 +49,7 @@ class _Inode:
     """The name under which the file was last used. For faults and messages."""
 
 
-_Node: TypeAlias = "_Inode | _Directory"
+type _Node = "_Inode | _Directory"
 
 
 @dataclass(slots=True)

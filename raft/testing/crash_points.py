@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 from types import FrameType
-from typing import Final, TypeAlias
+from typing import Final
 
 from raft.json_machine.machine import JsonMachine
 from raft.runtime.state_machine import StateMachine, finish_write
@@ -30,7 +30,7 @@ FILE_OVERHEAD_BYTES: Final = 4096
 _IN_MEMORY: Final = (str, bytes, bytearray, int, list, dict, set)
 """Methods of these types change no file."""
 
-_Content: TypeAlias = tuple[tuple[Path, bytes | None], ...]
+type _Content = tuple[tuple[Path, bytes | None], ...]
 """Relative paths with their data, which is None for a directory. Parents come first."""
 
 

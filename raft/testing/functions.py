@@ -13,9 +13,9 @@ from functools import partial
 from importlib.machinery import SourceFileLoader
 from importlib.util import find_spec, module_from_spec, spec_from_file_location
 from types import BuiltinFunctionType, CellType, CodeType, FunctionType, MethodType, ModuleType
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
-Serialized: TypeAlias = dict[str, Any]
+type Serialized = dict[str, Any]
 """The serialized form of an object, which JSON can represent."""
 
 MAIN: Final = "__main__"

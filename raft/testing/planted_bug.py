@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
-from typing import TypeAlias
 
 from raft.core.acks.tracker import AckTracker
 from raft.core.raft import Raft
@@ -13,7 +12,7 @@ from raft.core.raw_node import RawNode
 from raft.runtime.node import Node
 from raft.testing.faults.profile import Profile
 
-Conditions: TypeAlias = Callable[[Profile, Random], Profile]
+type Conditions = Callable[[Profile, Random], Profile]
 """Adjusts a seed's profile so that the conditions for a rare bug occur often."""
 
 

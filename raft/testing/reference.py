@@ -6,15 +6,15 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from raft.core.types import LogIndex, Term
 from raft.json_machine.machine import JsonMachine
 from raft.runtime.state_machine import Command, StateMachine, use_directory
 from raft.testing.checkers.invariants import Violation
 
-Factory: TypeAlias = Callable[[Path], StateMachine]
-Digest: TypeAlias = Callable[[Any], object]
+type Factory = Callable[[Path], StateMachine]
+type Digest = Callable[[Any], object]
 
 
 def make_machine(factory: Factory, directory: Path) -> StateMachine:

@@ -97,7 +97,7 @@ def repeat(factory: Factory, digest: Digest | None, runs: dict[int, list[Applied
         order = {"factory": functions.serialize(factory), "digest": functions.serialize(digest), "runs": runs}
     except functions.NotSerializable as error:
         raise ReplayUnavailable(str(error)) from None
-    except (RecursionError, ValueError):
+    except RecursionError, ValueError:
         raise ReplayUnavailable("it uses objects that refer to each other") from None
     with tempfile.TemporaryDirectory(prefix="raft-check-") as directory:
         Path(directory, "order.json").write_text(json.dumps(order))

@@ -26,7 +26,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from raft.core.types import NodeId
 from raft.transport.interface import CopyOfMember
@@ -34,7 +34,7 @@ from raft.transport.interface import CopyOfMember
 COPIES_KEPT_MAX: Final = 16
 """Maximum run ids of known copies remembered per member."""
 
-Identify: TypeAlias = Callable[[NodeId, int, str], Awaitable[int]]
+type Identify = Callable[[NodeId, int, str], Awaitable[int]]
 """identify(node_id, incarnation, address) returns the run id of the process that answers at the address as
 that member, with that data directory. It returns 0 if none does so promptly."""
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
@@ -56,9 +56,9 @@ _NO_ANSWER: Final = frozenset({ngrpc.StatusCode.UNAVAILABLE, ngrpc.StatusCode.DE
 _TEXT_CHARS_MAX: Final = 500
 """Length limit for a refusal message, which is untrusted."""
 
-_Context: TypeAlias = ngrpc.ServerContext
+type _Context = ngrpc.ServerContext
 
-JoinHandler: TypeAlias = Callable[[JoinRequest], Awaitable[ClusterDescription | None]]
+type JoinHandler = Callable[[JoinRequest], Awaitable[ClusterDescription | None]]
 """Returns the cluster including the new member, or None on a non-leader. Raises JoinRefused."""
 
 

@@ -32,7 +32,7 @@ import asyncio
 import re
 from collections.abc import Callable, Container, Iterable
 from dataclasses import replace
-from typing import Final, TypeAlias
+from typing import Final
 
 import ngrpc
 from raft.core.errors import MemberRemoved
@@ -49,8 +49,8 @@ from raft.transport.unlisted_peers import UnlistedPeers
 PROBE_TIMEOUT_S: Final = 1.0
 """Timeout for an identity probe. A member that has moved waits this long if its old machine is gone."""
 
-Call: TypeAlias = ngrpc.ClientCall
-Context: TypeAlias = ngrpc.ServerContext
+type Call = ngrpc.ClientCall
+type Context = ngrpc.ServerContext
 
 _SSL_SOURCE_LOCATION = re.compile(r"\.? \(_ssl\.c:[0-9]+\)$")
 """The source location that Python appends to OpenSSL's error messages."""
@@ -180,7 +180,7 @@ class Handshaker:
             call: Call = channel.stream_stream(PIPE_PATH, None, None)(None)
             try:
                 reply = await _exchange(call, hello, PROBE_TIMEOUT_S)
-            except (StreamFailed, ngrpc.RpcError, asyncio.InvalidStateError):
+            except StreamFailed, ngrpc.RpcError, asyncio.InvalidStateError:
                 return 0
             finally:
                 call.cancel()

@@ -15,7 +15,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
-from typing import Final, TypeAlias
+from typing import Final
 
 from raft.core.errors import MemberRemoved
 from raft.core.messages import ChangeRequest, Message, Propose
@@ -279,7 +279,7 @@ class MemoryTransport:
             self._handler.on_unreachable(node_id)
 
 
-PipeFaultHook: TypeAlias = Callable[[NodeId, NodeId, bytes], bool]
+type PipeFaultHook = Callable[[NodeId, NodeId, bytes], bool]
 """pipe_fault(sender, to, frame) is called for each frame. True loses the frame and breaks the pipe."""
 
 

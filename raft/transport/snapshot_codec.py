@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum
 from struct import Struct
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 from zlib_ng.zlib_ng import crc32
@@ -100,7 +100,7 @@ class SnapshotResult:
     text: str
 
 
-Frame: TypeAlias = SnapshotHeader | SnapshotAccept | SnapshotPiece | SnapshotEnd | SnapshotResult
+type Frame = SnapshotHeader | SnapshotAccept | SnapshotPiece | SnapshotEnd | SnapshotResult
 
 
 # Encoding -----------------------------------------------------------------------------------------

@@ -10,14 +10,14 @@ import pytest
 from bench.bytecodes import count_requests
 from quorumlog_server.compiled import missing_modules
 
-RECORDED = {"put": 18_050, "get": 5_000}
+RECORDED = {"put": 18_700, "get": 5_265}
 """What `python -m bench.bytecodes` prints. Lower a figure after a cut. Raise it only for a good reason."""
-RECORDED_PYTHON = (3, 11)
+RECORDED_PYTHON = (3, 14)
 
 
 @pytest.mark.skipif(
     sys.version_info[:2] != RECORDED_PYTHON or bool(missing_modules()),
-    reason="the counts are recorded for Python 3.11 with the compiled modules",
+    reason="the counts are recorded for Python 3.14 with the compiled modules",
 )
 def test_no_request_has_grown_by_a_tenth(tmp_path: Path) -> None:
     for name, counts in count_requests(tmp_path).items():

@@ -94,7 +94,7 @@ def member(name: str, top: Path = TOP) -> flags.ServeConfig:
 
 
 def handshake(host: str, address: str, client: str, *, trusted: str) -> None:
-    """Connect to a member in memory, as strictly as Python 3.13 does. Raises SSLError."""
+    """Connect to a member in memory, as strictly as Python does by default. Raises SSLError."""
     folder = TOP / "hosts" / host
     server_side = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=folder / trusted)
     server_side.verify_mode = ssl.CERT_REQUIRED

@@ -26,8 +26,7 @@ def pack(directory: Path, expected: Any, archive: Path) -> None:
 def unpack(archive: Path, directory: Path) -> Any:
     """Extract the files, and return the answers."""
     with tarfile.open(archive) as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
-        tar.extractall(directory)  # noqa: S202
+        tar.extractall(directory, filter="data")
     return json.loads((directory / _EXPECTED).read_text())
 
 
@@ -37,5 +36,5 @@ def like(found: Any, expected: Any) -> Any:
         case dict(), dict():
             return {key: like(value, expected[key]) for key, value in found.items() if key in expected}
         case list(), list() if len(found) == len(expected):
-            return list(map(like, found, expected))
+            return list(map(like, found, expected, strict=False))
     return found

@@ -139,7 +139,7 @@ class Kubernetes:
         try:
             async with asyncio.timeout(timeout_s), aiohttp.request("GET", url) as response:
                 return response.ok
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return False
 
     def _publish(self) -> None:

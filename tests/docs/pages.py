@@ -9,7 +9,7 @@ import shlex
 import symtable
 import textwrap
 from collections.abc import Iterator
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from tests.support import ROOT
 
@@ -74,7 +74,7 @@ class Program(NamedTuple):
         return [File(path, self.text), Command(f"python {path}{' &' * is_server}")]
 
 
-Step: TypeAlias = Command | File | Program
+type Step = Command | File | Program
 
 
 class Page(NamedTuple):

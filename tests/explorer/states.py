@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from raft.core.types import NodeId
 from raft.testing.planted_bug import PlantedBug
@@ -23,11 +23,9 @@ from tests.explorer.models import Model
 from tests.explorer.objects import IGNORED, IGNORED_WITHOUT_TIME, clone, fingerprint
 from tests.explorer.properties import History, Observation, check_step
 
-T = TypeVar("T")
-
 
 @dataclass(eq=False, slots=True)
-class Interned(Generic[T]):
+class Interned[T]:
     """The only instance of a value, which can therefore be compared and hashed by its identity."""
 
     value: T
@@ -218,5 +216,5 @@ class StateSpace:
         state = MemberState(member, self._intern(member.observe()))
         return self._member_states.setdefault(fingerprint(member, self.ignored), state)
 
-    def _intern(self, value: T) -> Interned[T]:
+    def _intern[T](self, value: T) -> Interned[T]:
         return self._interned.setdefault((type(value), fingerprint(value)), Interned(value))

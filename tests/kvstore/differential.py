@@ -22,7 +22,7 @@ from collections.abc import Callable, Coroutine, Generator
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from kvstore.errors import ApiError
@@ -58,8 +58,6 @@ from tests.support.kvstore.helpers import encode_backup, outcome
 from tests.support.kvstore.limits import OF_A_HISTORY, OF_A_MOMENT, draw, limits_restored
 from tests.support.kvstore.replicas import command_of
 from tests.support.kvstore.value_files import collect, with_value_files
-
-T = TypeVar("T")
 
 STEPS = 160
 HELD_MAX = 6
@@ -394,7 +392,7 @@ class History:
         for number in range(random.choice([1, 2, 3])):
             self.members.append(Member(self, f"member-{number}"))
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         return self._loop.run_until_complete(work)
 
     def propose(self) -> None:

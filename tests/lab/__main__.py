@@ -17,7 +17,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import grpc.aio
 
@@ -30,7 +30,7 @@ from tests.support.cluster.cut_trial import CutTrial, cut_cluster
 from tests.support.cluster.netns import enter
 from tests.support.cluster.wires import missing
 
-Row: TypeAlias = NetworkRow | ProcessRow
+type Row = NetworkRow | ProcessRow
 
 SHORT_PATIENCE_S = 3.0
 

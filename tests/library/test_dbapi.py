@@ -222,9 +222,12 @@ def test_what_is_no_connection_of_a_driver() -> None:
 
 # --- Only with SQLite ---------------------------------------------------------------------------------------
 
-MODES: list[dict[str, Any]] = [{}, {"isolation_level": None}, {"isolation_level": "EXCLUSIVE"}]
-if sys.version_info >= (3, 12):
-    MODES.append({"autocommit": False})
+MODES: list[dict[str, Any]] = [
+    {},
+    {"isolation_level": None},
+    {"isolation_level": "EXCLUSIVE"},
+    {"autocommit": False},
+]
 
 
 @pytest.mark.parametrize("lock", ["BEGIN IMMEDIATE", "SELECT gid FROM dtm_barrier"])

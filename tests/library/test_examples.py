@@ -6,7 +6,7 @@ import runpy
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import aiohttp.web
 import django.core.management
@@ -19,7 +19,7 @@ from tests.library import web
 from tests.library.web import Reply, Request
 from tests.support import ROOT
 
-Ask: TypeAlias = Callable[..., Reply]
+type Ask = Callable[..., Reply]
 
 DONE = (200, "null")
 

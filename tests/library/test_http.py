@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing
 from contextvars import ContextVar
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import pytest
 
@@ -29,7 +29,7 @@ from tests.support.ports import free_port
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 FROM_FOLLOWER = OK.replace(b"Content-", b"quorumlog-role: follower\r\nContent-")
 
-Answer: TypeAlias = bytes | None
+type Answer = bytes | None
 """What the server sends; None if it closes the connection without an answer."""
 
 
@@ -44,7 +44,7 @@ class Server:
     @asynccontextmanager
     async def running(self, tls: ssl.SSLContext | None = None) -> AsyncIterator[str]:
         port = free_port()
-        # From Python 3.12 on, `async with` would wait for the connections that the client keeps open.
+        # `async with` would wait for the connections that the client keeps open.
         with closing(await asyncio.start_server(self._serve, "127.0.0.1", port, ssl=tls)):
             yield f"{'https' if tls else 'http'}://127.0.0.1:{port}"
 
@@ -60,13 +60,13 @@ class Server:
                 writer.write(answer or b"")
                 if answer is None or b"Connection: close" in answer:
                     break
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             pass
         finally:
             writer.close()
 
 
-Send: TypeAlias = Callable[..., Awaitable[Reply]]
+type Send = Callable[..., Awaitable[Reply]]
 
 
 @pytest.fixture(params=[LoopIo, BlockingIo])

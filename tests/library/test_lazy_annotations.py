@@ -1,4 +1,4 @@
-"""Python 3.14 evaluates annotations on demand, so they may use names that only type checkers know."""
+"""Python evaluates annotations on demand, so they may use names that only type checkers know."""
 
 from __future__ import annotations
 
@@ -11,14 +11,8 @@ import pytest
 
 import quorumlog
 
-PYTHON = os.environ.get("QUORUMLOG_TEST_PYTHON") or (sys.version_info >= (3, 14) and sys.executable)
+pytestmark = pytest.mark.slow
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(not PYTHON, reason="set QUORUMLOG_TEST_PYTHON to a Python 3.14 with h11 and pydantic"),
-]
-
-# This is text, because older versions cannot compile it.
 PROGRAM = """
 import functools, sqlite3
 from datetime import date
@@ -77,6 +71,6 @@ def check_unconverted(kind):
 def test_a_name_that_is_undefined_at_run_time(statement: str, tmp_path: Path) -> None:
     (tmp_path / "service.py").write_text(PROGRAM + statement)
     library = {"PYTHONPATH": str(Path(quorumlog.__file__).parent.parent)}
-    command = [str(PYTHON), "-B", "service.py"]
+    command = [sys.executable, "-B", "service.py"]
     done = subprocess.run(command, cwd=tmp_path, env=os.environ | library, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr

@@ -16,12 +16,10 @@ from typing import (
     TYPE_CHECKING,
     Annotated,
     Any,
-    Generic,
     Literal,
     NamedTuple,
     NotRequired,
     TypedDict,
-    TypeVar,
 )
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -303,10 +301,7 @@ def test_a_typed_dict_with_more_than_json():
     assert from_json(to_json(bills, "it", list[Bill] | None), list[Bill] | None) == bills
 
 
-Item = TypeVar("Item")
-
-
-class Page(BaseModel, Generic[Item]):
+class Page[Item](BaseModel):
     items: list[Item]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 from urllib.parse import parse_qs, unquote
 
 import django
@@ -29,7 +29,7 @@ class Request(NamedTuple):
     headers: dict[str, str] | None = None
 
 
-Reply: TypeAlias = tuple[int, str]
+type Reply = tuple[int, str]
 """The status and the text."""
 
 

@@ -472,31 +472,6 @@ def test_streams_outlive_whoever_made_them() -> None:
     ours.reset(_http2.CANCEL)
 
 
-def test_a_connection_is_not_entered_twice() -> None:
-    """Garbage collection may run while nghttp2 is running, and finalizers may do anything."""
-    wire = Wire()
-    refused: list[RuntimeError] = []
-
-    def meddle(*_: object) -> None:
-        for connection in (wire.client, wire.server):
-            try:
-                connection.output(0)
-            except RuntimeError as error:
-                refused.append(error)
-
-    streams = [wire.client.open([*REQUEST, (b"key", b"value")]) for _ in range(100)]
-    thresholds = gc.get_threshold()
-    gc.callbacks.append(meddle)
-    gc.set_threshold(1)
-    try:
-        wire.pass_on()
-    finally:
-        gc.set_threshold(*thresholds)
-        gc.callbacks.remove(meddle)
-    assert [stream.headers for stream in wire.accepted] == [[(b"key", b"value")]] * len(streams)
-    assert refused or sys.version_info >= (3, 12)  # which collects only between instructions
-
-
 def test_a_finalizer_may_close_a_connection_that_is_being_used() -> None:
     closed: list[Connection] = []
     thresholds = gc.get_threshold()

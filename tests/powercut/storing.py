@@ -6,16 +6,14 @@ import asyncio
 import atexit
 import hashlib
 from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore.store import Store
-
-T = TypeVar("T")
 
 _loops: list[asyncio.AbstractEventLoop] = []
 
 
-def run(work: Coroutine[Any, Any, T]) -> T:
+def run[T](work: Coroutine[Any, Any, T]) -> T:
     """Run `work` on one event loop for all calls, because a new loop takes longer than most of the work."""
     if not _loops:
         _loops.append(asyncio.new_event_loop())

@@ -215,7 +215,7 @@ def _commit() -> str:
             check=True,
             timeout=10,
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""
     return found.stdout.strip() + " "
 

@@ -34,7 +34,7 @@ async def is_answered(port: int, name: str, *, is_tls_1_2: bool = False) -> bool
             connection.getresponse().read()
         except TimeoutError:
             raise
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return False
         finally:
             connection.close()

@@ -22,7 +22,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 import aiohttp
 from aiohttp import web
@@ -41,7 +41,7 @@ ROW_S = 0.05
 ROW_WAIT_S = 1.0
 
 
-Fault: TypeAlias = Callable[["Service", web.Request], Awaitable[web.StreamResponse]]
+type Fault = Callable[["Service", web.Request], Awaitable[web.StreamResponse]]
 """Answers in place of a service."""
 
 

@@ -177,9 +177,9 @@ class Load:
                 try:
                     async with asyncio.timeout(patience_s):
                         await self._initiators[model](coordinator, gid)
-                except (RolledBack, Refused):
+                except RolledBack, Refused:
                     self.orders[gid].promised = "failed"
-                except (OutcomeUnknown, Unavailable, TimeoutError):
+                except OutcomeUnknown, Unavailable, TimeoutError:
                     pass
                 else:
                     self.orders[gid].promised = "succeed"
@@ -216,7 +216,7 @@ class Load:
         work = ledger.work(Effect(gid, "00", "msg", 0), payer.moves[0])
         try:
             await coordinator.send(message, self._banks[payer.url].connect, work)
-        except (TransactionError, Refused):
+        except TransactionError, Refused:
             raise
         except Exception as error:
             raise OutcomeUnknown(gid, "the database of the payer is down") from error

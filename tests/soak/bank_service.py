@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import grpc
 from aiohttp import web
@@ -38,7 +38,7 @@ from tests.soak.bank_over_grpc import Servicer
 from tests.support.grpc_protos import bank_services
 from tests.support.servers import KINDS
 
-Serve: TypeAlias = Callable[[], Awaitable[web.StreamResponse]]
+type Serve = Callable[[], Awaitable[web.StreamResponse]]
 """Executes the request."""
 
 ACCOUNTS = 30

@@ -34,7 +34,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.client import Client, ClientError, Put, Txn, prefix_range
 from tests.soak import common
@@ -47,8 +47,6 @@ from tests.support.cluster.cluster import HANG_S, LocalCluster, started, wait_un
 from tests.support.cluster.judge import verify_equal_members
 from tests.support.cluster.lagging_member import SMALL_LOG
 from tests.support.cluster.links import FAULT_INJECTION
-
-T = TypeVar("T")
 
 STRUCK_S: Final = (0.1, 6.0)
 BETWEEN_S: Final = (0.0, 3.0)
@@ -210,7 +208,7 @@ class Run:
         await verify_equal_members(self._cluster, revision)
 
 
-async def _answer(call: Callable[[], Awaitable[T]], what: str) -> T:
+async def _answer[T](call: Callable[[], Awaitable[T]], what: str) -> T:
     """Return the result of `call`, which must be safe to repeat: on a busy machine, an election may happen at
     any time."""
 

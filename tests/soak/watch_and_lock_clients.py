@@ -120,7 +120,7 @@ class Watch:
                 if self._random.random() < self.rests:
                     await asyncio.sleep(self._random.uniform(0, 5))
 
-    def _events(self, client: Client) -> AsyncGenerator[WatchEvent, None]:
+    def _events(self, client: Client) -> AsyncGenerator[WatchEvent]:
         return client.watch(self.key, self.end, start_revision=self.needed)
 
     def _note(self, change: Change) -> None:

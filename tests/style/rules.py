@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple
 
 from tests.support import ROOT
 
@@ -51,8 +51,7 @@ class Source(NamedTuple):
         return self.layer not in LAYERS or self.layer == "quorumlog_cli" or is_entry_point
 
 
-Rule: TypeAlias = Callable[[Source], Iterator[str]]
-Node = TypeVar("Node", bound=ast.AST)
+type Rule = Callable[[Source], Iterator[str]]
 
 _SKIPPED_DIRECTORIES = {"__pycache__", "build", "dist", "node_modules"}
 _HIDDEN_AND_OURS = {".ci", ".github", ".gitignore"}
@@ -91,7 +90,7 @@ def _nodes_by_type(source: Source) -> dict[type[ast.AST], list[Any]]:
     return nodes
 
 
-def _nodes(source: Source, *types: type[Node]) -> list[Node]:
+def _nodes[Node: ast.AST](source: Source, *types: type[Node]) -> list[Node]:
     """Return the syntax nodes of these types."""
     nodes = _nodes_by_type(source)
     return [node for each in types for node in nodes.get(each, ())]

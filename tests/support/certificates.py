@@ -10,7 +10,7 @@ def make_authority(directory: Path, name: str = "ca", issuer: str = "") -> None:
     """Write NAME.crt and NAME.key. With `issuer`, it is an intermediate CA."""
     signed_by = ("-CA", f"{issuer}.crt", "-CAkey", f"{issuer}.key") if issuer else ()
     written = ("-out", f"{name}.crt", "-subj", f"/CN={name}")
-    usage = ("-addext", "keyUsage=digitalSignature,keyCertSign,cRLSign")  # required from Python 3.13 on
+    usage = ("-addext", "keyUsage=digitalSignature,keyCertSign,cRLSign")  # Python requires it
     _openssl(directory, "req", "-x509", *_new_key(name), *written, *usage, *signed_by)
 
 

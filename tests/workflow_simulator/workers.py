@@ -112,7 +112,7 @@ class WorkerProcess(ClientProcess):
             try:
                 await self.flows.open(self._transport(), World(self.simulation.shop, self.threads))
                 self.is_open = True
-            except (Unavailable, OutcomeUnknown):
+            except Unavailable, OutcomeUnknown:
                 await asyncio.sleep(0.5)
 
     async def close(self):

@@ -245,7 +245,7 @@ class Mirror:
                 reached.set_result(None)
 
 
-async def read_pages(client: Client, revision: int) -> AsyncGenerator[RangeResult, None]:
+async def read_pages(client: Client, revision: int) -> AsyncGenerator[RangeResult]:
     """Yield the coordinator's keys as of a revision. Raises ClientError.
 
     For each page, etcd counts all keys up to the end of the range, which would make loading quadratic. Each

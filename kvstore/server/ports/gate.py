@@ -80,7 +80,7 @@ class Gate:
             ending.reschedule(0)
 
     @asynccontextmanager
-    async def until_closed(self) -> AsyncGenerator[None, None]:
+    async def until_closed(self) -> AsyncGenerator[None]:
         """Run the block until the gate closes, then raise ApiError. The client may retry the call on
         another member, regardless of what the block wrote."""
         try:

@@ -195,7 +195,7 @@ class Gateway:
                     async for chunk in chunks:
                         has_started = True
                         yield chunk
-            except (asyncio.CancelledError, GeneratorExit):
+            except asyncio.CancelledError, GeneratorExit:
                 if call.is_stream or not has_started:
                     calls.fail(Code.CANCELLED)
                 raise
@@ -301,7 +301,7 @@ def _reply_type(path: str) -> type[Message]:
     return message_factory.GetMessageClass(method.output_type)
 
 
-async def _each(requests: Sequence[bytes]) -> AsyncGenerator[bytes, None]:
+async def _each(requests: Sequence[bytes]) -> AsyncGenerator[bytes]:
     """Yield the requests of a stream, and let other tasks run between them. A body may have thousands."""
     for request in requests:
         yield request

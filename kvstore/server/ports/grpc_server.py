@@ -373,7 +373,7 @@ def _bidi(method: BidiMethod, calls: Calls, gate: Gate, stalled_write_s: float) 
 
 
 async def _write_all(
-    replies: AsyncGenerator[bytes, None], call: GrpcCall, context: Any, stalled_write_s: float
+    replies: AsyncGenerator[bytes], call: GrpcCall, context: Any, stalled_write_s: float
 ) -> None:
     """Send a stream. Each reply is built after the previous write, so a slow client slows only itself."""
     write_nowait = call.write_nowait
@@ -385,7 +385,7 @@ async def _write_all(
 
 
 @asynccontextmanager
-async def _streaming(calls: Calls, gate: Gate, context: Any) -> AsyncGenerator[None, None]:
+async def _streaming(calls: Calls, gate: Gate, context: Any) -> AsyncGenerator[None]:
     """Count a streaming call, and send the client any error that the block raises."""
     with calls:
         try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeAlias
+from typing import Final
 
 from ngrpc.http_server import HttpServer, HttpSettings
 from ngrpc.http_server.messages import HttpError, Request, Response, text_response
@@ -11,7 +11,7 @@ from ngrpc.http_server.messages import HttpError, Request, Response, text_respon
 PAGE_BODY_BYTES_MAX: Final = 64 << 10
 """Probes and monitors send no bodies."""
 
-Handler: TypeAlias = Callable[[Request], Awaitable[Response]]
+type Handler = Callable[[Request], Awaitable[Response]]
 
 
 class StoreHttpServer(HttpServer[Request]):

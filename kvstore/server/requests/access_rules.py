@@ -7,7 +7,7 @@ Every served method must have a rule here, or the server does not start.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from kvstore.key_ranges import prefix_range
 from kvstore.mvcc.keys import Span, request_span
@@ -34,7 +34,7 @@ class Required(NamedTuple):
     written_leases: Sequence[int] = ()
 
 
-Rule: TypeAlias = Callable[[Any], Required]
+type Rule = Callable[[Any], Required]
 
 USER_READ: Final = Required()
 USER_WRITE: Final = Required(is_write=True)

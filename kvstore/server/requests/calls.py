@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol
 
 from google.protobuf.message import Message
 
 from kvstore.errors import ApiError, Trailers
 
-Reply: TypeAlias = Message | bytes
+type Reply = Message | bytes
 """A message, or bytes if it was serialized incrementally to avoid blocking the event loop."""
 
 BULK_REPLY_BYTES = 1024 * 1024
@@ -119,7 +119,7 @@ class StreamMethod(NamedTuple):
 
     path: str
     request_type: type[Message]
-    handler: Callable[[Any, Call], AsyncGenerator[Reply, None]]
+    handler: Callable[[Any, Call], AsyncGenerator[Reply]]
     is_endless: bool = False
     is_bulk: bool = False
     """Whether the handler sends bulk data in replies of about `BULK_REPLY_BYTES`, and paces itself."""
@@ -131,7 +131,7 @@ class BidiMethod(NamedTuple):
 
     path: str
     request_type: type[Message]
-    handler: Callable[[AsyncIterator[Any], Call], AsyncGenerator[Reply, None]]
+    handler: Callable[[AsyncIterator[Any], Call], AsyncGenerator[Reply]]
 
 
-AnyMethod: TypeAlias = Method | StreamMethod | BidiMethod
+type AnyMethod = Method | StreamMethod | BidiMethod

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import Protocol, TypeVar, cast
+from typing import Protocol, cast
 
 from google.protobuf.message import Message
 
@@ -56,15 +56,11 @@ from raft import AckedResult, PolicyUnmet, RaftError
 
 MIB = 1024 * 1024
 
-T = TypeVar("T")
-
 
 class _HasHeader(Protocol):
     @property
     def header(self) -> ResponseHeader: ...
 
-
-Answer = TypeVar("Answer", bound=_HasHeader)
 
 DEADLINE_SHARE = 0.9
 """The fraction of a client's deadline that a wait may use. The response must arrive before the deadline, so
@@ -202,7 +198,7 @@ class ApiContext:
             self._header = self._only_header.SerializeToString()
         return self._header
 
-    def with_header(self, answer: Answer, revision: int = 0) -> Answer:
+    def with_header[Answer: _HasHeader](self, answer: Answer, revision: int = 0) -> Answer:
         """Fill in the header of `answer` and return it."""
         self.fill_header(answer.header, revision)
         return answer
@@ -417,7 +413,7 @@ class ApiContext:
         self.admit(call)
         await self.read_barrier(call)
 
-    async def wait_applied(
+    async def wait_applied[T](
         self,
         work: Awaitable[T],
         call: Call,

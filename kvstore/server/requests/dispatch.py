@@ -45,7 +45,7 @@ async def answer(method: Method, call: Call) -> bytes:
         raise as_api_error(method.path, error) from error
 
 
-async def answer_stream(method: StreamMethod, call: Call) -> AsyncGenerator[bytes, None]:
+async def answer_stream(method: StreamMethod, call: Call) -> AsyncGenerator[bytes]:
     """Like `answer`, for a lazily produced stream of replies. The caller must close the generator."""
     async with aclosing(
         _replies(method, method.handler(_parse(method, call.request_bytes), call))
@@ -54,19 +54,17 @@ async def answer_stream(method: StreamMethod, call: Call) -> AsyncGenerator[byte
             yield reply
 
 
-def answer_bidi(
-    method: BidiMethod, requests: AsyncIterator[bytes], call: Call
-) -> AsyncGenerator[bytes, None]:
+def answer_bidi(method: BidiMethod, requests: AsyncIterator[bytes], call: Call) -> AsyncGenerator[bytes]:
     """Like `answer_stream`, for a stream of requests. The caller must close the generator."""
 
-    async def parsed() -> AsyncGenerator[Message, None]:
+    async def parsed() -> AsyncGenerator[Message]:
         async for request in requests:
             yield _parse(method, request)
 
     return _replies(method, method.handler(parsed(), call))
 
 
-async def _replies(method: AnyMethod, handled: AsyncGenerator[Reply, None]) -> AsyncGenerator[bytes, None]:
+async def _replies(method: AnyMethod, handled: AsyncGenerator[Reply]) -> AsyncGenerator[bytes]:
     try:
         async with aclosing(handled) as replies:
             async for reply in replies:

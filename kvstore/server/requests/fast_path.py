@@ -115,7 +115,7 @@ class FastPathKv:
             request = RangeRequest.FromString(data)
             check_range(request)
             timeout_s = context.timeout_s(call)
-        except (ApiError, DecodeError):
+        except ApiError, DecodeError:
             return False
         if not is_plain_get(request):
             return self._range(request, data, timeout_s, call)

@@ -9,11 +9,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from kvstore.errors import TOO_MANY_REQUESTS, ApiError
-
-T = TypeVar("T")
 
 MIB: Final = 1024 * 1024
 
@@ -32,7 +30,7 @@ class LargeWrites:
         """Held by the write that has waited longest."""
         self._has_freed = asyncio.Event()
 
-    async def run(self, write: Callable[[], Awaitable[T]], size_bytes: int, wait_s: float) -> T:
+    async def run[T](self, write: Callable[[], Awaitable[T]], size_bytes: int, wait_s: float) -> T:
         """Run `write` once it reaches the head of the queue, waiting up to `wait_s`. Raises ApiError."""
         if self._held_bytes and self._held_bytes + size_bytes > HELD_BYTES_MAX:
             raise TOO_MANY_REQUESTS.error()
@@ -58,7 +56,7 @@ class LargeWrites:
         except TimeoutError:
             raise TOO_MANY_REQUESTS.error() from None
 
-    async def _retry_refusals(self, write: Callable[[], Awaitable[T]], end_s: float) -> T:
+    async def _retry_refusals[T](self, write: Callable[[], Awaitable[T]], end_s: float) -> T:
         """Run `write`, retrying while the log is overloaded. With less than the request timeout left, a
         rejection is final, because the log based it on the deadline."""
         while True:

@@ -56,13 +56,13 @@ class LeaderMonitor:
         if not (isinstance(method, BidiMethod) or (isinstance(method, StreamMethod) and method.is_endless)):
             return method
 
-        def handler(requests: Any, call: Call) -> AsyncGenerator[Reply, None]:
+        def handler(requests: Any, call: Call) -> AsyncGenerator[Reply]:
             replies = method.handler(requests, call)
             return self._until_leaderless(replies) if call.metadata("hasleader") == "true" else replies
 
         return method._replace(handler=handler)
 
-    async def _until_leaderless(self, replies: AsyncGenerator[Reply, None]) -> AsyncGenerator[Reply, None]:
+    async def _until_leaderless(self, replies: AsyncGenerator[Reply]) -> AsyncGenerator[Reply]:
         """Yield `replies` until the stream is ended. This cancels waits by hand, since `asyncio.timeout` is
         too slow to use for every watch event."""
         stream = _Stream(asyncio.get_running_loop().time())

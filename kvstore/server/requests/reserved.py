@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from google.protobuf.message import Message
 
@@ -46,7 +46,7 @@ LOGGED_WRITES_MAX: Final = 20
 LOGGED_KEY_BYTES_MAX: Final = 300
 """Keeps log lines readable: a txn may have thousands of operations, and a key may be a megabyte long."""
 
-_Write: TypeAlias = PutRequest | DeleteRangeRequest
+type _Write = PutRequest | DeleteRangeRequest
 
 
 class Narrowed(NamedTuple):

@@ -38,7 +38,7 @@ def etcd_version(member: Member) -> str:
     """Return the highest version that all members support, ignoring members that have never started."""
     try:
         published = member.store.published_members()
-    except (ApiError, StateError):  # without a state, the others are unknown
+    except ApiError, StateError:  # without a state, the others are unknown
         return f"{ETCD_SERIES}.{FIRST_ETCD_PATCH}"
     others = (published.keys() & member.replica.members.keys()) - {member.replica.node_id}
     patches = [published[other].etcd_patch or FIRST_ETCD_PATCH for other in others]

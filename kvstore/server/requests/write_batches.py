@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from math import floor, log
-from typing import Final, NamedTuple, TypeAlias, cast
+from typing import Final, NamedTuple, cast
 
 from kvstore.auth.checked import Precondition, only_if
 from kvstore.batches import check_small_write, encode_batch
@@ -39,7 +39,7 @@ TIMEOUT_SPREAD_MAX: Final = 0.05
 
 _WRITE_KINDS: Final = frozenset({CommandKind.PUT, CommandKind.DELETE_RANGE, CommandKind.TXN})
 
-BatchKey: TypeAlias = tuple[CommandKind, bool, Precondition | None, int]
+type BatchKey = tuple[CommandKind, bool, Precondition | None, int]
 """The properties shared by a batch's writes: batch kind, use of tags, precondition and `timeout_bucket`."""
 
 

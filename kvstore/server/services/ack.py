@@ -12,7 +12,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import fields
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvstore.errors import (
     ACKS_CHANGED,
@@ -53,7 +53,6 @@ from raft.internal import (
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 ATTEMPTS_MAX: Final = 5
 """The maximum number of attempts at a policy update that conflicts with concurrent updates."""
@@ -251,7 +250,7 @@ def _updated(policy: AckPolicy, update: pb.AckSettings) -> AckPolicy:
     )
 
 
-def _from_number(table: dict[int, T], number: int) -> T:
+def _from_number[T](table: dict[int, T], number: int) -> T:
     """Return the value for an enum number. Raises ValueError if it is unknown to this release."""
     if number not in table:
         raise ValueError("a setting has a value that this version does not know")
@@ -278,7 +277,7 @@ def _settings_message(policy: AckPolicy) -> pb.AckSettings:
     )
 
 
-def _to_number(table: dict[int, T], value: T) -> Any:
+def _to_number[T](table: dict[int, T], value: T) -> Any:
     return next(number for number, candidate in table.items() if candidate is value)
 
 

@@ -79,7 +79,7 @@ class ArchiveService:
                 record.index, record.revision = index, 0
                 return
 
-    async def base(self, request: ArchiveBaseRequest, call: Call) -> AsyncGenerator[Reply, None]:
+    async def base(self, request: ArchiveBaseRequest, call: Call) -> AsyncGenerator[Reply]:
         context, store = self._context, self._context.store
         context.admit(call, for_learners=True)
         await context.read_barrier(call)
@@ -117,7 +117,7 @@ class ArchiveService:
         return origin
 
 
-async def _chunks(source: SnapshotSource, token_key: bytes) -> AsyncGenerator[bytes, None]:
+async def _chunks(source: SnapshotSource, token_key: bytes) -> AsyncGenerator[bytes]:
     for chunk in source.chunks(None):
         yield _blanked(chunk.data, token_key)
 

@@ -57,15 +57,13 @@ class BackupService:
             ),
         ]
 
-    async def snapshot(self, request: backup_pb2.SnapshotRequest, call: Call) -> AsyncGenerator[Reply, None]:
+    async def snapshot(self, request: backup_pb2.SnapshotRequest, call: Call) -> AsyncGenerator[Reply]:
         async with aclosing(self._pieces(call, accepts_version_2=request.accepts_version_2)) as pieces:
             async for piece in pieces:
                 for start in range(0, len(piece) or 1, DATA_BYTES_MAX):  # an empty piece is a heartbeat
                     yield backup_pb2.SnapshotResponse(data=piece[start : start + DATA_BYTES_MAX])
 
-    async def etcd_snapshot(
-        self, request: rpc_pb2.SnapshotRequest, call: Call
-    ) -> AsyncGenerator[Reply, None]:
+    async def etcd_snapshot(self, request: rpc_pb2.SnapshotRequest, call: Call) -> AsyncGenerator[Reply]:
         """Stream a backup in etcd's format. Its size is unknown until the end, so `remaining_bytes` is a
         lower bound that is 0 only in the last response. As in etcd, that response holds just the SHA-256."""
         last = b""
@@ -80,7 +78,7 @@ class BackupService:
 
     async def _pieces(
         self, call: Call, *, accepts_version_2: bool = True, has_footer: bool = False, waiting_max: int = 0
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield the state as of a moment after the call arrived, including all writes acknowledged by then.
         Any member can serve this."""
         context = self._context
@@ -118,7 +116,7 @@ class BackupService:
 
 async def paced(
     pieces: AsyncIterator[bytes], running: Callable[[], int], activity: Callable[[], int]
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """Yield `pieces` in bursts, so that the `running` backups together take about half of the loop's time.
     While `activity` is unchanged, no client is waiting, so they merely yield to the loop after each piece.
 

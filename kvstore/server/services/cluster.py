@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 from urllib.parse import unquote
 
 from kvstore.errors import (
@@ -63,7 +63,7 @@ LEADER_CANNOT_RETIRE: Final = Fault(
     "retry once the leader is upgraded",
 )
 
-_Change: TypeAlias = Callable[[float], Awaitable[None]]
+type _Change = Callable[[float], Awaitable[None]]
 """A function that proposes a change, given a timeout in seconds."""
 
 

@@ -93,7 +93,7 @@ class Guards:
     def _guard_stream(self, method: StreamMethod, rule: Rule) -> StreamMethod:
         access = self._access
 
-        async def handler(request: Any, call: Call) -> AsyncGenerator[Reply, None]:
+        async def handler(request: Any, call: Call) -> AsyncGenerator[Reply]:
             auth, required = self._store.auth, rule(request)
             await access.authorize(call, required)
             async with aclosing(method.handler(request, call)) as replies:
@@ -111,7 +111,7 @@ class Guards:
     def _guard_watches(self, method: BidiMethod, rule: Rule) -> BidiMethod:
         access = self._access
 
-        async def checked(requests: AsyncIterator[Any], call: Call) -> AsyncGenerator[Any, None]:
+        async def checked(requests: AsyncIterator[Any], call: Call) -> AsyncGenerator[Any]:
             async for request in requests:
                 if not access.is_open:
                     try:
@@ -124,7 +124,7 @@ class Guards:
             handler=lambda requests, call: method.handler(checked(requests, call), call)
         )
 
-        async def handler(requests: AsyncIterator[Any], call: Call) -> AsyncGenerator[Reply, None]:
+        async def handler(requests: AsyncIterator[Any], call: Call) -> AsyncGenerator[Reply]:
             try:
                 await self._authenticate(method, call)
                 replies = guarded.handler(requests, call)
@@ -137,13 +137,13 @@ class Guards:
         return method._replace(handler=handler)
 
     def _guard_renewals(self, method: BidiMethod, rule: Rule) -> BidiMethod:
-        async def checked(requests: AsyncIterator[Any], renewer: _Renewer) -> AsyncGenerator[Any, None]:
+        async def checked(requests: AsyncIterator[Any], renewer: _Renewer) -> AsyncGenerator[Any]:
             async for request in requests:
                 if not self._access.is_open:
                     await renewer.authorize(request.ID, rule(request))
                 yield request
 
-        async def handler(requests: AsyncIterator[Any], call: Call) -> AsyncGenerator[Reply, None]:
+        async def handler(requests: AsyncIterator[Any], call: Call) -> AsyncGenerator[Reply]:
             await self._authenticate(method, call, may_have_expired=True)
             renewer = _Renewer(self._store, self._access, call)
             async with aclosing(method.handler(checked(requests, renewer), call)) as replies:
@@ -236,7 +236,7 @@ class RefusedWatches:
 
     async def serve(
         self, method: BidiMethod, requests: AsyncIterator[WatchRequest], call: Call, error: ApiError
-    ) -> AsyncGenerator[Reply, None]:
+    ) -> AsyncGenerator[Reply]:
         """Reject the watches of a call that failed authentication with `error`. If authentication succeeds
         on a later create request, as after `auth disable`, `method` serves the rest of the call."""
         while True:

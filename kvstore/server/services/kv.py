@@ -146,7 +146,7 @@ class KvService:
             return await asyncio.to_thread(b"".join, parts)
         return b"".join(parts)
 
-    async def range_stream(self, request: RangeRequest, call: Call) -> AsyncGenerator[Reply, None]:
+    async def range_stream(self, request: RangeRequest, call: Call) -> AsyncGenerator[Reply]:
         """Like `range`, but in pages at one revision. Only the last page has the header, `count` and `more`.
 
         Nothing is pinned while the client reads, so a compaction can end the stream, as in etcd.

@@ -93,7 +93,7 @@ class LeaseService:
 
     async def keep_alive(
         self, requests: AsyncIterator[LeaseKeepAliveRequest], call: Call
-    ) -> AsyncGenerator[Reply, None]:
+    ) -> AsyncGenerator[Reply]:
         """Renew leases and respond in request order, until the client half-closes the stream."""
         self._context.admit(call)
         in_flight: asyncio.Queue[tuple[int, asyncio.Future[Renewal]] | None] = asyncio.Queue(RENEWALS_MAX)

@@ -114,7 +114,7 @@ class ElectionService:
             raise NOBODY_ELECTED.error()
         return self._context.with_header(LeaderResponse(kv=leader), revision)
 
-    async def observe(self, request: LeaderRequest, call: Call) -> AsyncGenerator[Reply, None]:
+    async def observe(self, request: LeaderRequest, call: Call) -> AsyncGenerator[Reply]:
         """Stream each leader and its value. Rapid changes are coalesced, so only the last is sent."""
         self._context.admit(call)
         await self._context.read_barrier(call)

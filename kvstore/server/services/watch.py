@@ -68,7 +68,7 @@ class WatchService:
     def methods(self) -> list[BidiMethod]:
         return [BidiMethod("/etcdserverpb.Watch/Watch", WatchRequest, self.watch)]
 
-    async def watch(self, requests: AsyncIterator[WatchRequest], call: Call) -> AsyncGenerator[Reply, None]:
+    async def watch(self, requests: AsyncIterator[WatchRequest], call: Call) -> AsyncGenerator[Reply]:
         """Serve a client until it ends the call. It may half-close earlier, as etcd's HTTP gateway does."""
         if call.metadata("hasleader") == "true" and not self._context.replica.leader:
             await self._await_leader()
@@ -118,7 +118,7 @@ class WatchService:
             await self._context.replica.read_barrier(timeout_s=limit_s)
 
     @asynccontextmanager
-    async def _large_reply(self) -> AsyncGenerator[None, None]:
+    async def _large_reply(self) -> AsyncGenerator[None]:
         """Hold one of the limited slots for writing a large reply."""
         await self._large_replies.acquire()
         is_counted = True

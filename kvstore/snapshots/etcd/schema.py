@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import hashlib
 from struct import Struct
-from typing import BinaryIO, Final, TypeVar
+from typing import BinaryIO, Final
 
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.unknown_fields import UnknownFieldSet
@@ -74,8 +74,6 @@ _NUMBER_LIMIT: Final = 2**62
 """No real counter gets this high, and a value near the int64 limit would overflow in the new cluster."""
 _BLOCK_BYTES: Final = 1024 * 1024
 
-M = TypeVar("M", bound=Message)
-
 
 def pack_revision(main: int, sub: int = 0) -> bytes:
     return _REVISION.pack(main, b"_", sub)
@@ -104,7 +102,7 @@ def number_of(entry: Entry | None) -> int:
     return number
 
 
-def parse(kind: type[M], data: bytes, offset: int) -> M:
+def parse[M: Message](kind: type[M], data: bytes, offset: int) -> M:
     """Parse a protobuf message. Raises SnapshotDamaged and SnapshotVersionUnknown, with `offset`."""
     try:
         message = kind.FromString(data)

@@ -7,7 +7,6 @@ unsupported entries are rejected, so a conversion never grants additional access
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator
-from typing import TypeAlias
 
 import bcrypt
 
@@ -23,7 +22,7 @@ from kvstore.snapshots.etcd import schema
 from kvstore.snapshots.etcd.bolt import Entry
 from kvstore.snapshots.progress import OnProgress
 
-Warn: TypeAlias = Callable[[str], None]
+type Warn = Callable[[str], None]
 
 
 def from_etcd(

@@ -59,7 +59,7 @@ import logging
 import time
 from collections.abc import Awaitable, Mapping
 from functools import cache
-from typing import Any, Final, NamedTuple, TypeAlias, overload
+from typing import Any, Final, NamedTuple, overload
 
 from . import recent_tries
 from ._protocol import fingerprints, payload_digests, redeliveries, starts, step_rows
@@ -76,7 +76,7 @@ from .tables.creation import create, may_be_missing
 from .tables.definitions import BARRIER
 from .values import UNKNOWN, NotStorable, from_stored, result_type, to_json, to_stored
 
-Json: TypeAlias = Any
+type Json = Any
 """Any JSON value: None, bool, int, float, str, and lists and dicts of them."""
 
 ANSWER_BYTES_MAX: Final = 65_535

@@ -9,9 +9,7 @@ import asyncio
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import Final, TypeVar
-
-Result = TypeVar("Result")
+from typing import Final
 
 CANCELLED_WAIT_S_MAX: Final = 2.0
 """How long a cancelled task waits for the request, since its client or event loop may close next. After that,
@@ -30,7 +28,7 @@ def shielded() -> AbstractContextManager[object]:
     return nullcontext()
 
 
-async def despite_cancellation(request: Callable[[], Awaitable[Result]]) -> Result:
+async def despite_cancellation[Result](request: Callable[[], Awaitable[Result]]) -> Result:
     """Await an idempotent request. If cancelled, repeat it in a separate task, then raise CancelledError."""
 
     async def repeat() -> None:

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import cache, lru_cache, partial
 from math import inf
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 from urllib.parse import SplitResult, quote, urlencode, urlsplit
 
 import h11
@@ -18,8 +18,6 @@ from ._protocol.headers import merged
 from .io import Io, Stream
 from .names import host_named
 from .tls import ClientTls, handshake_failure
-
-Result = TypeVar("Result")
 
 CONNECT_TIMEOUT_S: Final = 2.0
 """The timeout for each address of a host. It does not include the lookup."""
@@ -90,7 +88,7 @@ class _Deadline(NamedTuple):
         if now >= self.at or (now >= self.late_at and self.gives_up()):
             raise TimeoutError
 
-    async def wait(self, step: Callable[[float], Awaitable[Result]]) -> Result:
+    async def wait[Result](self, step: Callable[[float], Awaitable[Result]]) -> Result:
         """Return the result of `step`, which takes a deadline and can be called again after timing out."""
         while True:
             try:

@@ -13,7 +13,7 @@ import warnings
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from functools import partial
-from typing import Any, ClassVar, Final, NamedTuple, Self, TypeVar
+from typing import Any, ClassVar, Final, NamedTuple, Self
 from urllib.parse import urlsplit
 
 from ._protocol import fingerprints, payload_digests, redeliveries
@@ -44,7 +44,6 @@ from .transactions import Message, Saga, Tcc, Transaction, Xa
 from .tries import Branches, FirstPhase, SyncBranches, SyncTries, Tries
 from .values import result_type
 
-Phase = TypeVar("Phase", bound=FirstPhase)
 _Error = type[TransactionError]
 
 URLS_VARIABLE: Final = "QUORUMLOG_COORDINATOR"
@@ -227,7 +226,7 @@ class Coordinator:
             yield branches
 
     @asynccontextmanager
-    async def _decided(self, transaction: Tcc | Xa, phase: Phase) -> AsyncIterator[Phase]:
+    async def _decided[Phase: FirstPhase](self, transaction: Tcc | Xa, phase: Phase) -> AsyncIterator[Phase]:
         """Begin a two-phase transaction. Submit it if all branches vote yes in the block, or abort it."""
         async with self._checking_earlier_commit(transaction):
             reply = await self._prepare(transaction.to_wire())
@@ -320,7 +319,7 @@ class Coordinator:
             await self._decide("submit", body, denied=Unavailable)
         except PolicyUnmet:
             pass  # the prepared message met the policy, so a check-back could replace this request
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             logger.warning("message %s: delivered only after the coordinator has checked back", message.gid)
         return answer
 
@@ -587,7 +586,7 @@ class SyncCoordinator:
 
 
 @contextmanager
-def _blocking(block: AbstractAsyncContextManager[Phase]) -> Iterator[Phase]:
+def _blocking[Phase: FirstPhase](block: AbstractAsyncContextManager[Phase]) -> Iterator[Phase]:
     """Turn an asynchronous context manager that never suspends into a synchronous one."""
     phase = run_outside_loop(block.__aenter__())
     try:

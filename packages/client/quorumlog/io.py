@@ -19,12 +19,10 @@ from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
 from threading import Thread
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 from weakref import WeakKeyDictionary
 
 from .keepalive import enable_keepalive
-
-Result = TypeVar("Result")
 
 CHUNK_BYTES: Final = 65_536
 REQUESTS_MAX: Final = 100
@@ -34,7 +32,7 @@ KEEPALIVE_PROBES_MAX: Final = 4
 """A connection is closed after this many unanswered probes, which take a minute."""
 
 
-def run(coroutine: Coroutine[Any, Any, Result]) -> Result:
+def run[Result](coroutine: Coroutine[Any, Any, Result]) -> Result:
     """Run a coroutine that never suspends, and return its result. Raises RuntimeError if it does suspend."""
     try:
         coroutine.send(None)
@@ -45,7 +43,7 @@ def run(coroutine: Coroutine[Any, Any, Result]) -> Result:
     raise RuntimeError("this needs an event loop")
 
 
-def run_outside_loop(coroutine: Coroutine[Any, Any, Result]) -> Result:
+def run_outside_loop[Result](coroutine: Coroutine[Any, Any, Result]) -> Result:
     """Run a coroutine that blocks on other services. Raises RuntimeError inside an event loop.
 
     Blocking the loop would stop the service from participating even in its own transaction.
@@ -90,7 +88,7 @@ class Io(Protocol):
     ) -> Stream:
         """Connect to an IP address and port. With `tls`, the certificate must be valid for `host`."""
 
-    async def result(self, future: Future[Result], deadline: float) -> Result:
+    async def result[Result](self, future: Future[Result], deadline: float) -> Result:
         """Wait for the result of a running thread. Raises TimeoutError."""
 
     async def call(self, function: Callable[[], Any]) -> Any:
@@ -112,7 +110,7 @@ class BlockingIo:
     def request_slot(self, deadline: float) -> AbstractAsyncContextManager[None]:
         return nullcontext()
 
-    async def result(self, future: Future[Result], deadline: float) -> Result:
+    async def result[Result](self, future: Future[Result], deadline: float) -> Result:
         return future.result(deadline - time.monotonic())
 
     async def connect(
@@ -196,7 +194,7 @@ class LoopIo:
         finally:
             slots.release()
 
-    async def result(self, future: Future[Result], deadline: float) -> Result:
+    async def result[Result](self, future: Future[Result], deadline: float) -> Result:
         return await _until(deadline, asyncio.wrap_future(future))
 
     async def connect(
@@ -228,7 +226,7 @@ class DaemonThread(Executor):
         self._calls: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
         Thread(target=self._work, daemon=True, name=name).start()
 
-    def submit(self, fn: Callable[..., Result], /, *args: Any, **kwargs: Any) -> Future[Result]:
+    def submit[Result](self, fn: Callable[..., Result], /, *args: Any, **kwargs: Any) -> Future[Result]:
         future: Future[Result] = Future()
         self._calls.put((future, partial(fn, *args, **kwargs)))
         return future
@@ -264,6 +262,6 @@ class _Streams:
             await self._writer.wait_closed()
 
 
-async def _until(deadline: float, step: Awaitable[Result]) -> Result:
+async def _until[Result](deadline: float, step: Awaitable[Result]) -> Result:
     async with asyncio.timeout_at(deadline):
         return await step

@@ -196,7 +196,7 @@ def content_of(reply: Reply) -> Any:
     """Return the body of a reply as parsed JSON, or as text if it is not JSON."""
     try:
         return json.loads(reply.text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return reply.text
 
 

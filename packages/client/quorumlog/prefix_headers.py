@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Final, TypeAlias
+from typing import Final
 from urllib.parse import unquote
 
 from ._protocol.headers import check_headers
 from .http import split_url
 
-Headers: TypeAlias = Mapping[str, Mapping[str, str]]
+type Headers = Mapping[str, Mapping[str, str]]
 """HTTP headers keyed by URL prefix."""
 
 _DOT_SEGMENT: Final = re.compile(r"[/\\]\.\.([/\\;]|$)")

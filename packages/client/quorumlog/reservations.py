@@ -49,7 +49,7 @@ from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import dataclass
 from decimal import Decimal, InvalidOperation
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeAlias, overload
+from typing import Any, Final, NamedTuple, overload
 
 from ._protocol.answers import LOST_BRANCH
 from .barrier import Json, check_name, parameter
@@ -67,7 +67,7 @@ _ROWS: Final = 100
 _EXPIRED: Final = "branch_id = '' AND expires_unix_s <= ?"
 _WRONG_TYPE: Final = "the key is a string where the table has numbers, or the reverse"
 
-Key: TypeAlias = str | int
+type Key = str | int
 
 _SPELLINGS_MAX: Final = 200
 """Keys to compare in one query, far below any database's limits on columns and parameters."""

@@ -12,7 +12,7 @@ import inspect
 import json
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
-from typing import Annotated, Any, NamedTuple, TypeAlias, get_args, get_origin, overload
+from typing import Annotated, Any, NamedTuple, get_args, get_origin, overload
 
 from ._protocol.answers import DATABASE_FAILURE, DATABASE_OUTAGE, NEVER_CAME, escape
 from ._protocol.signing import Secrets, needs_verification, reject, verify_call
@@ -37,11 +37,11 @@ from .reservations import Column
 from .values import InvalidValue, from_json, is_converted, parameter_types, split_stored
 from .xa import Branch
 
-Participant: TypeAlias = Callable[..., Any]
+type Participant = Callable[..., Any]
 """A participant's function. It takes a cursor, connection or session in an open transaction, and the payload.
 It returns the response body as a JSON value, and must neither commit nor roll back."""
 
-OnCommit: TypeAlias = Callable[[], object] | None
+type OnCommit = Callable[[], object] | None
 
 logger = logging.getLogger(__name__)
 

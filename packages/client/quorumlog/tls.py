@@ -7,9 +7,9 @@ import re
 import ssl
 from contextlib import suppress
 from functools import lru_cache
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
-File: TypeAlias = str | os.PathLike[str] | None
+type File = str | os.PathLike[str] | None
 
 _REJECTION: Final = re.compile(r"ALERT_(\w*CERTIFICATE\w*|UNKNOWN_CA|DECRYPT_ERROR|HANDSHAKE_FAILURE)")
 """The alerts with which a server aborts a handshake, before it has read any request."""

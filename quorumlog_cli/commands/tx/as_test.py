@@ -138,7 +138,7 @@ def _call(workflow: Json) -> tuple[str, str, list[Any]]:
         data = json.loads(workflow["custom_data"])
         service, function = data["service"], data["name"]
         [*positional], keywords = _parse_exact(data["arguments"], f"the arguments of {workflow['gid']}")
-    except (ValueError, TypeError, KeyError, ArithmeticError, RecursionError):
+    except ValueError, TypeError, KeyError, ArithmeticError, RecursionError:
         reason = "was not started by the Python library, or its arguments are hidden or no longer kept"
         raise NotTestable(f"{workflow['gid']} {reason}") from None
     if keywords:
@@ -151,7 +151,7 @@ def _call(workflow: Json) -> tuple[str, str, list[Any]]:
 def _payload(call: Json, branch: str) -> Any:
     try:
         payload = _parse_exact(call["payload"] or "null", f"the payload of step {branch}")
-    except (ValueError, ArithmeticError, RecursionError):
+    except ValueError, ArithmeticError, RecursionError:
         raise NotTestable(f"the payload of step {branch} is not JSON") from None
     if payload is None:
         raise NotTestable(f"the payload of step {branch} is empty or null, and the test would send {{}}")

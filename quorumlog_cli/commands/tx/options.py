@@ -229,7 +229,7 @@ def _time(text: str) -> str:
         return str(int(time.time()) - ceil(duration_s(text)))
     try:
         return str(int(times.time(text).timestamp()))
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise argparse.ArgumentTypeError(
             f"{text!r} is not a time: give e.g. 2h (ago), 2026-01-31T03:00 or 2026-01-31T03:00:00Z"
         ) from None

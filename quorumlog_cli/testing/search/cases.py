@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Final, Literal, NamedTuple, TypeAlias, get_args
+from typing import Final, Literal, NamedTuple, get_args
 from urllib.parse import quote, unquote_to_bytes
 
 from quorumlog_cli.testing.requests import CALL, OPERATIONS, OTHER, Call, Request
 from quorumlog_cli.testing.search.transactions import Step
 
-Kind: TypeAlias = Literal[
+Kind = Literal[
     "lost response",
     "lost request",
     "broken watch",
@@ -27,7 +27,7 @@ Kind: TypeAlias = Literal[
     "isolated leader",
     "partition",
 ]
-Source: TypeAlias = Literal["request", "renewal", "watch event", "call"]
+type Source = Literal["request", "renewal", "watch event", "call"]
 
 KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
 """All kinds, in search order. The first four are instantaneous, and a partition is the slowest."""

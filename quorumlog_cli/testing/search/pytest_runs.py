@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeAlias, cast
+from typing import Any, Final, cast
 
 import pytest
 from _pytest.runner import runtestprotocol
@@ -30,7 +30,7 @@ from quorumlog_cli.testing.search.injector import Injector
 from quorumlog_cli.testing.search.search import Options, Run, Search
 from quorumlog_cli.testing.warnings import FaultNotInjected
 
-Reports: TypeAlias = list[pytest.TestReport]
+type Reports = list[pytest.TestReport]
 
 INTERRUPT_INTERVAL_S: Final = 2.0
 """The interval between interrupts: a test may block again while unwinding, as in a thread pool's `with`."""

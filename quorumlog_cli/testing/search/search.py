@@ -6,7 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from kvstore.checking.describe import shown
 from quorumlog_cli.testing.requests import CALL, listed
@@ -27,8 +27,6 @@ from quorumlog_cli.testing.search.cases import (
 )
 from quorumlog_cli.testing.search.events import Hidden
 from quorumlog_cli.testing.verdict import Inconclusive
-
-Report = TypeVar("Report")
 
 STALL_FACTOR: Final = 1.5
 """The margin with which a stall is reproduced. Depending on its last renewal, a lease is lost after a stall
@@ -99,7 +97,7 @@ class Options:
 
 
 @dataclass(frozen=True)
-class Run(Generic[Report]):
+class Run[Report]:
     """The outcome of one run."""
 
     report: Report
@@ -130,7 +128,7 @@ class Run(Generic[Report]):
     """The number of requests to services that belonged to no transaction."""
 
 
-class Search(Generic[Report]):
+class Search[Report]:
     def __init__(self, options: Options, run: Callable[[Case | None, Sequence[float]], Run[Report]]) -> None:
         """Prepare a search. `run` executes a case, reproducing the given event loop stalls."""
         self._options = options

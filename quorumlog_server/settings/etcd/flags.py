@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from quorumlog_server.files.etcd_data import HOW_TO_MIGRATE
 
@@ -30,7 +30,7 @@ class Refused(NamedTuple):
     is_switch: bool = False
 
 
-Treatment: TypeAlias = Implemented | NoEffect | Refused
+type Treatment = Implemented | NoEffect | Refused
 
 _SAME: Final = Implemented()
 _LOG: Final = NoEffect("--log-bytes-max limits the Raft log, and snapshots are made on demand")

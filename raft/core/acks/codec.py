@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import struct
 from itertools import pairwise
-from typing import Final, TypeVar
+from typing import Final
 
 from raft.core.acks.types import (
     LABEL_CHARS_MAX,
@@ -41,7 +41,6 @@ _WAIT_POINTS = (WaitPoint.AFTER_APPLY, WaitPoint.BEFORE_APPLY)
 _ON_TIMEOUT = (OnTimeout.FAIL, OnTimeout.DEGRADE)
 _STATES = (AckState.SYNC, AckState.DEGRADED, AckState.RECOVERING)
 
-_Value = TypeVar("_Value")
 
 _COUNTS_LEARNERS = 1
 _WAIT_NO_REPLICA = 2
@@ -167,7 +166,7 @@ def _read_policy(data: bytes, offset: int) -> tuple[AckPolicy, int]:
     return policy, offset
 
 
-def _one_of(values: tuple[_Value, ...], number: int) -> _Value:
+def _one_of[Value](values: tuple[Value, ...], number: int) -> Value:
     if number >= len(values):
         raise ValueError(f"{type(values[0]).__name__} {number} is not known")
     return values[number]

@@ -42,7 +42,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from raft.core.changes import apply_change
 from raft.core.errors import ChangeRefused
@@ -60,7 +60,7 @@ SILENCE_ELECTION_TIMEOUTS: Final = 5
 
 _NAME_BITS: Final = 32
 
-Answers: TypeAlias = Mapping[str, ClusterDescription | DescribeFailed]
+type Answers = Mapping[str, ClusterDescription | DescribeFailed]
 """The outcome of one round of Describe calls, by address."""
 
 

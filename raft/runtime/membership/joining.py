@@ -20,7 +20,7 @@ import json
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raft.core.errors import (
     ChangeRefusal,
@@ -46,9 +46,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
-Answers: TypeAlias = Mapping[str, ClusterDescription | DescribeFailed]
+type Answers = Mapping[str, ClusterDescription | DescribeFailed]
 """Each seed's response, in seed order."""
 
 RETRY_INTERVAL_S: Final = 0.1
@@ -279,7 +278,7 @@ def overlap(urls: Iterable[str], others: Iterable[str]) -> bool:
     return not set(map(stored_address_of, urls)).isdisjoint(map(stored_address_of, others))
 
 
-async def _retry(attempt: Callable[[float], Awaitable[T]], due_s: float, failure: str) -> T:
+async def _retry[T](attempt: Callable[[float], Awaitable[T]], due_s: float, failure: str) -> T:
     """Call the idempotent `attempt` with a timeout until it succeeds. Raises JoinTimeout with the last
     reason, and any permanent error at once."""
     loop = asyncio.get_running_loop()

@@ -39,7 +39,7 @@ def status_of(current: Membership, node_id: NodeId) -> SpareStatus:
         content = json.loads(current.details_of(node_id))
         stored = content.get("stands_in_for")
         labels = None if stored is None else tuple((str(name), str(value)) for name, value in stored)
-    except (ValueError, TypeError, AttributeError, RecursionError):  # details that this release cannot read
+    except ValueError, TypeError, AttributeError, RecursionError:  # details that this release cannot read
         return SpareStatus()
     return SpareStatus(bool(content.get("is_provisional")), labels)
 

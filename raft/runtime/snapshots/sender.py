@@ -303,7 +303,7 @@ class SnapshotSender:
             return None
         try:
             term = self._log.term(applied_index)
-        except (Compacted, Unavailable):
+        except Compacted, Unavailable:
             return None  # this node is installing a snapshot itself
         machine: Any = self._machine
         source = machine.open_checkpoint() if self._gets_checkpoint(node_id) else machine.open_snapshot()

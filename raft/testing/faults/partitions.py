@@ -14,14 +14,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from itertools import combinations, pairwise
 from random import Random
-from typing import TypeAlias
 
 from raft.core.types import NodeId
 
-Link: TypeAlias = tuple[NodeId, NodeId]
+Link = tuple[NodeId, NodeId]
 """A one-way link: (source, target)."""
 
-Plan: TypeAlias = list[tuple[float, list[Link]]]
+type Plan = list[tuple[float, list[Link]]]
 """What is cut, and for what share of the plan's whole length."""
 
 

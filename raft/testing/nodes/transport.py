@@ -498,7 +498,7 @@ class Dial:
                 async with asyncio.timeout(PIPE_END_TIMEOUT_S):
                     await link.near.inbox.wait_end()
                 return
-            except (PipeBroken, TimeoutError):
+            except PipeBroken, TimeoutError:
                 pass
         link.near.inbox.break_(CLOSED)
         link.break_("the other end is gone", self._transport)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from heapq import heappop, heappush
-from typing import Any, TypeAlias
+from typing import Any
 
-Time: TypeAlias = int
+type Time = int
 """Virtual time in microticks."""
 
 TICK: Time = 1000

@@ -40,7 +40,7 @@ TICK_S = 0.5
 
 @contextlib.contextmanager
 def outside_of_current_task() -> Iterator[None]:
-    """Let virtual loops run although the caller is a task of a real loop. Since Python 3.14 a thread has one
+    """Let virtual loops run although the caller is a task of a real loop. A thread has one
     current task, whatever its loop."""
     loop = events._get_running_loop()
     task = asyncio.current_task(loop) if loop is not None else None
@@ -151,9 +151,9 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         events._set_running_loop(self)
         try:
             for task in self._tasks:
-                if not task.done():
+                if not task.done() and (coroutine := task.get_coro()) is not None:
                     with contextlib.suppress(BaseException):
-                        task.get_coro().close()
+                        coroutine.close()
         finally:
             events._set_running_loop(running)
         self._tasks.clear()
@@ -207,10 +207,8 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._futures.add(future)
         return future
 
-    def create_task(
-        self, coro: Any, *, name: str | None = None, context: Context | None = None
-    ) -> asyncio.Task[Any]:
-        task = asyncio.Task(coro, loop=self, name=name, context=context)
+    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
+        task = asyncio.Task(coro, loop=self, **options)
         self._tasks[task] = None
         self._futures.add(task)
         task.add_done_callback(self._forget)

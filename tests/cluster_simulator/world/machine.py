@@ -43,7 +43,7 @@ def _parser():
 def _contains(path, data):
     try:
         return data in path.read_bytes()
-    except (IsADirectoryError, FileNotFoundError):  # LevelDB's thread deletes the tables that it has merged
+    except IsADirectoryError, FileNotFoundError:  # LevelDB's thread deletes the tables that it has merged
         return False
 
 

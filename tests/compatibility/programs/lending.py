@@ -91,8 +91,8 @@ async def propose(node: raft.Node, command: list) -> None:
     before = read_all("failures.json")
     try:
         await node.propose(command, timeout_s=60)
-    except (raft.Refused, LookupError):
-        await until(lambda: all(map(bytes.__ne__, read_all("failures.json"), before)))
+    except raft.Refused, LookupError:
+        await until(lambda: all(map(bytes.__ne__, read_all("failures.json"), before, strict=False)))
 
 
 async def report(nodes: list[raft.Node]) -> None:

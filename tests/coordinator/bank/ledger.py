@@ -11,7 +11,7 @@ import sqlite3
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from quorumlog import Barrier, Refused, create_table
 from quorumlog.databases import Source
@@ -20,10 +20,10 @@ ACCOUNTS = 3
 START = 1_000
 """The initial balance of each account."""
 
-Connection: TypeAlias = Any
+type Connection = Any
 """A connection to SQLite, PostgreSQL or MariaDB."""
 
-Move: TypeAlias = tuple[int, int]
+type Move = tuple[int, int]
 """An account, and the amount added to it. A negative amount is taken from it."""
 
 

@@ -171,7 +171,7 @@ class Simulation:
             except Unreadable as error:
                 logging.getLogger(__name__).error("%s", error)  # which fails the run
                 return False
-            except (TimeoutError, Unavailable):
+            except TimeoutError, Unavailable:
                 await asyncio.sleep(0.2)
             else:
                 if self.random.random() < 0.9:

@@ -185,9 +185,9 @@ async def test_closing_the_client_ends_its_watches(endpoint: str, key: str) -> N
         lease = await client.lease_grant(60)
         start = (await client.put(f"{key}/{lease:x}", lease=lease)).header.revision
         watches = client.watch_prefix(key, start_revision=start), client.watch_leader(key)
-        for watch in watches:
-            await anext(watch)
-        rest = [asyncio.create_task(anext(watch, None)) for watch in watches]
+        for each in watches:
+            await anext(each)
+        rest = [asyncio.create_task(anext(each, None)) for each in watches]
         await asyncio.sleep(0)
     assert await asyncio.gather(*rest) == [None, None]
     with pytest.raises(RuntimeError, match="not open"):
@@ -199,9 +199,9 @@ def test_closing_the_client_ends_the_watches_of_other_threads(endpoint: str, key
         lease = client.lease_grant(60)
         start = client.put(f"{key}/{lease:x}", lease=lease).header.revision
         watches = client.watch_prefix(key, start_revision=start), client.watch_leader(key)
-        for watch in watches:
-            next(watch)
-        rest = [pool.submit(list, watch) for watch in watches]
+        for each in watches:
+            next(each)
+        rest = [pool.submit(list, each) for each in watches]
         client.close()
         assert [each.result() for each in rest] == [[], []]
 

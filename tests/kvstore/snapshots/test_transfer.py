@@ -304,7 +304,7 @@ async def test_damage_at_the_very_end_is_noticed(tmp_path: Path) -> None:
         try:
             store = damaged_at(-back, path)
             found = sum(1 for _ in store._db.iterator(verify_checksums=True))
-        except (StateCorrupt, plyvel.CorruptionError):
+        except StateCorrupt, plyvel.CorruptionError:
             continue
         if found == 3002:
             store.close()

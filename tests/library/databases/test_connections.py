@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from functools import partial
@@ -354,16 +353,14 @@ async def test_what_a_listener_writes_is_part_of_the_transaction(way: Way) -> No
     assert way.euros() == 71
 
 
-if sys.version_info >= (3, 12):
-
-    @ways("sqlite")
-    async def test_the_attribute_autocommit_of_sqlite3(way: Way) -> None:
-        async with way.opened(autocommit=False) as handle:
-            await completed(execute(handle, TAKE))
-            with pytest.raises(ValueError, match="has a transaction open"):
-                await way.call(handle)
-            await completed(handle.commit())
-        assert await way.call(way.source("SELECT * FROM wallet", autocommit=False)) == "done"
-        with pytest.raises(ValueError, match="autocommit mode"):
-            await way.call(way.source(autocommit=True), gid="other")
-        assert way.euros() == 40
+@ways("sqlite")
+async def test_the_attribute_autocommit_of_sqlite3(way: Way) -> None:
+    async with way.opened(autocommit=False) as handle:
+        await completed(execute(handle, TAKE))
+        with pytest.raises(ValueError, match="has a transaction open"):
+            await way.call(handle)
+        await completed(handle.commit())
+    assert await way.call(way.source("SELECT * FROM wallet", autocommit=False)) == "done"
+    with pytest.raises(ValueError, match="autocommit mode"):
+        await way.call(way.source(autocommit=True), gid="other")
+    assert way.euros() == 40

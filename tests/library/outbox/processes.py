@@ -54,7 +54,7 @@ def subscribe(coordinator: str, url: str) -> None:
     while True:
         try:
             return urllib.request.urlopen(f"{coordinator}/api/dtmsvr/subscribe?{query}", timeout=5).close()  # noqa: S310
-        except (URLError, OSError):
+        except URLError, OSError:
             assert time.monotonic() < deadline
             time.sleep(0.1)  # the node is starting
 

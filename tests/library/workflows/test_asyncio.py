@@ -314,7 +314,7 @@ async def test_a_replay_gives_the_id_of_an_unfinished_step_to_no_other_task(
 @pytest.mark.parametrize("had_task", [False, True])
 @virtually
 async def test_wait_for_follows_a_journal_of_any_python(world: World, diary: Diary, had_task: bool) -> None:
-    """It runs its coroutine in a task of its own only in Python 3.11."""
+    """In Python 3.11, it ran its coroutine in a task of its own."""
 
     def version(wrap):
         async def order(run: Run) -> str:

@@ -282,7 +282,7 @@ async def test_tasks_that_await_children_keep_the_results_of_their_steps(
                 await pack.run(gid)
                 return await run.step(diary.write, line)
 
-            shipped = await asyncio.gather(*map(ship, "xy", children))
+            shipped = await asyncio.gather(*map(ship, "xy", children, strict=False))
             await run.sleep(2)
             return shipped
 

@@ -206,7 +206,7 @@ def deliver(request, tmp_path, monkeypatch):
         async with running(world, pay) as flow:
             try:
                 return await flow.run("1", order, fingerprint=fingerprint)
-            except (Rejected, NeedsAttention):
+            except Rejected, NeedsAttention:
                 return None
 
     create_table(connect)

@@ -63,7 +63,7 @@ async def in_finally(run: Run) -> None:
 async def in_except(run: Run) -> None:
     try:
         await run.sleep(LONG_S)
-    except (ValueError, asyncio.CancelledError):
+    except ValueError, asyncio.CancelledError:
         APP.log.flush()
         raise
 
@@ -87,7 +87,7 @@ async def in_quiet_blocks(run: Run) -> None:
     try:
         async with asyncio.TaskGroup(), aclosing(run.as_finished(lambda run: run.sleep(LONG_S))) as race:
             await anext(race)
-    except (Refused, TimeoutError):
+    except Refused, TimeoutError:
         APP.log.flush()
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from raft.common.deadlines import Deadlines
 from raft.common.origin import ORIGIN
@@ -22,7 +22,7 @@ RUN_ID = 4711
 ELECTION_TICKS = 20
 
 
-Answer: TypeAlias = Callable[[list[int]], Proposed]
+type Answer = Callable[[list[int]], Proposed]
 
 
 class Table:

@@ -150,7 +150,7 @@ def test_every_byte_flipped_is_found_or_means_the_same(disk, name):
             damaged.corrupt(f"{PATH}/{name}", offset, xor)
             try:
                 found = DataDirectory.open(PATH, disk=damaged)
-            except (CorruptIdentity, FormatTooNew):
+            except CorruptIdentity, FormatTooNew:
                 continue
             # White space between the fields does not matter.
             assert (found.identity, found.members) == (opened.identity, MEMBERS)

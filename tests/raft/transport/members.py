@@ -7,7 +7,7 @@ import dataclasses
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, TypeAlias
+from typing import Any
 
 from raft.core import messages as m
 from raft.core.errors import RaftError
@@ -29,7 +29,7 @@ FAST = TransportOptions(
     keepalive_timeout_s=3.0,
 )
 
-Serve: TypeAlias = Callable[[Pipe], Awaitable[None]]
+type Serve = Callable[[Pipe], Awaitable[None]]
 
 
 async def nothing(pipe: Pipe) -> None:

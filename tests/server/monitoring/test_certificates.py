@@ -186,7 +186,7 @@ async def test_doctor_finds_a_root_that_only_clients_have(files, tmp_path):
     own = files([issue("leaf", 365, clients)], [OLD], "own")
     url = f"https://localhost:{free_ports(1)[0]}"
     flags = [f"--{name}-client-urls={url}" for name in ("listen", "advertise")]
-    flags += map("--{}-file={}".format, ("cert", "key", "trusted-ca"), server)
+    flags += map("--{}-file={}".format, ("cert", "key", "trusted-ca"), server, strict=False)
     async with (
         running(config_for(tmp_path / "n1", *flags)),
         Client(url, cacert=own.authorities, cert=own.certificate, key=own.key) as client,

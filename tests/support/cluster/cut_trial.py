@@ -17,7 +17,6 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 from kvstore.checking.history import Operation, Put, Range
 from quorumlog_cli.history.rpc import ALL, Rpc, perform
@@ -34,8 +33,6 @@ GOES_ON_WRITES = 20
 ASKED_S_MAX = 12.0
 """How long a client waits. A member itself waits for 5 s and two election timeouts."""
 ASKING_PROCESS = 1_000_000
-
-Made = TypeVar("Made", bound="CutTrial")
 
 
 class KeptLoad(BulkyLoad):
@@ -190,7 +187,7 @@ class CutTrial(Trial):
 
 
 @contextmanager
-def cut_cluster(
+def cut_cluster[Made: "CutTrial"](
     directory: Path,
     *,
     size: int = 5,

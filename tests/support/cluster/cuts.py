@@ -13,11 +13,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from kvstore.checking.history import Operation, Range
 
-Link: TypeAlias = tuple[int, int]
+Link = tuple[int, int]
 """The sender and the receiver."""
 
 

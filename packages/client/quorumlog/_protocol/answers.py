@@ -90,7 +90,7 @@ def result_in(text: str, *, field: str = "") -> str:
         content = json.loads(_ESCAPE_SEQUENCE.sub("?", text.removeprefix("\ufeff")))
         if field:
             return result_in(json.dumps(content.get(field)))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return UNCLEAR
     if not isinstance(content, dict):
         return UNCLEAR

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
-Applied: TypeAlias = Literal["yes", "no", "unknown"]
+Applied = Literal["yes", "no", "unknown"]
 """Whether the request changed anything."""
 
 

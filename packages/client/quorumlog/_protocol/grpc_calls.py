@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from typing import Final, TypeAlias
+from typing import Final
 
 from .redeliveries import query_and_headers
 from .signing import Keys, signature_headers
 
-Metadata: TypeAlias = list[tuple[str, str | bytes]]
+type Metadata = list[tuple[str, str | bytes]]
 
 URL: Final = re.compile(
     r"""(?: direct:///(?P<endpoints>[^/?#,]*,[^/?#]*)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple
 
 from .effects import Effects, effects_of_workflow
 from .entries import CALL_KINDS, FINGERPRINT_NEEDED, FORMAT_CALLS, FORMAT_FINGERPRINTS, Entry, Kind
@@ -39,7 +39,7 @@ _IRREVERSIBLE: Final = "it is past its point of no return, and cannot be rolled 
 _BEFORE_FLAG: Final = ". Before that: "
 """Separates a flag's text from the attention reason previously reported by a worker."""
 
-Functions: TypeAlias = Mapping[str, Sequence[int]]
+type Functions = Mapping[str, Sequence[int]]
 """The workflow functions announced by a worker, each with its `at_once` and `per_minute` limits."""
 
 

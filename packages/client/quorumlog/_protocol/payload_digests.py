@@ -107,7 +107,7 @@ def _comparable(payload: Payload) -> str:
         return sha256(payload).hexdigest()
     try:
         text = _without_timestamps(parse_without_credentials(payload))
-    except (ValueError, RecursionError):  # not JSON, so a credential's extent is unknown
+    except ValueError, RecursionError:  # not JSON, so a credential's extent is unknown
         return "" if is_secret_name(payload) else payload
     return _URL.sub(lambda url: redact_url(url[0]), text) if "?" in text or "@" in text else text
 

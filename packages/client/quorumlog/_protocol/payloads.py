@@ -7,12 +7,11 @@ release rejects this form, whereas it would silently ignore an extra field.
 from __future__ import annotations
 
 from base64 import b64decode, b64encode
-from typing import TypeAlias
 
 from .errors import BadRequest
 from .fields import Fields
 
-Payload: TypeAlias = str | bytes
+type Payload = str | bytes
 
 
 def as_bytes(payload: Payload) -> bytes:
@@ -38,5 +37,5 @@ def read_payload(value: object, where: str) -> Payload:
         return Fields({where: value}, "").text(where)
     try:
         return b64decode(value["base64"], validate=True)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise BadRequest(f"{where}.base64 must be a string in base64") from None

@@ -62,7 +62,7 @@ def redact_json(text: str) -> str:
     masked as by `redact`, or entirely if it contains such a field name."""
     try:
         return _redact_value(json.loads(text, parse_int=_Number, parse_float=_Number), is_secret=False)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return MASK if any(map(_SECRET_NAME.search, re.findall(r'"([^"]*)"\s*:', text))) else redact(text)
 
 

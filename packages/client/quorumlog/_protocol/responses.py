@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from .starts import FOR_BARRIERS
 from .state import Run, Status
 
-Json: TypeAlias = dict[str, Any]
+type Json = dict[str, Any]
 
 
 def claimed(run: Run, function: str, arguments: str, attention: str, hashes: Mapping[str, str]) -> Json:

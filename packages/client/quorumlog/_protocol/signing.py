@@ -21,7 +21,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from hashlib import sha256
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from ..errors import NotVerified
@@ -36,11 +36,11 @@ KEY_BYTES_MIN: Final = 24
 SECRETS_MAX: Final = 8
 """A rotation needs two. Each adds a signature to every call."""
 
-Secrets: TypeAlias = str | Sequence[str] | None
+type Secrets = str | Sequence[str] | None
 """One or more secrets, as a list or separated by commas or whitespace. None means the environment variable,
 if it is set."""
 
-Keys: TypeAlias = tuple[bytes, ...]
+type Keys = tuple[bytes, ...]
 """Decoded secrets. If there are none, calls are neither signed nor verified."""
 
 logger = logging.getLogger("quorumlog.signing")

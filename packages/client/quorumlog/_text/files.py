@@ -11,9 +11,7 @@ import re
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain
-from typing import BinaryIO, Final, TypeVar
-
-T = TypeVar("T")
+from typing import BinaryIO, Final
 
 PIECE_BYTES: Final = 256 * 1024
 
@@ -77,7 +75,7 @@ def _invalid(error: UnicodeDecodeError) -> str:
     return f"not valid {error.encoding[:6].upper()}, although it begins like that"
 
 
-def parse(parser: Callable[[str], T], text: str) -> T:
+def parse[T](parser: Callable[[str], T], text: str) -> T:
     """Parse JSON or TOML with `parser`. If that fails, retry without no-break spaces between tokens and
     without trailing commas. Propagates the parser's ValueError."""
     try:

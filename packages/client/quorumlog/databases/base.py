@@ -7,17 +7,16 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
-from typing import Any, ClassVar, Final, TypeAlias, TypeVar
+from typing import Any, ClassVar, Final
 
 from ..cancellation import shielded
 from . import drivers, semi_sync, text
 from .errors import RowExists as RowExists
 from .errors import WrongUse as WrongUse
 
-Result = TypeVar("Result")
-Values: TypeAlias = Sequence[str | int]
+type Values = Sequence[str | int]
 
-Work: TypeAlias = Callable[[Any], Any]
+type Work = Callable[[Any], Any]
 """A function that takes a cursor, connection or session in an open transaction and returns a JSON value. It
 must neither commit nor roll back. After a conflict with another transaction, it is rolled back and
 retried."""

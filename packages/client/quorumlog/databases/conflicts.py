@@ -8,7 +8,7 @@ from typing import Final
 
 from .._protocol.backoff import backoff_s
 from ..io import BlockingIo, LoopIo
-from .base import Database, Result, RowExists, cleaning_up
+from .base import Database, RowExists, cleaning_up
 from .replication import commit_and_check
 
 ATTEMPTS_MAX: Final = 16
@@ -34,7 +34,7 @@ _WRONG_TYPES: Final = frozenset(
 )
 
 
-async def transact(database: Database, body: Callable[[Database], Awaitable[Result]]) -> Result:
+async def transact[Result](database: Database, body: Callable[[Database], Awaitable[Result]]) -> Result:
     """Run `body` in a new transaction, commit, and return its result. Any error rolls the transaction back.
 
     A conflict with another transaction is retried with backoff. This includes inserting a row that the other

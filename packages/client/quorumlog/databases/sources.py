@@ -12,14 +12,14 @@ from contextlib import (
 )
 from functools import partial
 from importlib import import_module
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, Protocol
 
 from ..io import run
 from ..values import signature_of
-from .base import Database, Result, WrongUse, followed_by
+from .base import Database, WrongUse, followed_by
 from .drivers import completed
 
-Source: TypeAlias = Any
+type Source = Any
 """A function that opens a connection, such as `lambda: sqlite3.connect("shop.db")` or a sessionmaker; an
 engine; a pool; or Django's `connection`. An open connection also works if only one thread uses it."""
 
@@ -42,7 +42,7 @@ class _AsyncpgConnection(Protocol):
     def fetchval(self, query: str) -> Awaitable[Any]: ...
 
 
-AsyncSource: TypeAlias = (
+type AsyncSource = (
     _AsyncEngine
     | _AsyncSession
     | _AsyncPool
@@ -79,7 +79,7 @@ def check_source(source: Source) -> None:
         raise WrongUse(f"the database must be one that opens without arguments. Pass {SUPPORTED}")
 
 
-def use(source: Source, body: Callable[[Database], Coroutine[Any, Any, Result]]) -> Any:
+def use[Result](source: Source, body: Callable[[Database], Coroutine[Any, Any, Result]]) -> Any:
     """Run `body` on a connection from `source`. Return its result, or a coroutine for an async source.
 
     The connection is closed afterwards, unless it was open already.
@@ -107,7 +107,7 @@ def open_database(source: Source) -> tuple[AbstractAsyncContextManager[Database]
     return _reopenable(source, opened, opener), inspect.isawaitable(opened) or hasattr(opened, "__aenter__")
 
 
-def join(handle: Any, body: Callable[[Database], Coroutine[Any, Any, Result]]) -> Any:
+def join[Result](handle: Any, body: Callable[[Database], Coroutine[Any, Any, Result]]) -> Any:
     """Run `body` in the transaction that the caller has open on a connection, cursor or session.
 
     Returns its result, or a coroutine if the handle is asynchronous.

@@ -18,7 +18,7 @@ import sqlalchemy
 from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.orm import Session
 
-from .base import Result, Values, Work, bind, cleaning_up, run_after_commit
+from .base import Values, Work, bind, cleaning_up, run_after_commit
 from .borrowed import Borrowed, Settings
 from .drivers import (
     check_encodable,
@@ -61,7 +61,7 @@ class Alchemy(Borrowed):
         self.handle = connection
         self._inner: Any = _synchronous(connection) or connection
 
-    async def _run(self, step: Callable[[], Result]) -> Result:
+    async def _run[Result](self, step: Callable[[], Result]) -> Result:
         return step()
 
     async def _begin(self) -> None:
@@ -295,7 +295,7 @@ class AsyncAlchemy(Alchemy):
 
     is_asynchronous = True
 
-    async def _run(self, step: Callable[[], Result]) -> Result:
+    async def _run[Result](self, step: Callable[[], Result]) -> Result:
         result: Result = await self.handle.run_sync(lambda inner: step())
         return result
 

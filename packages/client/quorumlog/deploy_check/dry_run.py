@@ -26,7 +26,6 @@ from ..workflows.determinism.fingerprints import Inputs
 from ..workflows.execution.execution import Execution
 from ..workflows.journal.connection import Answer, Connection
 from ..workflows.replay.scopes import Operation
-from ..workflows.runtime.environment import RealEnvironment
 from ..workflows.serialization.refusals import describe_bug, text_of
 from ..workflows.signals import Gone, Halted
 from ..workflows.worker.suspension import with_external_waits
@@ -147,7 +146,8 @@ class DryConnection(Connection):
 class _NoEffects:
     """An `Environment` that calls neither a function nor a service."""
 
-    listen = RealEnvironment.listen
+    async def listen[Result](self, thread: Future[Result]) -> Result:
+        return await asyncio.shield(asyncio.wrap_future(thread))
 
     def unix_ms(self) -> int:
         return time.time_ns() // 1_000_000

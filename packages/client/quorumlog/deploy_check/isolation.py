@@ -134,7 +134,8 @@ async def with_whole_journal(connection: Connection, workflow: Answer) -> Answer
     """Return a listed workflow with all its entries, or else its current state. Raises CheckFailed."""
     gid, generation, entries = workflow["gid"], workflow["generation"], [*workflow["entries"]]
     while len(entries) < workflow["length"]:
-        (workflow,) = (await read_page(connection, gid=gid, seen=len(entries)))["workflows"]
+        page: list[Answer] = (await read_page(connection, gid=gid, seen=len(entries)))["workflows"]
+        (workflow,) = page
         if workflow["is"] != "claimed":
             return workflow
         if workflow["generation"] != generation:  # it has continued as new

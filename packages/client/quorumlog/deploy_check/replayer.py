@@ -26,7 +26,7 @@ import traceback
 from collections.abc import Coroutine
 from contextlib import suppress
 from contextvars import copy_context
-from typing import Any, Final, NoReturn, TextIO, TypeVar
+from typing import Any, Final, NoReturn, TextIO
 from zlib import crc32
 
 from .._protocol.entries import FORMAT
@@ -38,8 +38,6 @@ from . import tracebacks
 from .dry_run import DryConnection, DryRun, FreezingLoop
 from .isolation import OPENED_IN, isolate, read_page, transport_of, with_whole_journal
 from .verdicts import CheckFailed, Job, Verdict
-
-Result = TypeVar("Result")
 
 DIVIDED_FROM: Final = 500
 """The number of workflows that justifies a second replayer, which has to import the service again."""
@@ -188,7 +186,7 @@ class _Replayer:
             if position == (position := run.position):
                 raise _Stuck(run.timed_out(timeout_s))
 
-    def _wait(self, request: Coroutine[Any, Any, Result]) -> Result:
+    def _wait[Result](self, request: Coroutine[Any, Any, Result]) -> Result:
         _expect_progress(SILENCE_S_MAX)
         return asyncio.run_coroutine_threadsafe(request, self._loop).result()
 

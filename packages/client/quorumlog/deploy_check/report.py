@@ -119,7 +119,7 @@ class Report:
             cells = _LABELS[verdict.kind], f"{len(ids):,}", function, place, examples
             rows.append([printable(cell) or "-" for cell in cells])
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-        lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+        lines = ["  ".join(map(str.ljust, row, widths, strict=False)).rstrip() for row in rows]
         for index, group in enumerate(groups, 1):
             lines[index] += "\n" + _indented(printable(group.verdict.cause))
         counts = ", ".join(

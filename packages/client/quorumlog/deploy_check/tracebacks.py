@@ -9,7 +9,7 @@ import threading
 from collections.abc import Iterable, Iterator
 from traceback import walk_stack, walk_tb
 from types import FrameType
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from ..workflows.introspection.functions import globals_of, unwrap
 from ..workflows.introspection.shared_state import package_of
@@ -17,7 +17,7 @@ from ..workflows.introspection.tasks import blocked_threads, frames_of
 from ..workflows.runtime.workflow_threads import Channel, in_thread
 from .verdicts import Place
 
-Stack: TypeAlias = Iterable[tuple[FrameType, int]]
+type Stack = Iterable[tuple[FrameType, int]]
 """Frames and their line numbers, innermost first."""
 
 _LIBRARIES: Final = ("<frozen ", *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")))

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
-Kind: TypeAlias = Literal["would_halt", "unchecked", "at_risk", "halted", "passed", "left_out"]
+Kind = Literal["would_halt", "unchecked", "at_risk", "halted", "passed", "left_out"]
 """The kind of a verdict. `at_risk`: replays, but may halt later. `halted`: halted before this deploy.
 `left_out`: finished during the check, or its function was not selected."""
 

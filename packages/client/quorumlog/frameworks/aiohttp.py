@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from .._protocol.answers import BARRIER_HEADERS
 from .._protocol.signing import Secrets
@@ -16,7 +16,7 @@ from .parameters import Function
 if TYPE_CHECKING:
     import aiohttp.web
 
-AiohttpView: TypeAlias = Callable[["aiohttp.web.Request"], Awaitable["aiohttp.web.Response"]]
+type AiohttpView = Callable[["aiohttp.web.Request"], Awaitable["aiohttp.web.Response"]]
 
 
 def aiohttp_participant(

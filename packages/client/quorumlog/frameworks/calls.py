@@ -26,7 +26,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from types import CellType, FunctionType
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from .._protocol.signing import (
     Secrets,
@@ -51,9 +51,7 @@ from ..responses import (
 from ..values import result_type
 from .parameters import Function, Roles
 
-View = TypeVar("View", bound=Callable[..., Any])
-
-Answer: TypeAlias = Callable[["Call", Source], Any]
+type Answer = Callable[["Call", Source], Any]
 """Returns the `Response` to a call, or an awaitable of it."""
 
 _FUNCTIONS: Final[Mapping[tuple[str, str], Callable[[Any], Iterable[Any]]]] = {
@@ -178,7 +176,7 @@ class Call:
         return response
 
 
-def participant(
+def participant[View: Callable[..., Any]](
     connect: Source, secrets: Secrets, adapt: Callable[[Answer, Source, Secrets, Function], View]
 ) -> Callable[[Participant], View]:
     """Return a participant decorator. `adapt` builds the framework's view."""
@@ -204,14 +202,16 @@ def copy_names(work: Participant, view: Callable[..., Any]) -> None:
         setattr(view, name, getattr(work, name, None) or getattr(view, name))
 
 
-def check_back(connect: Source, secrets: Secrets, adapt: Callable[[Answer, Source, Secrets], View]) -> View:
+def check_back[View: Callable[..., Any]](
+    connect: Source, secrets: Secrets, adapt: Callable[[Answer, Source, Secrets], View]
+) -> View:
     check_settings(connect, secrets)
     view = adapt(lambda call, connect: answer_check_back(connect, call.query), connect, secrets)
     view.__name__ = view.__qualname__ = "check_back"
     return view
 
 
-def reservations(
+def reservations[View: Callable[..., Any]](
     connect: Source, column: Column, secrets: Secrets, adapt: Callable[[Answer, Source, Secrets], View]
 ) -> View:
     """Return the view that reserves amounts from a column."""

@@ -115,7 +115,7 @@ class Dependencies:
             if _marker(each, "Body") is not None:
                 raise TypeError(f"the body is the payload of {function.name}, so {each.name} cannot have it")
         for each in function.parameters:
-            is_lazy = isinstance(getattr(_marker(each), "dependency", None), ForwardRef)  # in Python 3.14
+            is_lazy = isinstance(getattr(_marker(each), "dependency", None), ForwardRef)
             if is_lazy or (isinstance(each.annotation, str) and _MARKER_CALL.search(each.annotation)):
                 raise TypeError(self._undefined(each.name))
         if hidden := _hidden_function(function):

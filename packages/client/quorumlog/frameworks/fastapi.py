@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
 
 from .._protocol.answers import BARRIER_HEADERS
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     import starlette.requests
     import starlette.responses
 
-FastapiView: TypeAlias = Callable[..., Awaitable["starlette.responses.Response"]]
+type FastapiView = Callable[..., Awaitable["starlette.responses.Response"]]
 
 
 def fastapi_participant(

@@ -155,5 +155,5 @@ def _resolve(work: Callable[..., Any], annotation: Any, local_names: Mapping[str
     try:
         hint = get_type_hints(annotated, names, {**local_names, **names}, include_extras=True)["value"]
         return hint.__value__ if type(hint).__name__ == "TypeAliasType" else hint
-    except (AttributeError, NameError, SyntaxError, TypeError):
+    except AttributeError, NameError, SyntaxError, TypeError:
         return str(annotation)

@@ -16,7 +16,7 @@ import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing, nullcontext, redirect_stdout
 from functools import partial
-from typing import Any, Final, NamedTuple, NoReturn, TypeAlias
+from typing import Any, Final, NamedTuple, NoReturn
 
 from .._standard_error import queue_standard_error
 from ..databases import Database, Source, WrongUse, transact, use
@@ -35,9 +35,9 @@ from .relay.loop import until_signal
 from .table import FAILURES_MAX, use_database
 from .throttled_log import ThrottledLog, first_line
 
-Resolve: TypeAlias = Callable[[Any], Any]
+type Resolve = Callable[[Any], Any]
 """Returns its argument, awaiting it first if it is awaitable."""
-Command: TypeAlias = Callable[[argparse.Namespace, Source, Resolve], "str | None"]
+type Command = Callable[[argparse.Namespace, Source, Resolve], str | None]
 """Runs a command. Returns an error message if it was given an id or a key that it could not find."""
 
 _LOG_FORMAT = "%(asctime)s %(levelname)s %(message)s"
@@ -270,7 +270,7 @@ def _table(messages: Sequence[MessageInfo], payloads: Mapping[int, str]) -> str:
         cells = (each.id, each.key, each.state, str(each.attempts), reason)
         rows.append([_one_line(cell) or "-" for cell in cells])
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() + "\n" for row in rows]
+    lines = ["  ".join(map(str.ljust, row, widths, strict=False)).rstrip() + "\n" for row in rows]
     for index, each in enumerate(messages, 1):
         if each.number in payloads:
             lines[index] += f"  {_printable(payloads[each.number])}\n"

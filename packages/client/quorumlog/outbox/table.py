@@ -14,7 +14,6 @@ from .._protocol.redaction import redact_url
 from .._protocol.trace_context import TraceContext, read_trace
 from ..barrier import check_name
 from ..databases import AsyncSource, Database, Source, join, transact, use
-from ..databases.base import Result
 from ..databases.scopes import request_scope
 from ..databases.statements import insert_rows
 from ..http import split_url
@@ -310,7 +309,7 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def run_transaction(
+def run_transaction[Result](
     connection: Source, body: Callable[[Database], Coroutine[Any, Any, Result]]
 ) -> Result | Awaitable[Result]:
     """Run `body` in a new transaction. Returns its result, or a coroutine if the database is asynchronous."""
@@ -324,7 +323,7 @@ def use_in_request_scope(connect: Source, body: Callable[[Database], Coroutine[A
         return use(connect, body)
 
 
-async def use_database(
+async def use_database[Result](
     connect: Source, body: Callable[[Database], Coroutine[Any, Any, Result]], thread: DaemonThread
 ) -> Result:
     """Run `body` on a connection: in the thread, or on this loop if the database is asynchronous."""

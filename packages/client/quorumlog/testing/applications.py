@@ -15,7 +15,7 @@ from contextlib import ExitStack, contextmanager
 from contextvars import copy_context
 from functools import partial
 from pkgutil import resolve_name
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple
 from unittest.mock import AsyncMock, patch
 from urllib.parse import unquote, urlsplit
 
@@ -25,8 +25,8 @@ from ..outbox import Consumer, Relay
 from ..workflows import Workflows
 from .io_loop import Call, IoLoop
 
-Asgi: TypeAlias = Callable[[Any, Any, Any], Awaitable[None]]
-Wsgi: TypeAlias = Callable[[Any, Any], Iterable[bytes]]
+type Asgi = Callable[[Any, Any, Any], Awaitable[None]]
+type Wsgi = Callable[[Any, Any], Iterable[bytes]]
 
 _ASGI: Final = {"version": "3.0", "spec_version": "2.3"}
 _CLIENT: Final = "127.0.0.1"

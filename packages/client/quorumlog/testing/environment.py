@@ -23,7 +23,7 @@ from functools import partial
 from queue import SimpleQueue
 from threading import RLock, get_ident
 from types import ModuleType, SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from .._protocol.signing import configured_keys
 from ..http import Reply
@@ -38,7 +38,6 @@ from .io_loop import IoLoop
 if TYPE_CHECKING:
     from .services import Network
 
-Result = TypeVar("Result")
 
 BEGAN_UNIX_S: Final = 1_700_000_000.0
 
@@ -133,7 +132,7 @@ class SimulatedEnvironment:
         if attempt.killed.done():
             raise CancelledError
 
-    async def listen(self, thread: Future[Result]) -> Result:
+    async def listen[Result](self, thread: Future[Result]) -> Result:
         """Block the event loop until the thread reaches a step or waits for a child workflow."""
         thread.add_done_callback(lambda _: self._requests.put(None))
         while not thread.done():
@@ -146,7 +145,7 @@ class SimulatedEnvironment:
                     request.ended.set_result(task)
         return thread.result()
 
-    def run_for_thread(self, coroutine: Coroutine[Any, Any, Result]) -> Future[Result]:
+    def run_for_thread[Result](self, coroutine: Coroutine[Any, Any, Result]) -> Future[Result]:
         """Run a coroutine to completion on behalf of blocking code, and return its outcome."""
         caller = CALLER.get()
         if not isinstance(caller, Branch):  # in a step, so the event loop is stopped

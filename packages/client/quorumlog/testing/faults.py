@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple
 
 from ..errors import Refused
 from ..workflows.journal.connection import Answer
 
-Kind: TypeAlias = Literal[
+Kind = Literal[
     "crash",
     "deploy",
     "relay crash",
@@ -26,7 +26,7 @@ Kind: TypeAlias = Literal[
     "all attempts fail",
     "all responses lost",
 ]
-Action: TypeAlias = Callable[[], Awaitable[Any]]
+type Action = Callable[[], Awaitable[Any]]
 
 MAY_ROLL_BACK: Final[frozenset[Kind]] = frozenset(
     ("cancel", "refusal", "failure", "timeout", "all attempts fail", "all responses lost")

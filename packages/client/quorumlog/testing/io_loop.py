@@ -32,15 +32,13 @@ from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
 from functools import cache, partial
 from types import SimpleNamespace
-from typing import Any, Final, TypeAlias, TypeVar, TypeVarTuple, cast
+from typing import Any, Final, cast
 from unittest.mock import patch
 from weakref import WeakSet
 
 from ..workflows.signals import Gone
 
-Result = TypeVar("Result")
-Arguments = TypeVarTuple("Arguments")
-Ready: TypeAlias = list[tuple[selectors.SelectorKey, int]]
+type Ready = list[tuple[selectors.SelectorKey, int]]
 
 TURNS_MAX: Final = 100_000
 """The limit on loop iterations without progress. It allows a step to poll every second for a day."""
@@ -54,7 +52,7 @@ _NEVER_IO: Final = ("asyncio.tasks", "asyncio.taskgroups", *_ENGINE)
 _PRIMITIVES: Final = ("asyncio.locks", "asyncio.queues")
 
 _STATE_OF_RUN: Final = ("_thread_id", "_stopping", "_old_agen_hooks")
-"""The attributes that `run_forever` resets when it returns. The last one is new in Python 3.13."""
+"""The attributes that `run_forever` resets when it returns."""
 
 
 class WaitsForever(RuntimeError):
@@ -114,7 +112,7 @@ class IoLoop(asyncio.SelectorEventLoop):
 
     # --- running --------------------------------------------------------------------------------------------
 
-    def run(self, main: Awaitable[Result]) -> Result:
+    def run[Result](self, main: Awaitable[Result]) -> Result:
         """Return the result of `main`, or raise WaitsForever. Blocking functions may call this too."""
         task = asyncio.ensure_future(main, loop=self)
         is_waiting = True
@@ -131,7 +129,7 @@ class IoLoop(asyncio.SelectorEventLoop):
             task.cancel()
         return task.result()
 
-    def run_in_executor(
+    def run_in_executor[*Arguments, Result](
         self, executor: Any, func: Callable[[*Arguments], Result], *args: *Arguments
     ) -> asyncio.Future[Result]:
         """Call `func` in this thread while the loop is stopped, so that runs are deterministic."""

@@ -17,7 +17,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 from unittest.mock import patch
 
 from .._protocol.redaction import redact_url
@@ -48,7 +48,6 @@ if TYPE_CHECKING:
     from .process import Process
     from .services import Network
 
-Result = TypeVar("Result")
 
 IDLE_FAILURES_MAX: Final = 3
 """The run stops waiting for a message after this many failures with no other activity."""
@@ -130,7 +129,9 @@ class SimulatedRelay:
                     async with asyncio.timeout(due_s):
                         await self._is_woken.wait()
 
-    async def _use(self, outbox: Outbox, body: Callable[[Database], Coroutine[Any, Any, Result]]) -> Result:
+    async def _use[Result](
+        self, outbox: Outbox, body: Callable[[Database], Coroutine[Any, Any, Result]]
+    ) -> Result:
         async with self.using_database:
             if self._process.killed.done():
                 raise Gone
@@ -232,7 +233,7 @@ class Outbox:
     def poller(self) -> Poller:
         return Poller(self._relay._timeout_s, POLL_S, KEEP_S, self._receiver)
 
-    async def use(self, body: Callable[[Database], Coroutine[Any, Any, Result]]) -> Result:
+    async def use[Result](self, body: Callable[[Database], Coroutine[Any, Any, Result]]) -> Result:
         result: Result = await LoopIo().call(partial(use_in_request_scope, self._relay._connect, body))
         return result
 

@@ -9,7 +9,7 @@ import warnings
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import Any, Final, Literal, Self, TypeAlias, cast
+from typing import Any, Final, Literal, Self, cast
 from unittest.mock import patch
 
 from .._protocol import commands, machine
@@ -32,7 +32,7 @@ from .process import HaltedByFault
 from .services import Service, Services
 from .simulation import GID, Setup, Simulation
 
-AnyWorkflow: TypeAlias = Workflow[..., Any] | SyncWorkflow[..., Any]
+type AnyWorkflow = Workflow[..., Any] | SyncWorkflow[..., Any]
 
 LINES_BEFORE_MAX: Final = 20
 """Lines of a trace to show before its first fault."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from .._protocol.redaction import redact_url
 from .._protocol.signing import VerifiedQuery, with_header_parameters
@@ -20,7 +20,7 @@ from .relay import Outbox, Subscriber
 if TYPE_CHECKING:
     from .simulation import Simulation
 
-Service: TypeAlias = Callable[..., Any] | Consumer | Sequence[Callable[..., Any] | Consumer]
+type Service = Callable[..., Any] | Consumer | Sequence[Callable[..., Any] | Consumer]
 """An ASGI or WSGI application for a URL prefix; a function from query and body to `Response` for a full URL;
 or a `Consumer`, its function, or a list of either for a broker URL."""
 

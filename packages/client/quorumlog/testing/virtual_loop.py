@@ -6,10 +6,7 @@ import asyncio
 import selectors
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, TypeVar, TypeVarTuple
-
-T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
+from typing import Any
 
 
 class _Selector(selectors.SelectSelector):
@@ -41,7 +38,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def set_time(self, now_s: float) -> None:
         self._virtual.now_s = now_s
 
-    def run_in_executor(
+    def run_in_executor[*Arguments, T](
         self, executor: Any, func: Callable[[*Arguments], T], *args: *Arguments
     ) -> asyncio.Future[T]:
         """Call `func` directly in this thread, so that no virtual time passes and runs are deterministic."""
@@ -53,7 +50,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return result
 
 
-def run_virtually(main: Coroutine[Any, Any, T], now_s: float = 0.0) -> T:
+def run_virtually[T](main: Coroutine[Any, Any, T], now_s: float = 0.0) -> T:
     """Run a coroutine on a `VirtualLoop` whose clock starts at `now_s`."""
     with asyncio.Runner(loop_factory=partial(VirtualLoop, now_s)) as runner:
         return runner.run(main)

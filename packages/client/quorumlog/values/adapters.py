@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections import abc
 from contextlib import suppress
 from functools import lru_cache
@@ -14,14 +13,11 @@ from typing import (
     Final,
     ForwardRef,
     Literal,
-    NotRequired,
-    Required,
     TypeVar,
     Union,
     get_args,
     get_origin,
     get_type_hints,
-    is_typeddict,
 )
 
 from .parts import walk
@@ -58,7 +54,7 @@ def _build(annotation: Any) -> TypeAdapter[list[Any]] | None:
     is_model = hasattr(annotation, "model_validate")
     config = None if is_model else ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
     try:
-        adapter = TypeAdapter(_for_pydantic(list[annotation], ()), config=config)
+        adapter = TypeAdapter(_for_pydantic(list[annotation]), config=config)
         adapter.validate_python([])  # raises if the annotation refers to an undefined name
     except PydanticSchemaGenerationError:
         return None
@@ -79,40 +75,25 @@ def _build_checker(annotation: Any) -> TypeAdapter[list[Any]] | None:
     from pydantic import PydanticUserError, TypeAdapter
 
     with suppress(PydanticUserError, *_UNDEFINED):  # an unknown class, or an undefined name
-        adapter = TypeAdapter(_for_pydantic(list[annotation], ()))
+        adapter = TypeAdapter(_for_pydantic(list[annotation]))
         adapter.validate_python([])
         return adapter
     return None
 
 
-def _for_pydantic(annotation: Any, enclosing: tuple[Any, ...]) -> Any:
-    """Replace the parts of an annotation that pydantic would reject or bypass. `enclosing` stops cycles."""
+def _for_pydantic(annotation: Any) -> Any:
+    """Replace the parts of an annotation that pydantic would bypass."""
     from pydantic import BeforeValidator
 
-    if is_typeddict(annotation) and sys.version_info < (3, 12) and annotation not in enclosing:
-        with suppress(*_UNDEFINED):
-            return _backported(annotation, (*enclosing, annotation))
     if isinstance(annotation, type) and overrides(annotation, "model_validate"):
         model: Any = annotation  # nothing else validates a SQLModel table
         return Annotated[model, BeforeValidator(model.model_validate)]
     origin, parts = get_origin(annotation), get_args(annotation)
-    new = tuple(_for_pydantic(part, enclosing) for part in parts)
+    new = tuple(_for_pydantic(part) for part in parts)
     if new == parts:
         return annotation
     generic: Any = Union if origin is UnionType else origin
     return generic[new if len(new) > 1 else new[0]]
-
-
-def _backported(typed_dict: Any, enclosing: tuple[Any, ...]) -> Any:
-    """Copy a TypedDict. Before Python 3.12, pydantic accepts only the typing_extensions version."""
-    import typing_extensions  # a dependency of pydantic
-
-    fields = {}
-    for name, hint in get_type_hints(typed_dict, include_extras=True).items():
-        is_optional = name in typed_dict.__optional_keys__ and get_origin(hint) not in (Required, NotRequired)
-        fields[name] = _for_pydantic(NotRequired[hint] if is_optional else hint, enclosing)
-    create: Any = typing_extensions.TypedDict
-    return create(typed_dict.__name__, fields)
 
 
 def overrides(kind: type, method: str) -> bool:

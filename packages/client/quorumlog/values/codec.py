@@ -11,7 +11,7 @@ from decimal import Decimal
 from functools import reduce
 from itertools import product
 from operator import getitem
-from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, overload
 
 from ..advice import warn_once
 from .adapters import adapter_for, checker_for, computed_fields, is_converted, name_of, overrides
@@ -22,7 +22,6 @@ from .parts import is_model, parts_of, walk
 if TYPE_CHECKING:
     from pydantic import TypeAdapter, ValidationError
 
-Value = TypeVar("Value")
 
 UNKNOWN: Final[Any] = object()
 """A sentinel for the annotation of a receiver in another service, which the sender cannot see."""
@@ -275,7 +274,7 @@ def _has_ignored_a_field(received: Any) -> bool:
 
 
 @overload
-def from_json(text: str | bytes, annotation: type[Value]) -> Value: ...
+def from_json[Value](text: str | bytes, annotation: type[Value]) -> Value: ...
 @overload
 def from_json(text: str | bytes, annotation: Any = ...) -> Any: ...
 def from_json(text: str | bytes, annotation: Any = Any) -> Any:

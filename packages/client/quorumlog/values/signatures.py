@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-import sys
+from annotationlib import Format
 from collections import abc
 from collections.abc import Callable, Collection
 from datetime import date, datetime, timedelta
@@ -24,12 +24,6 @@ _PARAMETERS: Final[WeakKeyDictionary[FunctionType, dict[tuple[bool, bool], Param
 """A signature cache. Every step needs its function's signature, which is slow to compute."""
 _RESOLVED: Final[WeakKeyDictionary[FunctionType, dict[str, Any]]] = WeakKeyDictionary()
 """Cache of each function's resolved string annotations, which are slow to compile."""
-
-_KEEP_UNDEFINED_NAMES: dict[str, Any] = {}
-if sys.version_info >= (3, 14):
-    from annotationlib import Format
-
-    _KEEP_UNDEFINED_NAMES["annotation_format"] = Format.FORWARDREF
 
 
 class Parameters:
@@ -69,7 +63,9 @@ def parameters_of(function: Callable[..., Any], *, follow_wrapped: bool = True) 
     key = is_method, follow_wrapped
     if key not in cache:
         try:
-            signature = inspect.signature(function, follow_wrapped=follow_wrapped, **_KEEP_UNDEFINED_NAMES)
+            signature = inspect.signature(
+                function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF
+            )
         except ValueError:
             signature = inspect.signature(lambda *args, **kwargs: None)
         cache[key] = Parameters(signature)
@@ -119,7 +115,7 @@ def _resolve(function: Callable[..., Any], annotation: Any) -> Any:
     annotated = SimpleNamespace(__annotations__={"value": annotation})
     try:
         resolved = get_type_hints(annotated, names, fallback, include_extras=True)["value"]
-    except (AttributeError, NameError, SyntaxError, TypeError):
+    except AttributeError, NameError, SyntaxError, TypeError:
         return Any  # not cached: its module may define the name later
     if type(annotation) is str:
         cache[annotation] = resolved

@@ -38,7 +38,7 @@ class RestoredKeys(dict[Any, Any]):
         try:
             parsed = json.loads(key)
             return parsed if not isinstance(parsed, str) and super().__contains__(parsed) else key
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return key
 
     def __contains__(self, key: object) -> bool:

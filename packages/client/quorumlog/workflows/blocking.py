@@ -23,12 +23,8 @@ from typing import (
     Any,
     Concatenate,
     Final,
-    Generic,
     NoReturn,
-    ParamSpec,
     Self,
-    TypeVar,
-    TypeVarTuple,
     cast,
     overload,
 )
@@ -56,9 +52,6 @@ if TYPE_CHECKING:
     from .calls.service_client import Status
     from .options import Schedule
 
-Parameters = ParamSpec("Parameters")
-Result = TypeVar("Result")
-Arguments = TypeVarTuple("Arguments")
 
 THREADS_MAX: Final = 1_000
 """The limit on concurrent workflows per worker (`slots.py`). Each holds a thread unless it is suspended."""
@@ -95,7 +88,7 @@ class SyncRun:
         self._channel = channel
         self._thread = current_thread()
 
-    def _wait(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
+    def _wait[Result](self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         if current_thread() is not self._thread:
             coroutine.close()
             raise WrongUse(
@@ -109,7 +102,7 @@ class SyncRun:
         due: datetime | None
         logger: LoggerAdapter[Logger]
 
-        def transaction(
+        def transaction[*Arguments, Result](
             self,
             connect: Source,
             work: Callable[[Any, *Arguments], Result],
@@ -131,7 +124,9 @@ class SyncRun:
             name: str = "",
         ) -> Any: ...
         @overload
-        def receive(self, name: str, *, timeout_s: float | None = None, returns: type[Result]) -> Result: ...
+        def receive[Result](
+            self, name: str, *, timeout_s: float | None = None, returns: type[Result]
+        ) -> Result: ...
         @overload
         def receive(self, name: str, *, timeout_s: float | None = None, returns: Any = ...) -> Any: ...
         def receive(self, name: str, *, timeout_s: float | None = None, returns: Any = ...) -> Any: ...
@@ -141,7 +136,9 @@ class SyncRun:
         def continue_as_new(self, *args: Any, **kwargs: Any) -> NoReturn: ...
         def sleep(self, seconds: float) -> None: ...
         @overload
-        def event(self, name: str, *, timeout_s: float | None = None, returns: type[Result]) -> Result: ...
+        def event[Result](
+            self, name: str, *, timeout_s: float | None = None, returns: type[Result]
+        ) -> Result: ...
         @overload
         def event(self, name: str, *, timeout_s: float | None = None, returns: Any = ...) -> Any: ...
         def event(self, name: str, *, timeout_s: float | None = None, returns: Any = ...) -> Any: ...
@@ -152,7 +149,7 @@ class SyncRun:
         def __getattr__(self, name: str) -> Any:
             return _blocking(getattr(self._run, name), lambda method, /, *a, **k: self._wait(method(*a, **k)))
 
-    def step(
+    def step[*Arguments, Result](
         self,
         function: Callable[[*Arguments], Result],
         *arguments: *Arguments,
@@ -181,7 +178,7 @@ class SyncRun:
             execution = self._run._execution
             execution.loop.call_soon_threadsafe(execution.set_progress, encode_progress(value))
 
-    def gather(self, *functions: Callable[[SyncRun], Result]) -> tuple[Result, ...]:
+    def gather[Result](self, *functions: Callable[[SyncRun], Result]) -> tuple[Result, ...]:
         """Run `functions` concurrently, and return their results as a tuple in the same order.
 
         Each function runs in its own thread and receives its own `SyncRun` as its only argument. If one
@@ -189,7 +186,7 @@ class SyncRun:
         """
         return self._wait(self._run.gather(*map(_as_coroutine, functions)))
 
-    def as_finished(self, *functions: Callable[[SyncRun], Result]) -> Iterator[tuple[int, Result]]:
+    def as_finished[Result](self, *functions: Callable[[SyncRun], Result]) -> Iterator[tuple[int, Result]]:
         """Run `functions` concurrently, and yield `(index, result)` as each finishes, like `as_completed`.
 
         Each function runs in its own thread and receives its own `SyncRun` as its only argument. Indexes
@@ -198,7 +195,7 @@ class SyncRun:
         """
         return _Race(self._race(functions))
 
-    def _race(self, functions: Sequence[Callable[[SyncRun], Result]]) -> Iterator[tuple[int, Result]]:
+    def _race[Result](self, functions: Sequence[Callable[[SyncRun], Result]]) -> Iterator[tuple[int, Result]]:
         async def start() -> Race[Result]:
             return cast("Race[Result]", self._run.as_finished(*map(_as_coroutine, functions)))
 
@@ -217,7 +214,7 @@ class SyncRun:
                     self._wait(leave())
 
 
-class _Race(Iterator[Result]):
+class _Race[Result](Iterator[Result]):
     """An iterator that is closed when a `for` loop over it ends, even if a variable refers to it."""
 
     def __init__(self, results: Iterator[Result]) -> None:
@@ -233,7 +230,7 @@ class _Race(Iterator[Result]):
         self._results.close()  # type: ignore[attr-defined]
 
 
-def _as_coroutine(
+def _as_coroutine[**Parameters, Result](
     function: Callable[Concatenate[SyncRun, Parameters], Result],
 ) -> Callable[Concatenate[Run, Parameters], Coroutine[Any, Any, Result]]:
     """Wrap a blocking workflow function as a coroutine function that runs it in a thread."""
@@ -257,7 +254,7 @@ def _as_coroutine(
     return called
 
 
-class SyncWorkflow(HasFunction, Generic[Parameters, Result]):
+class SyncWorkflow[**Parameters, Result](HasFunction):
     """A thread-safe durable function with blocking methods, returned by `SyncWorkflows.workflow`.
 
     This is `Workflow` without `await`. Besides the methods listed below, it has these members, which
@@ -392,7 +389,7 @@ class SyncWorkflows:
     if TYPE_CHECKING:
 
         @overload
-        def workflow(
+        def workflow[**Parameters, Result](
             self, function: Callable[Concatenate[SyncRun, Parameters], Result], /
         ) -> SyncWorkflow[Parameters, Result]: ...
         @overload
@@ -498,7 +495,7 @@ class _Decorator:
         self._flows = flows
         self._decorate = decorate
 
-    def __call__(
+    def __call__[**Parameters, Result](
         self, function: Callable[Concatenate[SyncRun, Parameters], Result]
     ) -> SyncWorkflow[Parameters, Result]:
         if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any, ParamSpec, Self, TypeVar, overload
+from typing import Any, Self, overload
 
 from ..acks import Ack
 from ..tls import File
 from .calls.service_client import Status
 from .client import Transactional, Typed, WorkflowClient
 from .runtime import background
-
-Parameters = ParamSpec("Parameters")
-Result = TypeVar("Result")
 
 
 class SyncWorkflowClient(Transactional):
@@ -56,7 +53,7 @@ class SyncWorkflowClient(Transactional):
     @overload
     def start(self, workflow: str, gid: str, /, *args: Any, **kwargs: Any) -> Ack: ...
     @overload
-    def start(
+    def start[**Parameters](
         self,
         workflow: Typed[Parameters, Any],
         gid: str,
@@ -79,7 +76,7 @@ class SyncWorkflowClient(Transactional):
     @overload
     def run(self, workflow: str, gid: str, /, *args: Any, **kwargs: Any) -> Any: ...
     @overload
-    def run(
+    def run[**Parameters, Result](
         self,
         workflow: Typed[Parameters, Result],
         gid: str,
@@ -88,11 +85,11 @@ class SyncWorkflowClient(Transactional):
         **kwargs: Parameters.kwargs,
     ) -> Result: ...
     @overload
-    def run(
+    def run[Result](
         self, workflow: Typed[..., Result], gid: str, /, *args: Any, fingerprint: str | None, **kwargs: Any
     ) -> Result: ...
     @overload
-    def run(
+    def run[Result](
         self, workflow: Typed[..., Result], gid: str, /, *args: Any, tags: Sequence[str], **kwargs: Any
     ) -> Result: ...
     def run(self, workflow: Any, gid: str, /, *args: Any, **kwargs: Any) -> Any:
@@ -100,7 +97,9 @@ class SyncWorkflowClient(Transactional):
         return _call(lambda: self._client.run(workflow, gid, *args, **kwargs), awaits_workflow=True)
 
     @overload
-    def result(self, gid: str, *, returns: type[Result], timeout_s: float | None = None) -> Result: ...
+    def result[Result](
+        self, gid: str, *, returns: type[Result], timeout_s: float | None = None
+    ) -> Result: ...
     @overload
     def result(self, gid: str, *, returns: Any = ..., timeout_s: float | None = None) -> Any: ...
     def result(self, gid: str, *, returns: Any = Any, timeout_s: float | None = None) -> Any:
@@ -140,6 +139,8 @@ class SyncWorkflowClient(Transactional):
         return _call(lambda: self._client.cancel(gid, reason))
 
 
-def _call(request: Callable[[], Coroutine[Any, Any, Result]], *, awaits_workflow: bool = False) -> Result:
+def _call[Result](
+    request: Callable[[], Coroutine[Any, Any, Result]], *, awaits_workflow: bool = False
+) -> Result:
     background.check_no_loop()
     return background.call(request(), awaits_workflow=awaits_workflow)

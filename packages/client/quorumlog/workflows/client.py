@@ -6,7 +6,7 @@ import asyncio
 import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import Context
-from typing import Any, Concatenate, ParamSpec, Self, TypeAlias, TypeVar, overload
+from typing import Any, Concatenate, Self, overload
 
 from .._protocol.commands import read_call
 from .._protocol.errors import BadRequest
@@ -29,10 +29,7 @@ from .run import Run
 from .serialization.arguments import check_name, function_of
 from .service import Workflow
 
-Parameters = ParamSpec("Parameters")
-Result = TypeVar("Result")
-
-Typed: TypeAlias = (
+type Typed[**Parameters, Result] = (
     Workflow[Parameters, Result]
     | SyncWorkflow[Parameters, Result]
     | Callable[Concatenate[Run, Parameters], Awaitable[Result]]
@@ -56,7 +53,7 @@ class Transactional:
         self, connection: AsyncSource, workflow: str, gid: str, /, *args: Any, **kwargs: Any
     ) -> Awaitable[str]: ...
     @overload
-    def start_in_transaction(
+    def start_in_transaction[**Parameters](
         self,
         connection: AsyncSource,
         workflow: Typed[Parameters, Any],
@@ -92,7 +89,7 @@ class Transactional:
         self, connection: Any, workflow: str, gid: str, /, *args: Any, **kwargs: Any
     ) -> str: ...
     @overload
-    def start_in_transaction(
+    def start_in_transaction[**Parameters](
         self,
         connection: Any,
         workflow: Typed[Parameters, Any],
@@ -265,7 +262,7 @@ class WorkflowClient(Transactional):
     @overload
     async def start(self, workflow: str, gid: str, /, *args: Any, **kwargs: Any) -> Ack: ...
     @overload
-    async def start(
+    async def start[**Parameters](
         self,
         workflow: Typed[Parameters, Any],
         gid: str,
@@ -303,7 +300,7 @@ class WorkflowClient(Transactional):
     @overload
     async def run(self, workflow: str, gid: str, /, *args: Any, **kwargs: Any) -> Any: ...
     @overload
-    async def run(
+    async def run[**Parameters, Result](
         self,
         workflow: Typed[Parameters, Result],
         gid: str,
@@ -312,11 +309,11 @@ class WorkflowClient(Transactional):
         **kwargs: Parameters.kwargs,
     ) -> Result: ...
     @overload
-    async def run(
+    async def run[Result](
         self, workflow: Typed[..., Result], gid: str, /, *args: Any, fingerprint: str | None, **kwargs: Any
     ) -> Result: ...
     @overload
-    async def run(
+    async def run[Result](
         self, workflow: Typed[..., Result], gid: str, /, *args: Any, tags: Sequence[str], **kwargs: Any
     ) -> Result: ...
     async def run(self, workflow: str | Typed[..., Any], gid: str, /, *args: Any, **kwargs: Any) -> Any:
@@ -325,7 +322,7 @@ class WorkflowClient(Transactional):
         return await self.client.run(call, result_type(call.function))
 
     @overload
-    async def result(self, gid: str, *, returns: type[Result]) -> Result: ...
+    async def result[Result](self, gid: str, *, returns: type[Result]) -> Result: ...
     @overload
     async def result(self, gid: str, *, returns: Any = ...) -> Any: ...
     async def result(self, gid: str, *, returns: Any = Any) -> Any:

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, TypeVar, overload
+from typing import Any, Concatenate, Final, Protocol, Self, overload
 
 from .._protocol.limits import LIMIT_MAX
 from .._protocol.signing import Secrets, configured_keys
@@ -30,15 +30,12 @@ from .runtime.environment import RealEnvironment
 from .serialization.arguments import HasFunction, encode_arguments
 from .worker.worker import GRACE_S, HEARTBEAT_INTERVAL_S, RUNNING_MAX, SUSPEND_AFTER_S, Settings, Worker
 
-Parameters = ParamSpec("Parameters")
-Result = TypeVar("Result")
-
 PATIENCE_S: Final = 5.0
 ATTEMPTS_MAX: Final = 6
 """With their backoff, these attempts take 8 to 16 seconds."""
 
 
-class Workflow(HasFunction, Generic[Parameters, Result]):
+class Workflow[**Parameters, Result](HasFunction):
     """A durable function that resumes after a crash. Returned by `Workflows.workflow`.
 
     Its methods work only inside the `async with` block of its `Workflows`, and raise RuntimeError elsewhere.
@@ -213,7 +210,7 @@ class Workflow(HasFunction, Generic[Parameters, Result]):
 
 
 class _Decorator(Protocol):
-    def __call__(
+    def __call__[**Parameters, Result](
         self, function: Callable[Concatenate[Run, Parameters], Awaitable[Result]]
     ) -> Workflow[Parameters, Result]: ...
 
@@ -300,7 +297,7 @@ class Workflows:
         self._end = asyncio.Lock()
 
     @overload
-    def workflow(
+    def workflow[**Parameters, Result](
         self, function: Callable[Concatenate[Run, Parameters], Awaitable[Result]], /
     ) -> Workflow[Parameters, Result]: ...
     @overload
@@ -350,7 +347,7 @@ class Workflows:
         decorate = partial(self.add, limits=limits, may_suspend=suspend, hide_values=hide_values)
         return decorate if function is None else decorate(function)
 
-    def add(
+    def add[**Parameters, Result](
         self,
         function: Callable[Concatenate[Run, Parameters], Awaitable[Result]],
         limits: Limits,

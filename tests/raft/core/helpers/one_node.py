@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from raft.core.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -17,8 +15,6 @@ from raft.core.messages import (
 from raft.core.ready import Role
 from raft.core.types import Entry, EntryKind, HardState, LogIndex, Membership, NodeId, Term
 from tests.raft.core.helpers.node import FixedTimeout, MemoryLog, Node, terms_log, voters
-
-M = TypeVar("M")
 
 
 def member(
@@ -84,11 +80,11 @@ def leader_in(membership: Membership, node_id: NodeId = 1, **options: int) -> No
     return node
 
 
-def of_kind(kind: type[M], messages: list[Message]) -> list[M]:
+def of_kind[M](kind: type[M], messages: list[Message]) -> list[M]:
     return [message for message in messages if isinstance(message, kind)]
 
 
-def the(kind: type[M], messages: list[Message]) -> M:
+def the[M](kind: type[M], messages: list[Message]) -> M:
     """Return the only message of this kind."""
     found = of_kind(kind, messages)
     assert len(found) == 1, messages

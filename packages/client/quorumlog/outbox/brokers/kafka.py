@@ -206,7 +206,7 @@ class _Producer:
                     headers=[(name, value.encode()) for name, value in _headers(message).items()],
                     on_delivery=partial(_resolve, report),
                 )
-            except (KafkaException, BufferError):
+            except KafkaException, BufferError:
                 if not reports:
                     raise
                 break

@@ -186,7 +186,7 @@ class KafkaReader:
         """Convert a record. Its default id is its position plus timestamp, since topics can be recreated."""
         try:
             headers, problem = dict(raw.headers() or ()), ""
-        except (SystemError, UnicodeDecodeError):  # confluent-kafka wraps decode errors in SystemError
+        except SystemError, UnicodeDecodeError:  # confluent-kafka wraps decode errors in SystemError
             headers, problem = {}, "the name of a header is not UTF-8, so its id cannot be read"
         if not (message_id := headers.pop(self._id_header or KAFKA_ID_HEADER, None)):
             message_id = f"{raw.topic()}:{raw.partition()}:{raw.offset()}:{raw.timestamp()[1]}".encode()

@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from functools import partial
 from pathlib import PurePath
 from types import FrameType
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from ..._protocol.redaction import redact
 from ...barrier import Barrier
@@ -41,7 +41,7 @@ _TEXT_CHARACTERS_MAX: Final = 200
 """The maximum length of an exception's text, leaving space in a stored reason for the file and line."""
 _STANDARD_LIBRARY: Final = sysconfig.get_path("stdlib")
 
-Use: TypeAlias = Callable[[Callable[[Database], Coroutine[Any, Any, Any]]], Awaitable[Any]]
+type Use = Callable[[Callable[[Database], Coroutine[Any, Any, Any]]], Awaitable[Any]]
 """Runs a coroutine function on a new connection from the service's source, as a request would."""
 
 _FIELDS_MAX: Final = 3

@@ -17,7 +17,7 @@ import json
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping, Sequence
 from itertools import groupby
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 from urllib.parse import quote_plus
 
 from ..._protocol.trace_context import read_trace
@@ -52,7 +52,7 @@ _NO_ID: Final = (
     " the header that has it with id_header"
 )
 
-Columns: TypeAlias = dict[str, str | int]
+type Columns = dict[str, str | int]
 
 
 class ReceivedMessage(NamedTuple):
@@ -152,7 +152,13 @@ class Inbox(NamedTuple):
             entry = await self._kept_entry(database, number, Metadata.parse(check_back))
             if entry is None or entry.problem:
                 continue
-            row = entry.rows[0] | {"reason": "", "lease": "", "failures": 0, "due_unix_ms": now_ms()}
+            row: Columns = {
+                **entry.rows[0],
+                "reason": "",
+                "lease": "",
+                "failures": 0,
+                "due_unix_ms": now_ms(),
+            }
             columns = ", ".join(f"{name} = ?" for name in row)
             update = f"UPDATE quorumlog_outbox SET {columns} WHERE number = ? AND {is_unreadable}"  # noqa: S608
             if not await database.execute(update, *row.values(), number):
@@ -255,7 +261,7 @@ def _payload(record: Record) -> str:
     try:
         text = record.body.decode() or "null"
         json.loads(text, parse_int=str)  # `int` rejects very long numbers
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ValueError("its payload is not JSON in UTF-8") from None
     return as_stored(text)
 

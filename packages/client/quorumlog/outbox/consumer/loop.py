@@ -22,7 +22,6 @@ from ... import barrier_batches
 from ..._protocol.backoff import backoff_s
 from ...barrier_batches import Call
 from ...databases import Database, Source, transact
-from ...databases.base import Result
 from ...databases.statements import markers, without_scans
 from ...http import split_url
 from ...io import DaemonThread
@@ -332,7 +331,7 @@ class Consumer(Relay):
                 )
                 self._log.warn(entry.problem[:60], text, str(entry.rows[0]["id"]), entry.problem)
 
-    async def _until_stored(
+    async def _until_stored[Result](
         self, body: Callable[[Database], Awaitable[Result]], thread: DaemonThread
     ) -> Result:
         """Retry a transaction until it commits. Requeuing would count against RabbitMQ's delivery limit."""

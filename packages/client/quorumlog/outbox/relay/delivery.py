@@ -14,7 +14,6 @@ from ..._protocol.headers import merged
 from ..._protocol.redaction import redact, redact_url, secrets_of
 from ..._protocol.signing import Secrets, configured_keys, signature_headers
 from ..._protocol.trace_context import with_trace
-from ...databases.base import Result
 from ...http import HttpClient
 from ...io import LoopIo
 from ...nodes import message_of
@@ -83,7 +82,7 @@ class Delivery:
             return [failed(f"{redact_url(message.url)}: {type(error).__name__}: {redact(str(error))}")]
 
 
-async def _isolated(step: Coroutine[Any, Any, Result], timeout_s: float) -> Result:
+async def _isolated[Result](step: Coroutine[Any, Any, Result], timeout_s: float) -> Result:
     """Run `step` in its own task, since a broker's client may ignore a cancellation or raise one itself."""
     task = asyncio.create_task(step)
     try:

@@ -18,7 +18,7 @@ import re
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from itertools import accumulate, pairwise
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from ..destinations import BROKERS, PAYLOAD_BYTES_MAX
 
@@ -37,7 +37,7 @@ ENDPOINTS_MAX: Final = 16
 
 _ID: Final = re.compile(r"[^/]*\d[^/]*")
 
-Route: TypeAlias = tuple[str, ...]
+type Route = tuple[str, ...]
 """The path from the root of the tree to a branch."""
 
 

@@ -13,11 +13,11 @@ import logging
 import os
 import signal
 import time
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Final, Self, TypeAlias
+from typing import Any, Final, Self
 
 from ..._protocol.signing import Secrets
 from ...cancellation import shielded
@@ -49,7 +49,7 @@ _AFTER_FAILURE: Final = {
 }
 """The log text for a failed message, by its next state."""
 
-Attempted: TypeAlias = tuple[Message, list[AttemptResult]]
+type Attempted = tuple[Message, list[AttemptResult]]
 """A message with its successors, in the states they were last attempted in, and the attempts' results."""
 
 POLL_S: Final = 5.0
@@ -59,7 +59,7 @@ PAGE_ROWS: Final = 1_000
 RECENT_S: Final = 8 * 86_400
 """For this long after a restore, a starting relay reports a backup that is too old."""
 
-UseDatabase: TypeAlias = Callable[[Callable[[Database], Coroutine[Any, Any, Any]]], Awaitable[Any]]
+type UseDatabase = Callable[[Callable[[Database], Coroutine[Any, Any, Any]]], Awaitable[Any]]
 
 logger = logging.getLogger("quorumlog.outbox")
 
@@ -274,7 +274,7 @@ class Relay:
         is_answer = result.verdict is Verdict.REFUSED and begins_reversal
         if result.verdict is Verdict.SUCCEEDED or is_answer or not result.reason:
             return
-        origin: Hashable = tuple(message.url.split("/")[:3])
+        origin: tuple[Any, ...] = tuple(message.url.split("/")[:3])
         if result.error:
             origin = type(result.error), result.place
         elif result.verdict is Verdict.DEFERRED:

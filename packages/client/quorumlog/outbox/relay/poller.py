@@ -20,7 +20,6 @@ from functools import partial
 from typing import Final
 
 from ...databases import Database, transact
-from ...databases.base import Result
 from ...databases.errors import RowExists
 from ..results import AttemptResult, Verdict
 from ..table import Message, in_ascii
@@ -229,7 +228,7 @@ class Poller:
             self._can_remove = False
 
 
-async def _transact(database: Database, body: Callable[[Database], Awaitable[Result]]) -> Result:
+async def _transact[Result](database: Database, body: Callable[[Database], Awaitable[Result]]) -> Result:
     """Run a transaction in which no single row or query plan can hold up the relay for long."""
 
     async def bounded(database: Database) -> Result:

@@ -19,7 +19,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from functools import partial
 from hashlib import sha256
-from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from ..._protocol.backoff import backoff_s
 from ..._protocol.entries import Entry
@@ -39,9 +39,8 @@ from ..signals import Cancelled, Gone, Halted
 from ..steps.branches import Branch
 from .requests import Call
 
-Value = TypeVar("Value")
-Verb: TypeAlias = Literal["start", "run", "result", "send", "cancel"]
-Request: TypeAlias = Callable[[Caller], Awaitable[Ended | None]]
+type Verb = Literal["start", "run", "result", "send", "cancel"]
+type Request = Callable[[Caller], Awaitable[Ended | None]]
 
 _SKIPPED: Final = (
     "an earlier round has already used the id {gid} for a workflow that has ended, so this round would skip"
@@ -345,7 +344,7 @@ class ChildCall:
                     return ended
         return Ended.of(answer)
 
-    def _ask(self, request: Coroutine[Any, Any, Value]) -> Awaitable[Value]:
+    def _ask[Value](self, request: Coroutine[Any, Any, Value]) -> Awaitable[Value]:
         return _in_loop(self._client_loop, request)
 
 
@@ -376,7 +375,9 @@ async def _awaited(request: Request, caller: Caller) -> Ended | None:
     return await request(caller)
 
 
-def _in_loop(loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, Value]) -> Awaitable[Value]:
+def _in_loop[Value](
+    loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, Value]
+) -> Awaitable[Value]:
     """Run a coroutine on `loop`. A step in a thread may use a client on a loop other than its workflow's."""
     if loop is asyncio.get_running_loop():
         return coroutine

@@ -15,7 +15,7 @@ from contextvars import Context
 from functools import partial
 from itertools import islice
 from math import inf
-from typing import Any, Final, Literal, TypeAlias, TypeVar
+from typing import Any, Final, Literal
 
 from ..._protocol.backoff import backoff_s
 from ..._protocol.starts import WITH_FINGERPRINT
@@ -44,9 +44,7 @@ from ..steps.branches import Branch
 from .child_calls import ChildCall
 from .requests import Call, check_gid, encode_event, message_fields
 
-Value = TypeVar("Value")
-
-Status: TypeAlias = Literal["running", "needs attention", "succeeded", "rolled back", "stopped"]
+Status = Literal["running", "needs attention", "succeeded", "rolled back", "stopped"]
 """A workflow's status. "running" includes being queued, waiting and being compensated. "needs attention"
 means that the workflow is halted, has a step that keeps failing, or would wait forever."""
 
@@ -58,7 +56,7 @@ POLL_S: Final = 1.0
 PAUSE_S: Final = 0.002
 """The delay between polls. A poll returns as soon as a workflow ends."""
 
-Outcome: TypeAlias = Ended | Exception | None
+Outcome = Ended | Exception | None
 """A workflow's outcome in this process, or the error that halted it. None means "query the coordinator"."""
 
 
@@ -265,10 +263,10 @@ class ServiceClient:
             )
         return answer
 
-    def _spawn(self, coroutine: Coroutine[Any, Any, Value]) -> asyncio.Task[Value]:
+    def _spawn[Value](self, coroutine: Coroutine[Any, Any, Value]) -> asyncio.Task[Value]:
         return self._track(start_task(coroutine, self._context.copy()))
 
-    def _track(self, task: asyncio.Task[Value]) -> asyncio.Task[Value]:
+    def _track[Value](self, task: asyncio.Task[Value]) -> asyncio.Task[Value]:
         """Register a task for `close` to cancel."""
         if task not in self._tasks:  # a timed-out attempt may outlive several executions
             self._tasks[task] = None

@@ -354,7 +354,7 @@ class Description:
             return None
         try:
             contents = [[*map(read, rows)] for _, _, read in columns]
-        except (KeyError, AttributeError):
+        except KeyError, AttributeError:
             return None
         self._outer.append(id(rows))
         parts = [

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Sequence
 from contextvars import Context
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from weakref import WeakSet
 
 from ..._protocol.entries import Entry
@@ -29,7 +29,7 @@ PAUSE_S: Final = 0.002
 PAUSE_FACTOR: Final = 4
 """A watch pauses when the function runs, for longer each time, so that many branches need few comparisons."""
 
-Waits: TypeAlias = dict[asyncio.Future[Any], object]
+type Waits = dict[asyncio.Future[Any], object]
 """The future that each of a function's tasks is awaiting. If it has changed, the task has run."""
 
 MARK: Final = "withheld: "

@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from contextvars import Context
 from pathlib import Path
 from traceback import TracebackException
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ..._protocol.entries import Entry
 from ..._protocol.hints import tx_command
@@ -36,8 +36,6 @@ from ..serialization.refusals import encode_class, failure_fields, text_of
 from ..signals import Gone, Halted, Held, ResultLost
 from .restores import check_refusal
 from .state import CALLER, ExecutionState
-
-Result = TypeVar("Result")
 
 OVERDUE_MAX: Final = 10
 """The limit on a step's timed-out attempts still running in threads. At the limit, the next attempt waits."""
@@ -156,7 +154,7 @@ class Attempts:
         step = self.operation.entry
         return Entry("child", step.id, name=gid, seen=step.seen, patches=step.patches)
 
-    async def wait_for_child(self, waiting: Awaitable[Result]) -> Result:
+    async def wait_for_child[Result](self, waiting: Awaitable[Result]) -> Result:
         self.awaited_children += 1
         is_unwanted = self.execution.replay.rollback is not None or self.execution.is_draining
         if is_unwanted and not self.is_undo:
@@ -359,7 +357,7 @@ class Timeout:
     def _start_timer(self) -> asyncio.TimerHandle:
         return self._loop.call_later(self._seconds, self._expired.cancel)
 
-    async def run(
+    async def run[Result](
         self, attempt: Coroutine[Any, Any, Result], on_overdue: Callable[[asyncio.Task[Result]], None]
     ) -> Result:
         """Return the result of an attempt, or cancel it and raise TimeoutError.
@@ -396,7 +394,7 @@ class Timeout:
                 self._timer = self._start_timer()
 
 
-async def uncancelled(function: Callable[[], Awaitable[Result]]) -> Result:
+async def uncancelled[Result](function: Callable[[], Awaitable[Result]]) -> Result:
     """Await user code, converting any cancellation not aimed at this task into a RuntimeError."""
     try:
         return await function()

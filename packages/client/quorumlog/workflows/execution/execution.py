@@ -18,7 +18,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 from weakref import proxy
 
 from ..._protocol.entries import Entry
@@ -42,9 +42,6 @@ from .attempts import Attempts, failure_entry, uncancelled
 from .restores import check_barriers, check_rollback, held_as_resent
 from .rollback import CancelChild, Rollback
 from .state import STALL_S, Environment, ExecutionState, Rewind
-
-Result = TypeVar("Result")
-
 
 STEPS_MAX: Final = 10_000
 UNWIND_S: Final = 5.0
@@ -433,7 +430,7 @@ class Execution(ExecutionState):
 
     # --- called by the workflow function --------------------------------------------------------------------
 
-    def spawn(self, coroutine: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
+    def spawn[Result](self, coroutine: Coroutine[Any, Any, Result]) -> asyncio.Task[Result]:
         """Run the function, or a branch of it, in a task."""
         task = start_task(coroutine)
         self.tasks[task] = None
@@ -488,7 +485,7 @@ class Execution(ExecutionState):
         self.halt(self.unusable_results.halt_for(outcome))
         return True
 
-    async def listen(self, thread: Future[Result]) -> Result:
+    async def listen[Result](self, thread: Future[Result]) -> Result:
         """Wait for the next message from the thread of a blocking workflow function."""
         self.activity.computing += 1
         try:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from itertools import count
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 from ..._protocol.backoff import backoff_s
 from ..._protocol.entries import Entry
@@ -28,7 +28,7 @@ from ..signals import Held
 from .operator_actions import held_rollback, release_command
 from .state import ExecutionState
 
-_State: TypeAlias = Literal["done", "undone", "missing"]
+type _State = Literal["done", "undone", "missing"]
 
 LOOKUP_TIMEOUT_S: Final = 30.0
 FIRST_STEP_S: Final = 5.0

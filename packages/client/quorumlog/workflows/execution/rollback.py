@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Container, Coroutine
 from math import inf
-from typing import Any, TypeAlias
+from typing import Any
 
 from ..._protocol.entries import Entry
 from ..replay.identity import is_call_of_workflow, workflow_method
@@ -15,7 +15,7 @@ from ..signals import Halted
 from .attempts import Attempts
 from .state import ExecutionState
 
-CancelChild: TypeAlias = Callable[[str], Coroutine[Any, Any, Ended]]
+type CancelChild = Callable[[str], Coroutine[Any, Any, Ended]]
 
 
 class Rollback:

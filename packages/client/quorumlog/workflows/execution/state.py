@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any, Final, NoReturn, Protocol, TypeVar
+from typing import Any, Final, NoReturn, Protocol
 from weakref import proxy
 
 from ..._protocol import payload_digests, step_rows
@@ -29,8 +29,6 @@ from .health import Health
 from .lost_steps import LostSteps
 from .operator_actions import OperatorActions
 from .redeliveries import Redelivery
-
-Result = TypeVar("Result")
 
 DATA_BYTES_MAX: Final = 400_000
 """The size limit of one result. The coordinator accepts 1 MiB requests, and escaping may double the size."""
@@ -55,7 +53,7 @@ class Environment(Protocol):
         A blocking function cannot be cancelled, so its result is returned even after a cancellation.
         """
 
-    async def listen(self, thread: Future[Result]) -> Result:
+    async def listen[Result](self, thread: Future[Result]) -> Result:
         """Wait for the next message from the thread of a blocking workflow function."""
 
     async def post(
@@ -250,7 +248,7 @@ class ExecutionState:
             finally:
                 del self._waiters[waiter]
 
-    async def unless_over(self, work: asyncio.Future[Result]) -> Result:
+    async def unless_over[Result](self, work: asyncio.Future[Result]) -> Result:
         """Return the result of `work`, or cancel it and raise like `until`."""
         work.add_done_callback(lambda _: self.progressed())
         try:
@@ -300,7 +298,7 @@ class Caller(Protocol):
     def note_child(self, gid: str) -> Entry:
         """Return the entry that records the wait for a workflow, with its place in the function."""
 
-    async def wait_for_child(self, waiting: Awaitable[Result]) -> Result:
+    async def wait_for_child[Result](self, waiting: Awaitable[Result]) -> Result:
         """Wait for a workflow. A rollback or a shutdown interrupts this."""
 
 

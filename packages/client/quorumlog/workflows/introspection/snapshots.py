@@ -20,7 +20,7 @@ from numbers import Number
 from operator import attrgetter, is_
 from pathlib import PurePath
 from types import BuiltinMethodType, CellType, FunctionType, MemberDescriptorType, MethodType, ModuleType
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple
 from uuid import UUID
 
 from .functions import bound_to
@@ -42,7 +42,7 @@ _FIELDS_SET: Final = "__pydantic_fields_set__"
 _ORM_STATE: Final = "_sa_instance_state"
 _UNSET: Final = object()
 
-_OfClass: TypeAlias = tuple[type, Sequence[Any]]
+type _OfClass = tuple[type, Sequence[Any]]
 
 
 class _Items:

@@ -21,16 +21,11 @@ from functools import lru_cache
 from itertools import dropwhile, islice, pairwise
 from threading import get_ident
 from types import CodeType, CoroutineType, FrameType
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final
 
 from .shared_state import package_of
 
-Result = TypeVar("Result")
-
-WAIT_FOR_HAS_TASK: Final = sys.version_info < (3, 12)
-"""Whether `asyncio.wait_for` runs its coroutine in a separate task."""
-
-Threads: TypeAlias = Mapping[object, list[FrameType]]
+type Threads = Mapping[object, list[FrameType]]
 
 _ENGINE: Final = ("quorumlog", "asyncio", "threading")
 """The packages whose own cleanup code does not count."""
@@ -38,7 +33,7 @@ _HANDLER: Final = dis.opmap["PUSH_EXC_INFO"]
 """The first instruction of every `except` block, `finally` block and `with` exit."""
 
 
-def start_task(
+def start_task[Result](
     coroutine: Coroutine[Any, Any, Result], context: Context | None = None
 ) -> asyncio.Task[Result]:
     """Create a task that starts in a later iteration of the loop, even if its task factory is eager."""
@@ -96,7 +91,7 @@ def _timers(loop: asyncio.AbstractEventLoop) -> Iterable[Any]:
 def context_of(task_or_timer: Any) -> Context:
     """Return the context variables of a task or a timer.
 
-    Before Python 3.12, this is the first `Context` that the object references. Task callbacks have others.
+    A timer of uvloop has no accessor, so this takes the `Context` that it references.
     """
     has_api = hasattr(task_or_timer, "get_context")
     candidates = [task_or_timer.get_context()] if has_api else gc.get_referents(task_or_timer)
@@ -108,14 +103,8 @@ def is_in_as_completed(task: asyncio.Task[Any] | None) -> bool:
     return any(name.startswith(("as_completed.", "_AsCompletedIterator.")) for name in names)
 
 
-def is_in_wait_for(task: asyncio.Task[Any] | None, waiter: asyncio.Task[Any] | None) -> bool:
-    """Return whether `waiter` is awaiting `task` with `asyncio.wait_for`. For Python 3.11."""
-    future = awaited_by(waiter)
-    return any(getattr(callback, "args", ()) == (future,) for callback in _callbacks(task))
-
-
 def coroutine_in_wait_for() -> CoroutineType[Any, Any, Any] | None:
-    """Return the innermost running coroutine under an `asyncio.wait_for` timeout. For Python 3.12+."""
+    """Return the innermost running coroutine under an `asyncio.wait_for` timeout."""
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         if frame.f_code is asyncio.wait_for.__code__ and frame.f_locals["timeout"] is not None:
@@ -208,7 +197,7 @@ def _path(code: CodeType, offset: int) -> tuple[ast.AST, ...]:
 def _parse(filename: str) -> ast.Module:
     try:
         return ast.parse("".join(linecache.getlines(filename)))
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return ast.parse("")
 
 

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from contextvars import Context
 from math import ceil, inf
-from typing import Any, Final, NamedTuple, Protocol, TypeAlias
+from typing import Any, Final, NamedTuple, Protocol
 
 from ..._protocol.limits import COMMANDS_MAX
 from ..._protocol.pacing import Pacer, Round
@@ -22,9 +22,9 @@ from ...nodes import LATE_S, content_of, message_of
 from ...tls import TlsFiles
 from ..introspection.tasks import start_task
 
-Answer: TypeAlias = Mapping[str, Any]
+type Answer = Mapping[str, Any]
 """The response to a command. Its `is` field gives the type."""
-Cluster: TypeAlias = str | Sequence[str] | None
+type Cluster = str | Sequence[str] | None
 """The URLs with which a worker or a client was created. They identify its cluster."""
 
 UNPACED_BATCHES: Final = 2

@@ -30,7 +30,7 @@ from hashlib import blake2s, sha256
 from numbers import Number
 from pathlib import PurePath
 from types import CellType, FunctionType
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 from uuid import UUID
 
@@ -41,7 +41,7 @@ from ...values import NotStorable, is_model, parameters_of, to_exact_json
 from ...values.parts import field_names, has_default
 from ..introspection.functions import bound_to, closure_of, positional_defaults
 
-Field: TypeAlias = tuple[type, str]
+type Field = tuple[type, str]
 """A class, and the name of one of its fields."""
 
 VALUES_MAX: Final = 200

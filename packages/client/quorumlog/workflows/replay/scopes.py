@@ -6,13 +6,11 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextvars import Context, copy_context
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from ..._protocol.entries import Entry
 from ..options import FOREVER, Retry
 from ..signals import Cancelled
-
-Result = TypeVar("Result")
 
 
 class Place(NamedTuple):
@@ -165,7 +163,7 @@ class Scope:
         if self._parent is not None and not (self.waiting or self._inner):
             self._parent._inner.pop(self, None)
 
-    async def unless_closed(self, waiting: Awaitable[Result]) -> Result:
+    async def unless_closed[Result](self, waiting: Awaitable[Result]) -> Result:
         """Await something that is not in the journal. Raises Cancelled if the scope is closed first."""
         task = asyncio.ensure_future(waiting)
         try:

@@ -8,16 +8,13 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import nullcontext
 from threading import Lock
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakMethod
 
 from ...loops import start_loop
 from .completion_order import CLOCK
 from .environment import may_wait_for
 from .workflow_threads import current_channel
-
-Result = TypeVar("Result")
-
 
 _FORK_CALLBACKS: Final[set[WeakMethod[Callable[[], None]]]] = set()
 
@@ -61,12 +58,12 @@ class _Loop:
 _LOOP: Final = _Loop()
 
 
-def begin(coroutine: Coroutine[Any, Any, Result]) -> Future[Result]:
+def begin[Result](coroutine: Coroutine[Any, Any, Result]) -> Future[Result]:
     """Schedule a coroutine on the workers' event loop."""
     return asyncio.run_coroutine_threadsafe(coroutine, _LOOP.get())
 
 
-def call(request: Coroutine[Any, Any, Result], *, awaits_workflow: bool = False) -> Result:
+def call[Result](request: Coroutine[Any, Any, Result], *, awaits_workflow: bool = False) -> Result:
     """Run a request on the event loop, and block until its result is ready.
 
     If the caller is a workflow function, its own task awaits the request, as for an async function.
@@ -76,12 +73,12 @@ def call(request: Coroutine[Any, Any, Result], *, awaits_workflow: bool = False)
     return result(submit(request) if awaits_workflow else begin(request))
 
 
-def submit(request: Coroutine[Any, Any, Result]) -> Future[Result]:
+def submit[Result](request: Coroutine[Any, Any, Result]) -> Future[Result]:
     """Schedule a request that awaits a workflow. A step or a branch may then block on the future."""
     return may_wait_for(begin(_as_external_wait(request) if current_channel() else request))
 
 
-async def _as_external_wait(request: Coroutine[Any, Any, Result]) -> Result:
+async def _as_external_wait[Result](request: Coroutine[Any, Any, Result]) -> Result:
     clock = CLOCK.get()
     with clock.external_wait() if clock else nullcontext():
         return await request
@@ -97,7 +94,7 @@ def check_no_loop() -> None:
     )
 
 
-def result(future: Future[Result], timeout_s: float | None = None) -> Result:
+def result[Result](future: Future[Result], timeout_s: float | None = None) -> Result:
     try:
         return future.result(timeout_s)
     except BaseException:  # such as Ctrl-C

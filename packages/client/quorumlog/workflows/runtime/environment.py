@@ -17,7 +17,7 @@ from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar, copy_context
 from queue import Empty, SimpleQueue
 from threading import Lock, Thread, local
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ..._protocol.signing import Keys
 from ...databases import scopes
@@ -27,8 +27,6 @@ from ...nodes import Nodes
 from ..execution.attempts import Attempts
 from ..execution.state import CALLER
 from ..signals import Gone
-
-Result = TypeVar("Result")
 
 AT_ONCE_MAX: Final = 32
 """The limit on concurrent steps. Most need a database connection, and databases limit connections."""
@@ -64,7 +62,7 @@ class RealEnvironment:
             raise asyncio.CancelledError
         return await result
 
-    async def listen(self, thread: Future[Result]) -> Result:
+    async def listen[Result](self, thread: Future[Result]) -> Result:
         """Wait for the thread's message. The shield keeps its future open if this task is cancelled."""
         return await asyncio.shield(asyncio.wrap_future(thread))
 
@@ -95,7 +93,7 @@ class StepThreads:
         self._is_closed = True
         self._slots.release()  # wakes the waiters one by one
 
-    async def call(self, function: Callable[[], Result]) -> Result:
+    async def call[Result](self, function: Callable[[], Result]) -> Result:
         """Run a function in a thread, and return its result. Raises Gone if the pool closes before it starts.
 
         A cancellation waits for the function and returns its result: a thread cannot be interrupted, and a
@@ -122,7 +120,7 @@ class StepThreads:
             too_long.cancel()
             step.release_slot()
 
-    def _begin(self, step: _Step, function: Callable[[], Result]) -> Future[Result]:
+    def _begin[Result](self, step: _Step, function: Callable[[], Result]) -> Future[Result]:
         ended: Future[Result] = Future()
         ended.set_running_or_notify_cancel()
         context = copy_context()
@@ -160,7 +158,7 @@ class StepThreads:
                 return
 
 
-def _call(function: Callable[[], Result]) -> Result:
+def _call[Result](function: Callable[[], Result]) -> Result:
     with request_scope():
         return function()
 
@@ -204,7 +202,7 @@ class _ThreadState(local):
 _THREAD: Final = _ThreadState()
 
 
-def may_wait_for(future: Future[Result]) -> Future[Result]:
+def may_wait_for[Result](future: Future[Result]) -> Future[Result]:
     """Return `future`, and tie it to the step that runs in this thread, if any.
 
     The step gives up its slot, and cancelling the step cancels the future.

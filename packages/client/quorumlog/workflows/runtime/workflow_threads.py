@@ -17,9 +17,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextvars import Context, ContextVar, Token, copy_context
 from threading import Thread, local
-from typing import Any, Final, NamedTuple, TypeVar
-
-Result = TypeVar("Result")
+from typing import Any, Final, NamedTuple
 
 
 class ThreadMessage(NamedTuple):
@@ -37,7 +35,7 @@ class Channel:
     def __init__(self, first: Future[ThreadMessage]) -> None:
         self._next = first
 
-    def wait(self, waits_for: Awaitable[Result]) -> Result:
+    def wait[Result](self, waits_for: Awaitable[Result]) -> Result:
         """Have the event loop await something, and block until its result is ready."""
         answer: Future[Result] = Future()
         self.send(waits_for, answer)
@@ -78,7 +76,7 @@ class _Mirror:
         self._last = context
 
 
-async def in_thread(
+async def in_thread[Result](
     function: Callable[[Channel], Result], listen: Callable[[Future[ThreadMessage]], Awaitable[ThreadMessage]]
 ) -> Result:
     """Run a blocking function in a new thread, and return its result. `listen` awaits its next message."""

@@ -219,7 +219,7 @@ def are_equal_arguments(function: Callable[..., Any], first: str, second: str) -
 
     try:
         return bound(first) == bound(second)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
 
 

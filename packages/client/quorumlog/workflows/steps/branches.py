@@ -13,22 +13,18 @@ from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from hashlib import sha256
 from types import CoroutineType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from ..._protocol.entries import ELSEWHERE, Entry
 from ..execution.execution import Execution
 from ..execution.state import CALLER
 from ..introspection.tasks import (
-    WAIT_FOR_HAS_TASK,
     coroutine_in_wait_for,
     has_ended,
     is_in_as_completed,
-    is_in_wait_for,
 )
 from ..replay.scopes import Operation, Place, Scope, Work
 from ..signals import Continued, Halted
-
-Result = TypeVar("Result")
 
 CALLS_MAX: Final = 10_000
 """The most calls to other workflows that a journal records for the function. The rest are unrecorded."""
@@ -53,10 +49,8 @@ class Branch:
         self._enclosing: Branch | None = None
         """For a user task, the branch from which it took its id."""
         self._coroutine: CoroutineType[Any, Any, Any] | None = None
-        self._is_merged = False
-        """`_coroutine` and `_is_merged` make journals portable across Python versions, since
-        `asyncio.wait_for` creates a task only in 3.11. Later versions emulate that task while `_coroutine`
-        runs. Python 3.11 merges the task into the enclosing branch if a later version wrote the journal."""
+        """The coroutine under an `asyncio.wait_for`, in a replay of a journal that Python 3.11 wrote. There,
+        `wait_for` created a task, which this branch emulates while the coroutine runs."""
         origin = parent._current()[0] if parent else None
         self._patches: dict[str, bool] = dict(origin._patches) if origin else {}
         self._outer: tuple[Place, ...] = (origin._next_place, *origin._outer) if origin else ()
@@ -93,7 +87,7 @@ class Branch:
                 self.execution.replay_risk = "asyncio.as_completed may start its tasks in another order"
             step_id = replay.id_for_task(step_id, matches)
             self._begin_task(step_id)
-        elif replay.recorded and not WAIT_FOR_HAS_TASK and replay.has(f"{step_id}-01"):
+        elif replay.recorded and replay.has(f"{step_id}-01"):
             # Python 3.11 ran this step in the task created by `wait_for`.
             if (coroutine := coroutine_in_wait_for()) not in (None, branch._coroutine):
                 self._begin_task(step_id)._coroutine = coroutine
@@ -155,25 +149,10 @@ class Branch:
         task = asyncio.current_task()
         while (enclosing := branch._enclosing) is not None and branch._has_left_wait_for():
             branch = enclosing
-        is_new_task = task is not branch._task and not self.execution.legacy.has_run
-        if enclosing is not None and not is_new_task and branch._merges_with(enclosing):
-            return enclosing, False
-        return branch, is_new_task
+        return branch, task is not branch._task and not self.execution.legacy.has_run
 
     def _has_left_wait_for(self) -> bool:
         return self._coroutine is not None and has_ended(self._coroutine)
-
-    def _merges_with(self, enclosing: Branch) -> bool:
-        """Return whether this is the task of `wait_for`, and a later Python version recorded its steps."""
-        replay = self.execution.replay
-        if (
-            WAIT_FOR_HAS_TASK
-            and not self._count
-            and replay.has(enclosing.peek())
-            and not replay.has(self.peek())
-        ):
-            self._is_merged |= is_in_wait_for(self._task, enclosing._task)
-        return self._is_merged
 
     def _begin_task(self, name: str) -> Branch:
         branch = Branch(self.execution, self.scope, f"{name}-", self)
@@ -181,7 +160,7 @@ class Branch:
         _TASK_BRANCH.set((self, branch))
         return branch
 
-    async def run(self, function: Callable[[], Awaitable[Result]]) -> Result:
+    async def run[Result](self, function: Callable[[], Awaitable[Result]]) -> Result:
         """Run the branch's function in the current task, and check that it skips no recorded step."""
         self._task = asyncio.current_task()
         CALLER.set(self)
@@ -206,7 +185,7 @@ class Branch:
             except Halted as error:
                 self.execution.fail(error)
 
-    async def wait_for_child(self, waiting: Awaitable[Result]) -> Result:
+    async def wait_for_child[Result](self, waiting: Awaitable[Result]) -> Result:
         self.execution.awaited_children += 1
         self.execution.progressed()
         try:

@@ -49,14 +49,17 @@ class Jobs:
         return [job for job, result in running if result.cancelled() or not has_succeeded]
 
     def submit(
-        self, run_in_executor: Callable[..., Any], executor: Executor | None, function: Callable[[], Any]
+        self,
+        run_in_executor: Callable[..., asyncio.Future[Any]],
+        executor: Executor | None,
+        function: Callable[[], Any],
     ) -> asyncio.Future[Any]:
         if self._is_cancel_deferred:
             self._is_cancel_deferred = False
             raise asyncio.CancelledError
         if executor is None:  # the loop does not expose its default executor, but it uses threads
             job: Future[Any] = Future()
-            result: asyncio.Future[Any] = run_in_executor(None, _run_as, job, function)
+            result = run_in_executor(None, _run_as, job, function)
             result.add_done_callback(lambda _: job.cancel())  # no effect once the job has started
         else:
             recorder = _Recorder(executor)

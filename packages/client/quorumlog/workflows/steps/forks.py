@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from ..replay.scopes import Scope
 from ..runtime.completion_order import CLOCK, CompletionQueue
@@ -14,14 +14,11 @@ from ..serialization.refusals import reason_to_roll_back
 from ..signals import Cancelled, Halted
 from .branches import Branch
 
-Result = TypeVar("Result")
-Function = TypeVar("Function", bound=Callable[..., object])
 
-
-class Fork(Generic[Result]):
+class Fork[Result]:
     """The branches of one `gather` or `as_finished`. If one fails, the others execute no further steps."""
 
-    def __init__(
+    def __init__[Function: Callable[..., object]](
         self,
         parent: Branch,
         functions: Sequence[Function],
@@ -49,7 +46,7 @@ class Fork(Generic[Result]):
         self.finished.clocks[index].start()
         try:
             return await branch.run(lambda: function(branch))
-        except (Exception, BaseExceptionGroup):
+        except Exception, BaseExceptionGroup:
             if not self._execution.is_terminated:
                 self._execution.replay.close(self._scope, index)
             raise
@@ -94,7 +91,7 @@ class Fork(Generic[Result]):
             task.cancel()
 
 
-class Race(AsyncGenerator[tuple[int, Result], None]):
+class Race[Result](AsyncGenerator[tuple[int, Result]]):
     """The result of `Run.as_finished`: an async generator that detects when its loop is exited."""
 
     def __init__(
@@ -161,7 +158,7 @@ class Race(AsyncGenerator[tuple[int, Result], None]):
         self.leave()
 
 
-class _Loop(AsyncIterator[tuple[int, Result]]):
+class _Loop[Result](AsyncIterator[tuple[int, Result]]):
     """The iterator of a `Race`. Only `async for` refers to it, so it is finalized when the loop ends."""
 
     def __init__(self, race: Race[Result]) -> None:
