@@ -5,10 +5,8 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 from bench import ROOT
-from quorumlog_cli.bench.driver import DriverError
 from tests.support.cluster.cluster import ETCD_VARIABLE, ClusterError, etcd_version, program
 from tests.support.servers.process import find
 
@@ -29,14 +27,6 @@ def choose_etcd() -> str:
     return version
 
 
-def install_from_debian() -> Path:
-    """Return the directory with Debian's etcd and the load generator. Raises DriverError."""
-    done = subprocess.run([ROOT / "bench/workloads/install"], stdout=subprocess.PIPE, text=True, check=False)
-    if done.returncode:
-        raise DriverError("could not install etcd and the load generator")
-    return Path(done.stdout.strip())
-
-
 def _newest_etcd() -> str | None:
     if find("go"):
         subprocess.run([ROOT / "tests/install-servers", NEWEST_ETCD], check=False)
@@ -44,7 +34,5 @@ def _newest_etcd() -> str | None:
 
 
 def _debians_etcd() -> str | None:
-    try:
-        return str(install_from_debian() / "etcd")
-    except DriverError:
-        return None
+    done = subprocess.run([ROOT / "bench/workloads/install"], stdout=subprocess.PIPE, text=True, check=False)
+    return None if done.returncode else f"{done.stdout.strip()}/etcd"

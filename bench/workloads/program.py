@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import argparse
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from bench import runner
+from bench import ROOT, runner
 from bench.charts import Draw
-from bench.peer import install_from_debian
 from bench.reports import Report
 from bench.runner import Result
 from bench.workloads.catalog import KEYS_MIN
 from quorumlog_cli.bench.cpu import MemberDied
 from quorumlog_cli.bench.driver import DriverError
 from tests.support.cluster.cluster import ClusterError
+from tests.support.servers.process import find
 
 
 def new_parser(module: str, description: str | None, *, keys: int, **common: Any) -> argparse.ArgumentParser:
@@ -31,6 +32,15 @@ def _key_count(text: str) -> int:
     return int(text)
 
 
+def _build_generator() -> Path:
+    """Return the generator's path. Go's cache makes this quick if nothing has changed. Raises DriverError."""
+    source, generator = ROOT / "bench/workloads/generator", ROOT / "build/workloads/generator"
+    go = find("go")
+    if not go or subprocess.run([go, "-C", source, "build", "-buildvcs=false", "-o", generator]).returncode:
+        raise DriverError("could not build the load generator, which needs Go 1.27 or later")
+    return generator
+
+
 def run(
     arguments: argparse.Namespace,
     report: Report,
@@ -41,7 +51,7 @@ def run(
     """Call `measure` with the generator's path to fill `report`, which is published even if the run ends
     early. Return the exit status."""
     try:
-        generator = install_from_debian() / "generator"
+        generator = _build_generator()
     except (DriverError, OSError) as error:
         return runner.cannot_measure(error)
 

@@ -7,7 +7,6 @@ import pytest
 
 from bench import peer, runner
 from bench.runner import Result
-from quorumlog_cli.bench.driver import DriverError
 from tests.support.cluster.cluster import ETCD_VARIABLE
 
 
@@ -36,8 +35,6 @@ def test_the_newest_etcd_that_can_be_installed_is_chosen(machine, tmp_path) -> N
         os.environ[ETCD_VARIABLE] = ""
         return peer.choose_etcd()
 
-    with pytest.raises(DriverError):
-        peer.install_from_debian()
     assert chosen() == "3.5.1"
 
     machine("debian/etcd", "echo etcd Version: 3.5.16")

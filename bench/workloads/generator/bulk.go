@@ -11,7 +11,7 @@ import (
 	"strconv"
 	"time"
 
-	"go.etcd.io/etcd/api/v3rpc/rpctypes"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	etcd "go.etcd.io/etcd/client/v3"
 )
 

@@ -10,7 +10,7 @@ import (
 	"math/rand/v2"
 	"sync/atomic"
 
-	"go.etcd.io/etcd/api/mvccpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	etcd "go.etcd.io/etcd/client/v3"
 )
 
