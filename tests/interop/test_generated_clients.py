@@ -56,7 +56,8 @@ async def test_a_java_client_from_the_openapi_file(client, shop, tmp_path):
     """Unlike the manual's command, this one leaves the client strict about fields that it does not know."""
     jars, sources, classes = class_path("openapi-generator"), tmp_path / "sources", tmp_path / "classes"
     generator = find("java"), *SMALL_JVM, "-cp", jars, "org.openapitools.codegen.OpenAPIGenerator"
-    await must_succeed(*generator, "generate", "-g", "java", "-i", openapi.PATH, "-o", sources)
+    options = "-g", "java", "--additional-properties", "useJakartaEe=true"
+    await must_succeed(*generator, "generate", *options, "-i", openapi.PATH, "-o", sources)
     await must_succeed(find("javac"), "-cp", jars, "-d", classes, *sources.glob("src/main/**/*.java"))
     arguments = f"http://{client.address}", shop.url("/take"), shop.url("/refuse")
     source = Path(__file__).with_name("java") / "GeneratedShop.java"

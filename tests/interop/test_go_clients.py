@@ -27,7 +27,7 @@ RUN_S_MAX = 800
 def go():
     """The command `go`, in the module."""
     if GO is None or subprocess.run([GO, "-C", MODULE, "list", "-m"], capture_output=True).returncode:
-        pytest.skip("Go 1.26 or later is not installed")
+        pytest.skip("Go 1.27 or later is not installed")
     return [GO, "-C", MODULE]
 
 
