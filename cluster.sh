@@ -9,8 +9,8 @@ export QUORUMLOG_CLUSTER_DIR=${QUORUMLOG_CLUSTER_DIR:-$top/.cluster}
 [[ $# -gt 0 ]] || set -- help
 case $1 in
     start | restore | restart | add | replace | ui | demo | bench) "$top/setup.sh" ;; # they start nodes, which need the current packages
-    # The others work without a network, even after an update. They find the nodes with psutil.
-    *) [[ -x $top/.venv/bin/python ]] && compgen -G "$top/.venv/lib/*/site-packages/psutil" >/dev/null || "$top/setup.sh" ;;
+    # The others work without a network, even after an update. They need a supported Python, and find the nodes with psutil.
+    *) [[ -x $top/.venv/bin/python ]] && compgen -G "$top/.venv/lib/python3.1[45]*/site-packages/psutil" >/dev/null || "$top/setup.sh" ;;
 esac
 # In a tree that was moved or copied, .venv names the old path until setup.sh has run.
 grep -qsxF "$top/packages/client" "$top"/.venv/lib/*/site-packages/*.pth ||

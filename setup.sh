@@ -5,7 +5,7 @@
 #
 # cluster.sh and tests/run call this script, so you need not. It returns at once if .venv is up to date. It also
 # takes over a .venv that uv has made. tools/build-tools.sh provides the compilers, with or without root.
-# PYTHON=python3.13 ./setup.sh chooses the interpreter of a new .venv.
+# A new .venv gets the Python that .python-version names, if there is one. PYTHON=python3.15 ./setup.sh chooses another.
 #
 # Read it from `main`, at the end. Each installation records its `facts`, and the next call compares them. If one no
 # longer holds, `install` runs pip again, but compiles this package only if its sources have changed.
@@ -27,25 +27,27 @@ source "$top/tools/build-tools.sh"
 
 # The minor versions of Python 3 that will do. Every dependency has wheels up to $newest_with_wheels.
 oldest=14 newest_with_wheels=14 newest=15
-! is_macos || newest=14 # plyvel has no wheels for macOS, and plyvel-next only for these
+! is_macos || newest=$newest_with_wheels # only plyvel-next has wheels for macOS
+preferred=$(<"$top/.python-version")
 
 # is_python PROGRAM CONDITION : whether it is a Python 3 whose `minor` and `sys` meet the condition.
 is_python() { "$1" -c "import sys; major, minor = sys.version_info[:2]; sys.exit(not (major == 3 and $2))" 2>/dev/null; }
 is_supported() { is_python "$1" "$oldest <= minor <= $newest"; }
 has_wheels() { is_python "$1" "$oldest <= minor <= $newest_with_wheels and 't' not in sys.abiflags"; } # t: no GIL
+is_preferred() { is_python "$1" "$oldest <= minor <= $newest and f'3.{minor}{sys.abiflags}' == '$preferred'"; }
 
-# Prints the interpreters that would do for a new .venv, the best first. That is the user's python3, except
-# for pyenv's, which is a quarter slower than the system's: distributions optimize theirs. Those for which pip
-# must compile dependencies come last.
+# Prints the interpreters that would do for a new .venv, the best first: those of the preferred version, and
+# among them the user's python3. pyenv's comes last, since it is a quarter slower than the optimized builds of
+# distributions and of uv. What uv has installed need not be on the PATH.
 pythons() {
     local candidate is_suitable
     if [[ -n ${PYTHON:-} ]]; then
         set -- "$PYTHON"
     else
-        set -- {/usr/bin/,}python3.{14,15} python3
+        set -- /usr/bin/python3.{14,15} "$(uv python find --system --no-project "$preferred" 2>/dev/null)" python3.{14,15} python3
         [[ $(command -v python3) == */shims/* ]] || set -- python3 "$@"
     fi
-    for is_suitable in has_wheels is_supported; do
+    for is_suitable in is_preferred is_supported; do
         for candidate in "$@"; do
             if "$is_suitable" "$candidate"; then
                 command -v "$candidate" 2>/dev/null || return 0 # the reader has made its choice
@@ -55,8 +57,11 @@ pythons() {
 }
 
 no_python() {
-    die "Python 3.$oldest to 3.$newest is needed, and ${PYTHON:-none on the PATH} is${PYTHON:+ not}. Name one with PYTHON=/path/to/python." \
-        "To get one, run \`uv python install 3.$newest_with_wheels\`."
+    local versions="3.$oldest to 3.$newest"
+    ((oldest < newest)) || versions=3.$oldest
+    die "Python $versions is needed, and ${PYTHON:-none on the PATH} is${PYTHON:+ not}." \
+        "Get it with uv (https://docs.astral.sh/uv/): run \`uv python install 3.$newest_with_wheels\`, and start again." \
+        "Or name one with PYTHON=/path/to/python."
 }
 
 # Prints the interpreter for a new .venv.
@@ -75,30 +80,12 @@ find_python() {
     printf '%s\n' "$found"
 }
 
-python_of_venv() { "$venv/bin/python" -c 'import sys; print("python%d.%d" % sys.version_info[:2])'; }
 site_packages() { "$venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))'; }
 
-# plyvel-next, which takes plyvel's place on Python 3.12 to 3.14, has good wheels. plyvel has one for Python 3.11 on
-# x86_64, whose compression is compiled without optimization: under load that takes a fifth of the processor time. So
-# pip compiles plyvel, with Debian's LevelDB, and only takes the wheel if it cannot.
+# plyvel-next has wheels for two kinds of processor. plyvel, which takes its place on Python 3.15, has none.
 must_compile_plyvel() {
-    case $(uname -m):$(python_of_venv) in x86_64:python3.1[2-4] | aarch64:python3.1[2-4] | arm64:python3.1[2-4]) return 1 ;; esac
-    ! is_macos || die "on macOS, Python 3.12 to 3.14 is needed: delete .venv, and start again."
-    [[ -e $(site_packages)/plyvel.libs ]] || ! pip_install --no-index --no-deps plyvel &>/dev/null
-}
-
-install_plyvel() {
-    local requirement=$1 must_compile=$2
-    if $must_compile; then
-        # What pip builds may name libraries in .venv, so it must not reach other environments through pip's cache.
-        if can_compile_plyvel; then
-            pip_install --no-deps --force-reinstall --no-binary=plyvel ${tools:+--no-cache-dir} \
-                -r /dev/stdin <<<"$requirement" && return
-        fi
-        say "plyvel was not compiled, and its wheel, if there is one, takes more processor time. Use Python 3.12 to 3.14," \
-            "or install a C++ compiler and LevelDB's headers (Debian: g++ libleveldb-dev). Then delete .venv, and start again." 2>&3
-    fi
-    pip_install --no-deps -r /dev/stdin <<<"$requirement"
+    case $(uname -m) in x86_64 | aarch64 | arm64) ! has_wheels "$venv/bin/python" || return 1 ;; esac
+    ! "$venv/bin/python" -c 'import plyvel' 2>/dev/null
 }
 
 # warn_of_missing_modules ADVICE...
@@ -176,8 +163,8 @@ is_current() {
 # Whether this package itself is current, and need not be compiled again.
 is_built() { all_hold "$(grep -hsE '^(built|compiled|uncompiled|package quorumlog$)' "$venv"/installed-*)"; }
 
-# If a virtual environment was moved, or its interpreter is gone, its scripts do not start.
-has_venv() { "$venv/bin/python" -c '' 2>/dev/null && grep -qsF "$venv" "$venv/bin/activate"; }
+# A virtual environment is of no use if it was moved, or if its interpreter is gone or not supported.
+has_venv() { is_supported "$venv/bin/python" && grep -qsF "$venv" "$venv/bin/activate"; }
 
 # The environments of uv have no pip, and Debian's Python has ensurepip only with python3-venv.
 add_pip() {
@@ -234,13 +221,14 @@ task() {
 
 # Installs plyvel, this package if it is stale, and the other packages of the group, all at the same time.
 install_all() {
-    local group=$1 is_stale=$2 compiles_plyvel=$3 needed job jobs=() status=0
+    local group=$1 is_stale=$2 needed job jobs=() status=0
     needed=$(requirements "$group")
     if $is_stale; then
         task "installed quorumlog" pip_install --no-deps --config-settings editable_mode=compat -e "$top" &
         jobs+=($!)
     fi
-    task "installed LevelDB" install_plyvel "$(grep ^plyvel <<<"$needed")" "$compiles_plyvel" &
+    # What pip builds may name libraries in .venv, so it must not reach other environments through pip's cache.
+    grep ^plyvel <<<"$needed" | task "installed LevelDB" pip_install --no-deps ${tools:+--no-cache-dir} -r /dev/stdin &
     jobs+=($!)
     grep -v ^plyvel <<<"$needed" | task "installed the Python packages" pip_install -r /dev/stdin || status=1
     for job in "${jobs[@]}"; do wait "$job" || status=1; done
@@ -251,10 +239,9 @@ install_all() {
 
 # Gets the build tools, and installs everything. It is a subshell, so that their settings end with it.
 build() (
-    group=$1 is_stale=$2 packages="" compiles_plyvel=false out=""
-    if must_compile_plyvel; then compiles_plyvel=true; fi
+    group=$1 is_stale=$2 packages="" out=""
     if $is_stale && ! can_compile_modules; then packages="gcc libc6-dev libnghttp2-dev"; fi
-    if $compiles_plyvel && ! can_compile_plyvel; then packages+=" g++ libleveldb-dev"; fi
+    if must_compile_plyvel && ! can_compile_plyvel; then packages+=" g++ libleveldb-dev"; fi
     # shellcheck disable=SC2086 # these are several words
     if [[ -n $packages ]]; then get_build_tools $packages; fi
     if $is_stale && ! can_compile_modules; then
@@ -265,7 +252,7 @@ build() (
         say "some dependencies have no wheel for this Python, and pip compiles them. That can take several minutes more."
     rm -f "$venv"/installed-*
     exec 3>&2
-    if ! out=$(install_all "$group" "$is_stale" "$compiles_plyvel" 2>&1); then
+    if ! out=$(install_all "$group" "$is_stale" 2>&1); then
         printf '%s\n' "$out" >&2
         explain_failure "$out"
         exit 1

@@ -2,14 +2,14 @@
 #
 # In a clone: docker build -t quorumlog -f deploy/Dockerfile .
 
-FROM python:3.13-slim-trixie AS build
+FROM python:3.14-slim-trixie AS build
 RUN apt-get update \
     && apt-get install -qy --no-install-recommends gcc libc6-dev libnghttp2-dev
 COPY . /source
 RUN python -m venv /opt/quorumlog \
     && /opt/quorumlog/bin/pip install --no-cache-dir -c /source/constraints.txt /source
 
-FROM python:3.13-slim-trixie
+FROM python:3.14-slim-trixie
 RUN apt-get update \
     && apt-get install -qy --no-install-recommends libnghttp2-14 \
     && rm -rf /var/lib/apt/lists/* \

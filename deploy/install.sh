@@ -43,6 +43,9 @@ fi
 [[ $EUID -eq 0 ]] || die "run this as root, or name the host"
 program=$(sed -n 's/^ExecStart=\([^ ]*\).*/\1/p' $unit.service)
 [[ -x $program ]] || die "$program is missing on $HOSTNAME: see \`quorumlog manual install\`"
+case $(realpath -m "${program%/*}/python") in
+    /home/* | ~root/*) die "the Python of $program is in a home directory, which the unit hides: see \`quorumlog manual installation\`" ;;
+esac
 
 # put FILE DIRECTORY MODE : a running process, or a crash, never sees half a file.
 put() {

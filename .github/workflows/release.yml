@@ -14,23 +14,19 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
           fetch-depth: 0 # the previous release is built from the history
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
-          python-version: |
-            3.11
-            3.14
-      - run: sudo apt-get update && sudo apt-get install --yes libleveldb-dev libnghttp2-dev
-      - run: tools/release.sh --python python3.11 --python python3.14
-        env:
-          PYTHON: python3.11
+          python-version-file: .python-version
+      - run: sudo apt-get update && sudo apt-get install --yes libnghttp2-dev
+      - run: tools/release.sh --python python3
       - name: Check that the tag names the version
         if: github.ref_type == 'tag'
         run: ls "dist/quorumlog-${GITHUB_REF_NAME#v}.tar.gz"
-      - uses: actions/upload-artifact@v5
+      - uses: actions/upload-artifact@v7
         with:
           name: dist
           path: dist/

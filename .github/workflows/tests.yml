@@ -17,16 +17,18 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.14"]
+        include:
+          - { python: "3.14", debian: bookworm }
+          - { python: "3.15", debian: trixie } # orjson's wheels for it need this glibc
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     # As root on Debian, setup.sh installs the programs that the tests need.
     container:
-      image: python:${{ matrix.python }}-bookworm
+      image: python:${{ matrix.python }}-${{ matrix.debian }}
       # Tests create network namespaces, and wait for the processes that they orphan to disappear.
       options: --privileged --init --shm-size 4g
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - run: .ci/run

@@ -1,6 +1,7 @@
 """Makes a Python for 64-bit ARM that runs this checkout, with its compiled modules.
 
-`tests/install-servers arm64` provides the emulator, the cross compiler and Debian 13's Python.
+`tests/install-servers arm64` provides the emulator, the cross compiler, Debian 13's libraries and
+conda-forge's Python.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ SYSROOT: Final = Path(INSTALLED, "arm64")
 QEMU: Final = find("qemu-aarch64")
 COMPILER: Final = find("aarch64-linux-gnu-gcc")
 
-_VERSION: Final = "3.13"
+_VERSION: Final = "3.14"
+_PREFIX: Final = Path(INSTALLED, "arm64-python")
 _PYPROJECT: Final = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
 _BUILD_SETTINGS: Final = "import sysconfig as s; print(*s.get_config_vars('EXT_SUFFIX', 'CFLAGS'))"
 
@@ -51,10 +53,10 @@ def _interpreter(venv: Path) -> Path:
     """The kernel cannot start an ARM program. So `python` is a script, which is also `sys.executable`."""
     python = venv / "bin/python"
     python.parent.mkdir(parents=True)
-    (venv / "pyvenv.cfg").write_text(f"home = {SYSROOT}/usr/bin\n")
+    (venv / "pyvenv.cfg").write_text(f"home = {_PREFIX}/bin\n")
     # Without cached bytecode, each start would take many times as long.
     options = ["-cpu", "cortex-a72", "-U", "LD_LIBRARY_PATH", "-U", "PYTHONDONTWRITEBYTECODE"]
-    command = [QEMU, *options, "-L", SYSROOT, "-0", python, SYSROOT / f"usr/bin/python{_VERSION}"]
+    command = [QEMU, *options, "-L", SYSROOT, "-0", python, _PREFIX / f"bin/python{_VERSION}"]
     python.write_text(f'#!/bin/sh\nexec {shlex.join(map(str, command))} "$@"\n')
     python.chmod(0o755)
     return python
@@ -75,7 +77,7 @@ def _dependencies() -> Path:
 def _compiled(module: dict[str, Any], flags: list[str]) -> Path:
     """Compile the C file that setup.sh has generated, which is the same for every processor and Python."""
     source = (ROOT / module["sources"][0]).with_suffix(".c")
-    options = [f"--sysroot={SYSROOT}", f"-I{SYSROOT}/usr/include/python{_VERSION}", "-shared", "-fPIC"]
+    options = [f"--sysroot={SYSROOT}", f"-I{_PREFIX}/include/python{_VERSION}", "-shared", "-fPIC"]
     options += [*flags, *module["extra-compile-args"], f"-L{SYSROOT}/usr/lib/aarch64-linux-gnu"]
     options += [f"-l{name}" for name in module.get("libraries", ())]
     return _cached((options, source.read_bytes()), lambda path: run(COMPILER, source, *options, "-o", path))

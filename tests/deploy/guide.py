@@ -99,6 +99,11 @@ def set_up(you: Workstation, hosts: Hosts) -> None:
     for name in ("member.key", "tokens"):
         assert hosts.path(ADDRESSES[0], f"/etc/quorumlog/{name}").stat().st_mode & 0o777 == 0o640
 
+    python = hosts.path(ADDRESSES[0], "/opt/quorumlog/bin/python")
+    python.symlink_to(Path("~root/.local/share/uv/python/bin/python3").expanduser())
+    you.is_refused("quorumlog-config/hosts/n1/install.sh root@10.0.0.1", "in a home directory")
+    python.unlink()
+
 
 def check_the_archive(you: Workstation) -> None:
     """A member says that the archive is up to date. Neither is installed on the other's machine."""

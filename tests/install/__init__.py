@@ -1,1 +1,1 @@
-"""Tests of installing: setup.sh, and the versions that pyproject.toml allows."""
+"""Tests of installing: setup.sh, and the first run on other systems."""

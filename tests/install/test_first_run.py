@@ -1,4 +1,4 @@
-"""The README's first commands, for a user without root on a Debian that has only git and Python."""
+"""The README's first commands, for a user without root on a Debian that has only git and a current Python."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ pytestmark = pytest.mark.slow
 
 NOBODY = 65534
 CLONE = "my clone"
+PYTHON_3_14 = Path(INSTALLED, "python-3.14")
 PYTHON_3_15 = Path(INSTALLED, "python-3.15")
 
 ENTER = """
@@ -75,14 +76,21 @@ def assert_compiled(done: subprocess.CompletedProcess, clone: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
     assert "warning" not in done.stderr  # which `start` gives if a member cannot load a module
     assert all(any(source.parent.glob(f"{source.stem}.*.so")) for source in clone.glob("[!.]*/**/*.pyx"))
-    assert not any(clone.glob(".venv/lib/*/site-packages/plyvel.libs")), "the slow wheel"
 
 
 @pytest.mark.parametrize("system", ["debian-12", "debian-12-gcc", "debian-13"])
 def test_it_gets_the_compiled_modules(system: str, tmp_path: Path) -> None:
-    assert_compiled(first_run(system, tmp_path, FIRST_RUN), tmp_path / CLONE)
+    assert_compiled(first_run(system, tmp_path, FIRST_RUN, PYTHON_3_14), tmp_path / CLONE)
     assert {path.name for path in tmp_path.iterdir()} == {CLONE, ".cache"}
     assert {path.name for path in (tmp_path / ".cache").iterdir()} <= {"pip"}
+
+
+@pytest.mark.parametrize("system", ["debian-12", "debian-13"])
+def test_with_debians_own_python_it_says_how_to_get_another(system: str, tmp_path: Path) -> None:
+    done = first_run(system, tmp_path, "./cluster.sh start")
+    (said,) = done.stderr.splitlines()
+    assert done.returncode == 1 and "`uv python install 3.14`" in said
+    assert not (tmp_path / CLONE / ".venv").exists()
 
 
 def test_python_3_15_is_enough(tmp_path: Path) -> None:

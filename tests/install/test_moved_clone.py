@@ -16,6 +16,19 @@ from tests.support.ports import port_block
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.parametrize(("version", "is_replaced"), [("3.13", True), ("3.14", False), ("3.15", False)])
+def test_no_command_runs_on_a_python_that_is_too_old(version: str, is_replaced: bool, tmp_path: Path) -> None:
+    shutil.copy(ROOT / "cluster.sh", tmp_path)
+    (tmp_path / f".venv/lib/python{version}/site-packages/psutil").mkdir(parents=True)
+    (tmp_path / ".venv/bin").mkdir()
+    for name in ("setup.sh", ".venv/bin/python"):
+        (tmp_path / name).write_text(f"#!/bin/sh\necho {name}\n")
+        (tmp_path / name).chmod(0o755)
+    assert (
+        "setup.sh" in subprocess.check_output([tmp_path / "cluster.sh", "stop"], text=True)
+    ) == is_replaced
+
+
 def test_a_clone_is_updated_and_moved_while_its_node_runs(tmp_path: Path) -> None:
     def run(*arguments: str) -> str:
         variables = Script(clone / ".cluster", port).environment({})

@@ -20,14 +20,14 @@ from tests.support import ROOT
 from tests.support.distributions import needed_distributions
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
-INTEL_MAC = {"sys_platform": "darwin", "platform_machine": "x86_64", "python_version": "3.13"}
+INTEL_MAC = {"sys_platform": "darwin", "platform_machine": "x86_64", "python_version": "3.14"}
 
 
 @pytest.mark.parametrize(
     ("programs", "command"),
     [
-        (["apt-get"], "sudo apt-get install gcc libc6-dev libnghttp2-dev python3.12-dev"),
-        (["dnf", "apt-get"], "sudo dnf install gcc libnghttp2-devel python3.12-devel"),
+        (["apt-get"], "sudo apt-get install gcc libc6-dev libnghttp2-dev python3.14-dev"),
+        (["dnf", "apt-get"], "sudo dnf install gcc libnghttp2-devel python3.14-devel"),
         (["apk"], "sudo apk add gcc musl-dev nghttp2-dev python3-dev"),
         (["pacman"], "sudo pacman -S --needed gcc libnghttp2 python"),
         ([], None),
@@ -37,7 +37,7 @@ def test_the_advice_is_one_command_for_this_system(programs, command, tmp_path: 
     for program in programs:
         (tmp_path / program).touch(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.setattr("sysconfig.get_python_version", lambda: "3.12")
+    monkeypatch.setattr("sysconfig.get_python_version", lambda: "3.14")
     monkeypatch.setitem(sysconfig.get_config_vars(), "INCLUDEPY", str(tmp_path))
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     assert re.findall("`(.*)`", install_advice()) == ([command] if command else [])
@@ -90,6 +90,6 @@ def test_the_pins_for_an_intel_mac_are_within_its_bounds() -> None:
 def test_an_intel_mac_gets_a_wheel_of_every_dependency() -> None:
     pins = pins_for_an_intel_mac()
     names = needed_distributions(PROJECT["dependencies"]) - {"plyvel"} | {"plyvel-next"}
-    options = "--dry-run --quiet --no-deps --only-binary=:all: --ignore-installed --python-version=3.13"
+    options = "--dry-run --quiet --no-deps --only-binary=:all: --ignore-installed --python-version=3.14"
     pip = [sys.executable, "-m", "pip", "install", *options.split(), "--platform=macosx_15_0_x86_64"]
     subprocess.run([*pip, *(f"{name}=={pins[name]}" for name in sorted(names))], check=True)

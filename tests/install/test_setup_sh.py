@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 import subprocess
 import sys
@@ -16,7 +15,8 @@ from tests.support import ROOT
 
 pytestmark = pytest.mark.slow
 
-FILES = "setup.sh setup.py pyproject.toml constraints.txt raft/_frames.pyx quorumlog_server/build_tools.py"
+FILES = """.python-version setup.sh setup.py pyproject.toml constraints.txt raft/_frames.pyx
+    quorumlog_server/build_tools.py"""
 TOOLS = ("bash", "cat", "dirname", "grep", "rm", "xargs")
 PIP = """
 import os, pathlib, re, sys, sysconfig
@@ -163,22 +163,53 @@ def add_python(tree: Tree, name: str, minor: int, abiflags: str = "") -> None:
     tree.add_program(f"bin/{name}", f'[ "$1" = -c ] && exec {sys.executable} -c "{claim}; $2"')
 
 
+def chosen_python(tree: Tree, **variables: str) -> str:
+    """Return the interpreter with which setup.sh tries to make a new environment."""
+    printed = tree.run(status=1, **variables)
+    assert "making .venv" in printed, printed
+    return printed.partition(" from ")[2].split()[0].removesuffix(";").removeprefix(f"{tree.top}/bin/")
+
+
+@pytest.fixture
+def bare_tree(tree: Tree) -> Tree:
+    """A tree without an environment, whose setup.sh does not see the interpreters of this system."""
+    shutil.rmtree(tree.top / ".venv")
+    script = tree.top / "setup.sh"
+    script.write_text(script.read_text().replace("/usr/bin/python", "/missing/python"))
+    return tree
+
+
 @pytest.mark.parametrize(("minor", "abiflags"), [(15, ""), (14, "t")])
-def test_it_prefers_a_python_that_has_all_wheels(minor: int, abiflags: str, tree: Tree) -> None:
-    shutil.rmtree(tree.top / ".venv")
-    add_python(tree, "python3", minor, abiflags)
-    assert f"from {tree.top}/bin/python3\n" in tree.run(status=1, PYTHON="python3")
-    add_python(tree, "python3.12", 12)  # or it takes one in /usr/bin, whose pip then fails
-    printed = tree.run(status=1, PIP_NO_INDEX="1", PIP_CONFIG_FILE="/dev/null")
-    assert re.search(r"from \S+/python3\.1[1-4];", printed), printed
+def test_it_prefers_the_version_that_the_project_names(minor: int, abiflags: str, bare_tree: Tree) -> None:
+    add_python(bare_tree, "python3", minor, abiflags)
+    assert chosen_python(bare_tree) == "python3"
+    add_python(bare_tree, "python3.14", 14)
+    assert chosen_python(bare_tree) == "python3.14"
+    assert chosen_python(bare_tree, PYTHON="python3") == "python3"
+    (bare_tree.top / ".python-version").write_text(f"3.{minor}{abiflags}\n")
+    assert chosen_python(bare_tree) == "python3"
 
 
-def test_it_prefers_the_users_python(tree: Tree) -> None:
-    shutil.rmtree(tree.top / ".venv")
-    add_python(tree, "python3", 13)
-    assert f"from {tree.top}/bin/python3; PYTHON=" in tree.run(status=1)
-    printed = tree.run(status=1, PYTHON="python2")
-    assert "3.11 to 3.15 is needed, and python2 is not" in printed and "uv python install 3.14" in printed
+def test_it_prefers_the_users_python(bare_tree: Tree) -> None:
+    add_python(bare_tree, "python3", 14)
+    add_python(bare_tree, "python3.14", 14)
+    assert chosen_python(bare_tree) == "python3"
+    assert "3.14 to 3.15 is needed, and python2 is not" in bare_tree.run(status=1, PYTHON="python2")
+
+
+def test_it_finds_the_python_that_it_has_advised_to_install(bare_tree: Tree) -> None:
+    add_python(bare_tree, "python3", 13)
+    assert "`uv python install 3.14`" in bare_tree.run(status=1)
+    add_python(bare_tree, "managed", 14)
+    bare_tree.add_program("bin/uv", f'[ "$1 $2" = "python find" ] && echo {bare_tree.top}/bin/managed')
+    assert chosen_python(bare_tree) == "managed"
+
+
+def test_it_replaces_an_environment_whose_python_is_too_old(tree: Tree) -> None:
+    add_python(tree, "python3", 14)
+    add_python(tree, "old", 13)
+    (tree.top / "bin/old").replace(tree.top / ".venv/bin/python")
+    assert chosen_python(tree) == "python3"
 
 
 def test_it_says_that_an_environment_keeps_its_python(tree: Tree) -> None:
@@ -188,7 +219,9 @@ def test_it_says_that_an_environment_keeps_its_python(tree: Tree) -> None:
 
 def test_on_a_mac(tree: Tree) -> None:
     tree.add_program("bin/uname", 'if [ "$1" = -s ]; then echo Darwin; else echo arm64; fi')
-    if not (3, 12) <= sys.version_info < (3, 15):
-        assert "on macOS, Python 3.12 to 3.14 is needed" in tree.run(status=1)
-    else:
-        assert "brew install libnghttp2" in tree.run(CC="missing")
+    add_python(tree, "python3", 15)
+    if sys.version_info < (3, 15):
+        tree.add_program("bin/cc", 'case "$*" in *-I/opt/homebrew/include*) ;; *) exit 1 ;; esac')
+        assert "slower" not in tree.run()
+    shutil.rmtree(tree.top / ".venv")
+    assert "Python 3.14 is needed, and python3 is not" in tree.run(status=1, PYTHON="python3")

@@ -113,7 +113,7 @@ SUITES: Final = {
     "install": Suite(
         tests="install/ release/ deploy/ support/ server/monitoring/test_alerts",
         sources="deploy/ tools/",
-        needs="fault-tools promtool kubernetes minimal-debian python-3.15",
+        needs="fault-tools promtool kubernetes minimal-debian python-3.14 python-3.15",
         distribution="loadfile",
     ),
     "arm64": Suite(

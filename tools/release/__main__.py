@@ -28,14 +28,14 @@ from tools.release.interpreters import Python
 _PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
 VERSION = _PYPROJECT["project"]["version"]
 SUPPORTED = interpreters.supported_versions(_PYPROJECT["project"]["classifiers"])
-DEFAULT_PYTHONS = [SUPPORTED[0], "3.14"]
-"""The oldest and the newest version for which every dependency has a wheel, as the tests require."""
+DEFAULT_PYTHON = (ROOT / ".python-version").read_text("utf-8").strip()
+"""Every dependency has a wheel for this version, as the tests require."""
 EXTENSIONS = [module["name"] for module in _PYPROJECT["tool"]["setuptools"]["ext-modules"]]
 
 _EXAMPLES = f"""\
 examples:
   tools/release.sh
-  tools/release.sh --python python{DEFAULT_PYTHONS[0]} --python /opt/python/bin/python{DEFAULT_PYTHONS[-1]}
+  tools/release.sh --python /opt/python/bin/python{DEFAULT_PYTHON}
 
 It needs Linux, a C compiler, the headers of nghttp2 and the git history.
 design/releasing.md has the whole procedure.
@@ -48,7 +48,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     work = Path(tempfile.mkdtemp(prefix="quorumlog-release-"))
     print(f"Building quorumlog {VERSION} from {origin}, in {work}", flush=True)
     try:
-        files = make(arguments.python or DEFAULT_PYTHONS, work)
+        files = make(arguments.python or [DEFAULT_PYTHON], work)
         shutil.copytree(files, arguments.output, dirs_exist_ok=True)
     except (ReleaseError, OSError, KeyboardInterrupt) as error:
         print(f"release.sh: {str(error) or 'interrupted'}", file=sys.stderr)
@@ -76,7 +76,7 @@ def parse(argv: Sequence[str] | None) -> argparse.Namespace:
         "--python",
         action="append",
         help="an interpreter to build for and test with, or a version that micromamba installs from "
-        f"conda-forge. Repeat it for several (default: {' and '.join(DEFAULT_PYTHONS)})",
+        f"conda-forge. Repeat it for several (default: {DEFAULT_PYTHON})",
     )
     parser.add_argument(
         "--output",

@@ -20,7 +20,10 @@ def copy_sources(destination: Path) -> Path:
     """Copy the checkout without the products of earlier builds, which setuptools would pack again."""
 
     def ignored(directory: str, names: list[str]) -> set[str]:
-        return _NOT_SOURCES(directory, names) - {".gitignore"}  # the test of the README reads it
+        return _NOT_SOURCES(directory, names) - {
+            ".gitignore",
+            ".python-version",
+        }  # tests and setup.sh read them
 
     return shutil.copytree(ROOT, destination, ignore=ignored)
 

@@ -62,15 +62,14 @@ def _refuse_fsync(descriptor):
 
 
 def _fork_exec_without_vfork(*arguments):
-    """Python uses no vfork for a child that sets its group. Since 3.14 it has no switch for that."""
+    """Python uses no vfork for a child that sets its group. It has no switch for that."""
     return _fork_exec(*arguments[:_GROUP_ARGUMENT], os.getegid(), *arguments[_GROUP_ARGUMENT + 1 :])
 
 
 for module, names in _NAMES.items():
     for name in names.split():
         vars(module).pop(name, None)
-if hasattr(os, "process_cpu_count"):  # since Python 3.13. It has chosen sched_getaffinity
-    os.process_cpu_count = os.cpu_count
+os.process_cpu_count = os.cpu_count  # it has chosen sched_getaffinity
 sys.modules.pop("selectors", None)  # socket has imported it, and it has chosen epoll
 fcntl.F_FULLFSYNC, fcntl.fcntl = 51, _control
 os.fsync, os.stat = _refuse_fsync, _stat_unless_hidden
