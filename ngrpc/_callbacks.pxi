@@ -1,4 +1,4 @@
-# Part of _http2.pyx: the functions that nghttp2 calls, and their registration.
+# Part of _http2.pyx: nghttp2 callbacks and their registration.
 
 cdef void* _allocate(size_t size, void* user) noexcept:
     cdef void* data = malloc(size)
@@ -21,7 +21,7 @@ cdef void* _reallocate(void* data, size_t size, void* user) noexcept:
 
 
 cdef void _free(void* data, void* user) noexcept:
-    if data is not NULL:  # it is in every second call
+    if data is not NULL:  # half of all calls pass NULL
         (<Connection>user)._count_queued(-<Py_ssize_t>malloc_usable_size(data))
         free(data)
 
@@ -126,14 +126,14 @@ cdef int _on_frame(nghttp2_session* session, const nghttp2_frame* frame, void* u
 
 
 cdef int _note_frame(Stream stream, const nghttp2_frame* frame) except -1:
-    """A DATA or HEADERS frame has arrived completely."""
+    """Handle a fully received DATA or HEADERS frame."""
     if not stream.connection.is_client and not stream._admits_frame(frame):
         stream.reset(PROTOCOL_ERROR)
         return 0
     if frame.hd.type == NGHTTP2_HEADERS and not stream.is_begun:
         if stream.connection.is_client and not frame.hd.flags & NGHTTP2_FLAG_END_STREAM:
             if stream.headers and stream.headers[0][1][:1] == b"1":
-                stream.headers = []  # an interim response: the real one follows
+                stream.headers = []  # an interim response: the final response follows
                 return 0
         stream.is_begun = True
         stream._list()
@@ -146,7 +146,7 @@ cdef int _note_frame(Stream stream, const nghttp2_frame* frame) except -1:
 
 
 cdef int _on_sent(nghttp2_session* session, const nghttp2_frame* frame, void* user) noexcept:
-    """A server that has answered does not need the rest of the request, and tells the client."""
+    """On a server: once the response is complete, ask the client to stop sending the request."""
     cdef void* found
     if frame.hd.type != NGHTTP2_HEADERS or not frame.hd.flags & NGHTTP2_FLAG_END_STREAM:
         return 0
@@ -159,7 +159,7 @@ cdef int _on_sent(nghttp2_session* session, const nghttp2_frame* frame, void* us
 
 
 cdef int _on_not_sent(nghttp2_session* session, const nghttp2_frame* frame, int code, void* user) noexcept:
-    """If a response's headers are too large to be sent, reset the stream, so that the client does not wait."""
+    """Reset the stream if the response headers are too large to send, so that the client does not hang."""
     if (<Connection>user).is_client:
         return 0  # the server never got the request, and nghttp2 closes the stream
     if frame.hd.type == NGHTTP2_HEADERS and nghttp2_session_get_stream_user_data(session, frame.hd.stream_id):
@@ -220,7 +220,7 @@ cdef int _submit_trailers(Stream stream) except -1:
 
 
 cdef size_t _fill(Stream stream, uint8_t* room, size_t room_bytes) except? 0:
-    """Copy as much of the queued messages, each with its prefix, as fits."""
+    """Copy as many bytes of the queued, length-prefixed messages as fit."""
     cdef size_t filled = 0
     cdef Py_ssize_t size, part, at
     cdef uint8_t prefix[5]
@@ -259,14 +259,14 @@ cdef nghttp2_option* _new_options() except NULL:
     nghttp2_option_set_no_closed_streams(options, 1)
     nghttp2_option_set_max_send_header_block_length(options, SENT_HEADER_BYTES_MAX)
     if &nghttp2_option_set_stream_reset_rate_limit is not NULL:
-        # When a server is slow, thousands of honest clients' calls are given up at once. Each reset stops the
-        # work for its call, so it costs no more than the call did.
+        # When a server is slow, well-behaved clients cancel thousands of calls together. Each reset stops its
+        # call's work, so it costs no more than the call did.
         nghttp2_option_set_stream_reset_rate_limit(options, 1 << 62, 1 << 62)
     if &nghttp2_option_set_glitch_rate_limit is not NULL:
-        # The frames of those calls that were already on their way count as "glitches".
+        # In-flight frames of the cancelled calls count as "glitches".
         nghttp2_option_set_glitch_rate_limit(options, 1 << 62, 1 << 62)
     if &nghttp2_option_set_no_rfc9113_leading_and_trailing_ws_validation is not NULL:
-        # gRPC allows spaces at the ends of values.
+        # gRPC allows leading and trailing spaces in values.
         nghttp2_option_set_no_rfc9113_leading_and_trailing_ws_validation(options, 1)
     return options
 

@@ -1,10 +1,9 @@
-# Part of _http2.pyx: a session of nghttp2 with its streams, and the memory that it may use.
+# Part of _http2.pyx: an nghttp2 session, its streams, and its memory limit.
 
 cdef class Memory:
-    """The memory of several connections with a common limit.
+    """A memory limit shared by several connections.
 
-    Each may have a quarter of what is free. So many greedy ones together never reach the limit, and there is
-    always something left for another one.
+    Each connection may use a quarter of the free memory, so even many greedy connections never exhaust it.
     """
 
     cdef readonly Py_ssize_t used_bytes
@@ -14,7 +13,7 @@ cdef class Memory:
         self.bytes_max = bytes_max
 
     cdef inline bint allows(self, Py_ssize_t size) noexcept:
-        """Whether one connection may have `size` bytes."""
+        """Return whether one connection may use `size` bytes."""
         return size <= LITTLE_HELD_BYTES or size <= (self.bytes_max - self.used_bytes) // 4
 
 
@@ -25,46 +24,46 @@ cdef class Connection:
     cdef nghttp2_session* session
     cdef readonly bint is_client
     cdef readonly dict streams
-    """The open ones, by their id."""
+    """Open streams by ID."""
     cdef readonly dict waiting
-    """A client's streams that wait until the server allows more at a time, in their order. nghttp2 would keep
-    those that were given up, and look through all of them each time."""
+    """Client streams queued behind the server's concurrency limit, in order. nghttp2's own queue would retain
+    cancelled streams and rescan all of them each time."""
     cdef readonly bint is_ready
-    """Whether the other side's settings have arrived."""
+    """Whether the peer's settings have arrived."""
     cdef readonly bint is_leaving
     """Whether no new streams can be opened on this connection."""
     cdef readonly str goodbye
-    """The reason that the other side gave when it left."""
+    """The reason in the peer's GOAWAY frame."""
     cdef readonly Py_ssize_t held_bytes
-    """Received data in memory: headers, messages that were not taken, and parts of messages."""
+    """Received data in memory: headers, unread messages, and partial messages."""
     cdef readonly Py_ssize_t unsent_bytes
-    cdef Py_ssize_t unbudgeted_bytes  # the part of them that no send budget covers
+    cdef Py_ssize_t unbudgeted_bytes  # unsent bytes that no send budget covers
     cdef readonly Py_ssize_t queued_bytes
-    """On a server: what nghttp2 has allocated since the connection began, for frames to send, open streams, and
-    known headers."""
+    """On a server: the memory that nghttp2 has allocated since setup for outgoing frames, open streams, and
+    header tables."""
     cdef readonly Py_ssize_t queued_count
-    """On a server: how many streams have data to send, and have sent none yet."""
+    """On a server: the number of streams that have data to send but have not started sending."""
     cdef readonly Py_ssize_t started_count
-    """On a server: how many streams have ever sent data."""
+    """On a server: the total number of streams that have sent data."""
     cdef Py_ssize_t open_started_count, started_unsent_bytes, credit_bytes
-    cdef dict postponed  # the streams whose first frame waits until the credit is spent, in their order
+    cdef dict postponed  # streams whose first frame waits until the credit is spent, in order
     cdef readonly Memory memory
     cdef readonly Py_ssize_t sent_bytes
-    """The size of everything that `output` has returned."""
+    """Total bytes returned by `output`."""
     cdef readonly Py_ssize_t message_bytes_max
     cdef readonly Py_ssize_t header_bytes_max
     cdef readonly Py_ssize_t held_bytes_max
     cdef public object on_output
-    """Called when there is something to send for the first time since the last call of `output`. May be None."""
+    """Optional callback for the first pending data after each call to `output`."""
     cdef public bint is_output_due
     """Whether `on_output` was called, or need not be."""
     cdef public object on_bdp_ping
-    """Called when grpc-go's BDP ping arrives, which then waits for `ack_bdp_ping`. May be None."""
+    """Optional callback for grpc-go's BDP ping, which stays unacknowledged until `ack_bdp_ping`."""
     cdef bint owes_bdp_ack
     cdef list news
     cdef object error
-    cdef bint is_busy  # nghttp2 is running, and must not be called by a callback
-    # Calls on a connection usually have the same headers. Reuse the objects.
+    cdef bint is_busy  # nghttp2 is running, and callbacks must not reenter it
+    # Calls on a connection usually have the same headers, so reuse the objects.
     cdef list recent_pairs
     cdef bytes recent_path
 
@@ -130,13 +129,13 @@ cdef class Connection:
 
     @property
     def is_full(self):
-        """Whether too much data is in memory to begin anything new."""
+        """Whether too much data is in memory to accept new work."""
         cdef Py_ssize_t size = self.held_bytes + self.unbudgeted_bytes + self.queued_bytes
         return size > self.held_bytes_max or not self.memory.allows(size)
 
     @property
     def unstarted_count(self):
-        """On a server: how many open streams have sent no data yet."""
+        """On a server: the number of open streams that have sent no data yet."""
         return len(self.streams) - self.open_started_count
 
     cpdef receive(self, bytes data):
@@ -180,7 +179,7 @@ cdef class Connection:
                 filled += size
             if filled:
                 said = PyBytes_FromStringAndSize(<const char*>buffer.data, filled)
-        except BaseException as error:  # what nghttp2 has given away is lost
+        except BaseException as error:  # the frames already taken from nghttp2 are lost
             self.error = error
         _return_buffer(buffer)
         self._exit(min(size, <ssize_t>0))
@@ -221,7 +220,7 @@ cdef class Connection:
         raise ConnectionFault(nghttp2_strerror(<int>code).decode())
 
     cpdef take_news(self):
-        """Return the streams that have changed since the last time."""
+        """Return the streams that have changed since the last call."""
         cdef Stream stream
         news = self.news
         if not news:
@@ -232,12 +231,12 @@ cdef class Connection:
         return news
 
     def open(self, list headers):
-        """On a client: open a stream with exactly these headers. If the server allows no more at a time, it
-        waits for its turn. Raises ConnectionFault."""
+        """On a client: open a stream with exactly these headers. The stream is queued if the server's
+        concurrency limit is reached. Raises ConnectionFault."""
         cdef Stream stream = _new_stream(self)
         stream.request = _Pairs(headers, 0)
         stream.is_answering = True
-        # Only now, since garbage collection may have closed the connection.
+        # Check this last, since garbage collection may have closed the connection.
         if self.session is NULL or self.is_leaving:
             raise ConnectionFault("the connection is closed")
         if len(self.waiting) or not self._has_place():
@@ -252,7 +251,7 @@ cdef class Connection:
             self.session, NGHTTP2_SETTINGS_MAX_CONCURRENT_STREAMS)
 
     cdef int _open(self, Stream stream) except -1:
-        """Give a stream to nghttp2."""
+        """Submit a stream to nghttp2."""
         cdef nghttp2_data_provider provider
         cdef _Pairs request = stream.request
         provider.source.ptr = <void*>stream
@@ -262,7 +261,7 @@ cdef class Connection:
             self.session, NULL, request.pairs, request.count, &provider, <void*>stream)
         _check(stream.id)
         if nghttp2_session_get_next_stream_id(self.session) > LAST_STREAM_ID:
-            self.leave()  # its numbers are used up
+            self.leave()  # stream IDs are exhausted
             self._refuse_waiting()
         self.streams[stream.id] = stream
         return 0
@@ -275,14 +274,14 @@ cdef class Connection:
         return 0
 
     cdef int _refuse_waiting(self) except -1:
-        """This connection opens no more streams. Those that wait can be opened on another one."""
+        """Refuse the queued streams, so that they can be retried on another connection."""
         waiting, self.waiting = self.waiting, {}
         for stream in waiting:
             (<Stream>stream)._end(REFUSED_STREAM)
         return 0
 
     def ping(self):
-        """Send a ping. Any received data counts as an answer."""
+        """Send a ping. Any received data counts as a reply."""
         if self.session is not NULL:
             nghttp2_submit_ping(self.session, NGHTTP2_FLAG_NONE, NULL)
             self._note_output()
@@ -296,14 +295,14 @@ cdef class Connection:
         return 0
 
     def ack_bdp_ping(self):
-        """Answer the ping that `on_bdp_ping` has reported."""
+        """Acknowledge the ping that `on_bdp_ping` reported."""
         if self.owes_bdp_ack and self.session is not NULL:
             self.owes_bdp_ack = False
             nghttp2_submit_ping(self.session, NGHTTP2_FLAG_ACK, _BDP_PING)
             self._note_output()
 
     def leave(self):
-        """Accept and open no new streams, and tell the other side. Open streams continue."""
+        """Send GOAWAY, and stop accepting and opening streams. Open streams continue."""
         if self.session is not NULL:
             self.is_leaving = True
             nghttp2_submit_goaway(
@@ -312,22 +311,22 @@ cdef class Connection:
             self._note_output()
 
     def announce_leave(self):
-        """On a server: announce that new streams will be refused. Accept them until the other side must have
-        received this."""
+        """On a server: announce that new streams will be refused. Keep accepting them until the peer is known
+        to have received the notice."""
         if self.session is not NULL:
             nghttp2_submit_shutdown_notice(self.session)
             nghttp2_submit_ping(self.session, NGHTTP2_FLAG_NONE, _LEAVING)
             self._note_output()
 
     def terminate(self, uint32_t error_code):
-        """End the connection. `output` returns the last frames."""
+        """Terminate the connection. `output` returns the final frames."""
         if self.session is not NULL:
             self.is_leaving = True
             nghttp2_session_terminate_session(self.session, error_code)
             self._note_output()
 
     def close(self):
-        """Call this when the socket is closed. Return all streams that were open, and others that have changed."""
+        """Clean up after the socket closes. Return all streams that were open or have changed."""
         cdef Stream stream
         if self.session is NULL:
             return ()
@@ -342,7 +341,7 @@ cdef class Connection:
 
     cdef tuple _known_pair(self, Py_ssize_t at, const uint8_t* name, size_t name_bytes, const uint8_t* value,
                            size_t value_bytes):
-        """Return the object of a header that was also at this position the last time, else None."""
+        """Return the cached tuple if the same header was last seen at this position, else None."""
         cdef tuple pair
         if at < len(self.recent_pairs):
             pair = <tuple>self.recent_pairs[at]

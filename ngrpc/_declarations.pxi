@@ -1,4 +1,4 @@
-# Part of _http2.pyx: the C functions and types of nghttp2, Python and malloc that it uses.
+# Part of _http2.pyx: C declarations for nghttp2, Python and malloc.
 
 cdef extern from *:
     """
@@ -13,7 +13,7 @@ cdef extern from *:
 
 
 cdef extern from "Python.h":
-    # A bytes object that is still being filled: nobody else has a reference to it, so its size may change.
+    # A bytes object that is still being filled has no other references, so it can be resized.
     PyObject* _new_bytes "PyBytes_FromStringAndSize"(const char*, Py_ssize_t) except NULL
     int _resize_bytes "_PyBytes_Resize"(PyObject**, Py_ssize_t) except -1
     void Py_XDECREF(PyObject*)

@@ -1,7 +1,7 @@
-# Part of _http2.pyx: the buffers for output and for headers, and checks of single headers.
+# Part of _http2.pyx: output and header buffers, and header validation.
 
 cdef class _Buffer:
-    """Memory in which `output` collects frames."""
+    """A growable buffer in which `output` collects frames."""
 
     cdef uint8_t* data
     cdef size_t room
@@ -19,11 +19,11 @@ cdef class _Buffer:
 
 
 cdef _Buffer _spare_buffer = None
-"""Shared by all connections. Otherwise each would keep the memory of its largest output."""
+"""A buffer shared by all connections, so that they do not each retain their peak output size."""
 
 
 cdef _Buffer _take_buffer():
-    """Return the spare buffer, or a new one if it is in use. Garbage collection may run other code meanwhile."""
+    """Return the spare buffer, or a new one if it is in use (garbage collection can cause reentry)."""
     global _spare_buffer
     buffer, _spare_buffer = _spare_buffer, None
     return _Buffer() if buffer is None else buffer
@@ -35,7 +35,7 @@ cdef void _return_buffer(_Buffer buffer) noexcept:
 
 
 cdef class _Pairs:
-    """Headers in the form that nghttp2 needs, after `reserved` free places."""
+    """Headers in nghttp2's format, preceded by `reserved` empty slots."""
 
     cdef nghttp2_nv* pairs
     cdef size_t count
@@ -79,20 +79,20 @@ cdef inline bint _equals(const uint8_t* data, size_t size, const char* text) noe
 
 
 cdef int _pseudo_header_bit(const uint8_t* name, size_t size) noexcept:
-    """Return 0 for one that no request has."""
+    """Return the bit for a pseudo-header, or 0 if it is not valid in a request."""
     return (METHOD * _equals(name, size, b":method") | PATH * _equals(name, size, b":path")
             | SCHEME * _equals(name, size, b":scheme") | AUTHORITY * _equals(name, size, b":authority"))
 
 
 cdef bint _is_connection_header(const uint8_t* name, size_t size) noexcept:
-    """Whether a header belongs only to HTTP/1."""
+    """Return whether a header is specific to HTTP/1."""
     return (_equals(name, size, b"connection") or _equals(name, size, b"keep-alive")
             or _equals(name, size, b"proxy-connection") or _equals(name, size, b"transfer-encoding")
             or _equals(name, size, b"upgrade"))
 
 
 cdef bint _is_word(const uint8_t* value, size_t size) noexcept:
-    """Whether a value is not empty, and has no white space."""
+    """Return whether a value is non-empty and has no whitespace."""
     cdef size_t at
     for at in range(size):
         if value[at] <= 32:
@@ -101,7 +101,7 @@ cdef bint _is_word(const uint8_t* value, size_t size) noexcept:
 
 
 cdef Py_ssize_t _decimal(const uint8_t* digits, size_t size) noexcept:
-    """Return the value of a decimal number, or -1 if it is none or is too large."""
+    """Parse a decimal number. Return -1 if it is invalid or too large."""
     cdef Py_ssize_t number = 0
     cdef size_t at
     for at in range(size):

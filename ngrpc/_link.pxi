@@ -2,7 +2,7 @@
 
 @cython.nonecheck(True)
 cdef class LinkBase:
-    """The part of ngrpc.rpc.link.Link that runs for each message. It calls that class's `begin_call`,
+    """The part of ngrpc.rpc.link.Link that runs for each message. It calls Link's `begin_call`,
     `call_failed`, `end` and `connection_lost`."""
 
     cdef readonly Connection http2
@@ -12,11 +12,11 @@ cdef class LinkBase:
     cdef readonly bint is_blocked
     """Whether the socket's buffer is full."""
     cdef readonly bint is_reading_paused
-    """Whether reading is paused until the other side has read some of our output."""
+    """Whether reading is paused until the peer has read some of our output."""
     cdef readonly Py_ssize_t received_bytes
     cdef public double last_received_s
     cdef public object pinged_s
-    """When a ping was sent, or None if anything has been received since."""
+    """The time of the last ping, or None if anything has been received since."""
     cdef Py_ssize_t write_bytes, flush_bytes_max
 
     def __init__(self, Connection http2 not None, loop, Py_ssize_t write_bytes, Py_ssize_t flush_bytes_max):
@@ -40,12 +40,12 @@ cdef class LinkBase:
         self.notify(changed)
         self.flush()
         if self.is_blocked and self.http2.is_full and self.transport is not None:
-            # Each further request would add an answer to those that the other side does not read.
+            # Each further request would queue another response that the peer is not reading.
             self.is_reading_paused = True
             self.transport.pause_reading()
 
     cpdef notify(self, changed):
-        """Notify the calls of the changed streams. An exception in one must not affect the others."""
+        """Notify the calls of the changed streams. An exception in one call must not affect the others."""
         cdef Stream stream
         for stream in changed:
             try:
@@ -70,7 +70,7 @@ cdef class LinkBase:
         self.flush()
 
     def has_room(self, Stream stream not None, Py_ssize_t unsent_bytes_max):
-        """Return whether `stream` can still send, and has no more unsent data than this."""
+        """Return whether `stream` can still send and has at most `unsent_bytes_max` unsent bytes."""
         if self.is_ending or stream.is_closed or stream.is_answered:
             return False
         return stream.unsent_bytes <= unsent_bytes_max
@@ -84,8 +84,8 @@ cdef class LinkBase:
             self.flush()
 
     def answer(self, Stream stream not None, response, list trailers=None):
-        """On a server: send the only response of a call, and end it. If the connection has no other
-        call, and nothing else is due, then the write could not be shared, and happens at once."""
+        """On a server: send a unary response and finish the call. If the connection has no other call or
+        pending output to coalesce with, write immediately."""
         cdef Connection http2 = self.http2
         cdef bint is_alone = not http2.is_output_due and len(http2.streams) == 1
         if is_alone:
@@ -102,7 +102,7 @@ cdef class LinkBase:
         self.loop.call_soon(self.flush)
 
     cpdef flush(self):
-        """Send as much as the socket accepts, in several iterations of the event loop if that is much."""
+        """Send as much as the socket accepts, spreading large output over several event loop iterations."""
         cdef Py_ssize_t sent_bytes = 0
         transport = self.transport
         if transport is None or self.is_ending:
@@ -123,7 +123,7 @@ cdef class LinkBase:
             transport.close()
 
     cpdef Py_ssize_t write_output(self) except -1:
-        """Write to the socket once, if there is output. Return its size. Raises ConnectionFault."""
+        """Write any pending output to the socket once, and return its size. Raises ConnectionFault."""
         cdef bytes data = self.http2.output(self.write_bytes)
         if data:
             try:

@@ -1,9 +1,10 @@
-# Part of _http2.pyx: one call, whose messages are joined from DATA frames and cut into them.
+# Part of _http2.pyx: a single call, and the conversion between its messages and DATA frames.
 
-@cython.no_gc_clear  # Its methods rely on `connection` while anything can call them.
+@cython.no_gc_clear  # Methods need `connection` for as long as they can be called.
 @cython.freelist(64)
 cdef class Stream:
-    """This side of one call. Its Connection makes it, and returns it from `take_news` when it has changed."""
+    """The local side of one call. Its Connection creates it, and returns it from `take_news` when it
+    changes."""
 
     cdef readonly Connection connection
     cdef readonly int32_t id
@@ -12,40 +13,40 @@ cdef class Stream:
     cdef object on_message, reader  # see `deliver_to`
 
     cdef readonly bytes method
-    """Of HTTP, if it is not POST, which gRPC uses."""
+    """The HTTP method, or None for POST, which gRPC uses."""
     cdef readonly bytes path
     cdef readonly bytes timeout
-    """The header grpc-timeout, unparsed."""
+    """The raw grpc-timeout header."""
     cdef readonly bytes encoding
-    """The header grpc-encoding."""
+    """The grpc-encoding header."""
     cdef readonly bint is_grpc
-    """Whether the header content-type is that of gRPC. If not, a server takes the data as they come, and a
-    client drops them: they are the error page of a proxy."""
+    """Whether the content type is gRPC. If not, a server passes the data on unframed, and a client discards
+    it as a proxy's error page."""
     cdef readonly list headers
-    """The other headers, except for those that only HTTP needs."""
+    """The remaining headers, excluding HTTP-level headers."""
     cdef readonly list trailers
     """The headers after the messages, if there were any."""
     cdef readonly bint is_begun
     """Whether the headers have arrived."""
     cdef readonly bint is_ended
-    """Whether the other side has sent everything, or this side needs no more."""
+    """Whether the peer has finished sending, or no more data is needed."""
     cdef readonly bint is_closed
     cdef readonly uint32_t error_code
-    """Why it was closed, or 0 if both sides ended normally."""
+    """The error code that closed the stream, or 0 if both sides finished normally."""
     cdef readonly str fault
-    """Why received data cannot be accepted, or None."""
+    """The reason for rejecting received data, or None."""
     cdef readonly int fault_status
     """The status code for `fault`."""
     cdef readonly bint is_answering
     """Whether this side has sent its headers."""
     cdef readonly bint is_answered
-    """Whether this side will send no more."""
+    """Whether this side has finished sending."""
     cdef public bint wants_room
-    """Set this to be told when little is unsent."""
+    """Whether to wake the call when the send buffer has mostly drained."""
     cdef readonly Py_ssize_t unsent_bytes
     cdef Py_ssize_t held_bytes, unread_bytes, owed_bytes, header_bytes
     cdef int seen_headers
-    cdef Py_ssize_t missing_bytes  # of a request with a content-length
+    cdef Py_ssize_t missing_bytes  # remainder of the request's content-length
 
     # The message that is being received.
     cdef uint8_t prefix[5]
@@ -53,14 +54,15 @@ cdef class Stream:
     cdef PyObject* body
     cdef Py_ssize_t body_need, body_got, body_room
 
-    # The first message of both queues is separate: most calls have one message each way, and need no deque.
-    cdef object first, more  # received messages that were not taken yet
+    # The first message of each queue is stored separately: most calls send one message each way and need no
+    # deque.
+    cdef object first, more  # unread messages
     cdef object sending, waiting  # messages to send
-    cdef Py_ssize_t sent_of_first  # its prefix included
+    cdef Py_ssize_t sent_of_first  # including its prefix
     cdef Py_ssize_t prefix_bytes  # of each message to send
-    cdef _Pairs request  # a client's headers, until they are given to nghttp2
-    cdef _Pairs last_words  # a server's trailers, unless they are those of OK
-    cdef bint has_changed  # in another way than by a message, since its call was last woken
+    cdef _Pairs request  # a client's headers, until they are submitted to nghttp2
+    cdef _Pairs last_words  # a server's trailers, or None for a plain OK
+    cdef bint has_changed  # other than by a message, since its call was last woken
     cdef bint is_listed, is_deferred, is_trailing, is_reset, is_started, is_budgeted
 
     def __init__(self):
@@ -87,11 +89,11 @@ cdef class Stream:
 
     def deliver_to(self, on_message, reader):
         """Let the link pass uncompressed messages to `on_message` instead of waking the call, until the
-        future `reader` is done. `reader` gets any exception that `on_message` raises."""
+        future `reader` is done. Exceptions from `on_message` are set on `reader`."""
         self.on_message, self.reader = on_message, reader
 
     cdef bint _deliver(self) except -1:
-        """Do what `deliver_to` has asked for. Return whether the call must be woken."""
+        """Pass messages to the `deliver_to` callback. Return whether the call must be woken."""
         cdef bint has_changed = self.has_changed
         self.has_changed = False
         on_message, reader = self.on_message, self.reader
@@ -106,7 +108,8 @@ cdef class Stream:
         return has_changed or self.first is not None
 
     cpdef send(self, message):
-        """Queue a message, bytes or Compressed. On a server the first one is preceded by the response's headers."""
+        """Queue a message, bytes or Compressed. On a server the response headers precede the first
+        message."""
         if not isinstance(message, bytes):
             raise TypeError(f"a message must be bytes, not {type(message).__name__}")
         cdef Py_ssize_t size = PyBytes_GET_SIZE(message) + self.prefix_bytes
@@ -125,20 +128,19 @@ cdef class Stream:
         self.connection._note_output()
 
     def set_budgeted(self, bint is_budgeted):
-        """Say whether a send budget covers the unsent data, which then does not count toward `is_full`."""
+        """Set whether a send budget covers the unsent data, which then does not count toward `is_full`."""
         if is_budgeted != self.is_budgeted:
             self.is_budgeted = is_budgeted
             self.connection._count_unbudgeted(-self.unsent_bytes if is_budgeted else self.unsent_bytes)
 
     def begin(self, list headers):
-        """On a server: send the response's headers, which are `headers` and gRPC's own."""
+        """On a server: send gRPC's standard response headers, plus `headers`."""
         cdef _Pairs pairs = _Pairs(headers, 2)
         pairs.pairs[0], pairs.pairs[1] = _RESPONSE[0], _RESPONSE[1]
         self._begin(pairs)
 
     def begin_plain(self, list headers):
-        """On a server: answer a request that is not gRPC. Its headers are `headers`, and what is sent is its
-        body."""
+        """On a server: start a non-gRPC response with `headers`. Data sent afterwards is its body."""
         cdef _Pairs pairs = _Pairs(headers, 0)
         if not self.is_answering:
             self.prefix_bytes = 0
@@ -155,7 +157,7 @@ cdef class Stream:
         return self.connection._note_output()
 
     cpdef finish(self, list trailers=None):
-        """End this side. On a server `trailers` contain the status; without them it is OK."""
+        """Finish sending. On a server, `trailers` carry the status, which defaults to OK."""
         cdef _Pairs pairs = None if trailers is None else _Pairs(trailers, 2)
         if self.is_closed or self.is_answered or self.connection.session is NULL:
             return
@@ -171,14 +173,14 @@ cdef class Stream:
         self.connection._note_output()
 
     def refuse_media_type(self):
-        """On a server: answer a client that does not speak gRPC with an HTTP error."""
+        """On a server: reject a non-gRPC request with an HTTP error."""
         if not (self.is_closed or self.is_answered or self.is_answering or self.connection.session is NULL):
             self.is_answered = self.is_answering = True
             _check(nghttp2_submit_response(self.connection.session, self.id, _NOT_GRPC, 1, NULL))
             self.connection._note_output()
 
     def reset(self, uint32_t error_code):
-        """Cancel the stream at once."""
+        """Cancel the stream immediately."""
         if self.request is not None:
             self.connection.waiting.pop(self, None)
             self._end(error_code)
@@ -190,7 +192,7 @@ cdef class Stream:
             self.connection._note_output()
 
     cdef int _provide(self) except -1:
-        """Make nghttp2 ask for data: first by sending the headers, later by resuming the stream."""
+        """Make nghttp2 request data: first by sending the headers, later by resuming the stream."""
         cdef nghttp2_data_provider provider
         if not self.is_answering:
             self.is_answering = True
@@ -265,7 +267,7 @@ cdef class Stream:
             self.connection.memory.used_bytes += size
 
     cdef int _receive(self, const uint8_t* data, Py_ssize_t size) except -1:
-        """Join received data to messages."""
+        """Assemble received data into messages."""
         cdef Py_ssize_t part, length
         if not self.is_grpc:
             if not self.connection.is_client:
@@ -285,8 +287,8 @@ cdef class Stream:
                     | (<Py_ssize_t>self.prefix[3] << 8) | <Py_ssize_t>self.prefix[4]
                 )
                 if length > self.connection.message_bytes_max:
-                    # Whoever reads this must see which side has refused: a large answer is one to a call that
-                    # was carried out.
+                    # The text must show which side refused: an oversized response means that the call was
+                    # executed.
                     what = "answer" if self.connection.is_client else "message"
                     return self._refuse(
                         RESOURCE_EXHAUSTED,
@@ -313,7 +315,7 @@ cdef class Stream:
         return 0
 
     cdef int _make_room(self, Py_ssize_t need) except -1:
-        """Allocate memory for what has arrived of a message, not for the length in its prefix."""
+        """Allocate memory for the bytes received so far, not for the length that the prefix claims."""
         cdef Py_ssize_t room = min(self.body_need, 2 * need)
         if self.body is NULL:
             self.body = _new_bytes(NULL, room)
@@ -371,7 +373,7 @@ cdef class Stream:
 
     cdef bint _admits_header(self, const uint8_t* name, size_t name_bytes, const uint8_t* value,
                              size_t value_bytes) noexcept:
-        """On a server: whether the request may have this header next."""
+        """On a server: return whether this header is valid at this point in the request."""
         cdef int bit
         if not nghttp2_check_header_name(name, name_bytes) or not nghttp2_check_header_value(value, value_bytes):
             return False
@@ -391,7 +393,7 @@ cdef class Stream:
         return not _is_connection_header(name, name_bytes)
 
     cdef bint _admits_frame(self, const nghttp2_frame* frame) noexcept:
-        """On a server: whether the request is well-formed after a DATA or HEADERS frame."""
+        """On a server: return whether the request is well-formed after a DATA or HEADERS frame."""
         if self.seen_headers & (METHOD | PATH | SCHEME) != METHOD | PATH | SCHEME:
             return False
         if not frame.hd.flags & NGHTTP2_FLAG_END_STREAM:
@@ -425,7 +427,7 @@ cdef class Stream:
                 self.headers.append(_pair(name, name_bytes, value, value_bytes))
         elif name_bytes == 2 and memcmp(name, b"te", 2) == 0:
             return 0
-        elif name[0] != 58 or (name_bytes == 7 and memcmp(name, b":status", 7) == 0):  # a colon: HTTP's own
+        elif name[0] != 58 or (name_bytes == 7 and memcmp(name, b":status", 7) == 0):  # 58 is a colon
             pair = self.connection._known_pair(len(self.headers), name, name_bytes, value, value_bytes)
             if pair is not None:  # takes no more memory
                 self.headers.append(pair)

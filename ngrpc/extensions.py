@@ -1,4 +1,4 @@
-"""Loads optional compiled modules, for this package and those built on it, and records why one is unused."""
+"""Loads optional compiled modules, for this package and its dependents, and records why a load failed."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from importlib import import_module
 from typing import Any, Final
 
 unavailable: Final[dict[str, str]] = {}
-"""The name of each module that `load` has refused, with the reason."""
+"""The reason for each failed `load`, by module name."""
 
 
 def load(name: str, *, version: int) -> Any:
     """Import a compiled module. Return None if it is missing, broken or stale.
 
-    `version` must equal the module's `VERSION`. Raise both whenever its interface or behaviour changes, since
+    `version` must equal the module's `VERSION`. Bump both whenever its interface or behaviour changes, since
     a checkout keeps its compiled files when the sources are updated.
     """
     try:

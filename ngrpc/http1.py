@@ -1,6 +1,6 @@
 """Serves two protocols on one port: HTTP/2 connections go to gRPC, and all others to another protocol.
 
-The first bytes decide: clients that speak HTTP/2 begin with a fixed preface.
+The protocol is detected from the first bytes: HTTP/2 clients start with a fixed preface.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final, Protocol, cast
 from ngrpc.options import Settings
 
 Http1Factory = Callable[[], asyncio.Protocol]
-"""Returns a protocol for one HTTP/1.1 connection. An aiohttp.web.Server can be used."""
+"""A protocol factory for HTTP/1.1 connections, such as an aiohttp.web.Server."""
 
 _PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
@@ -25,7 +25,7 @@ class _Server(Protocol):
 
 
 class ProtocolDetector(asyncio.Protocol):
-    """Reads the beginning of a new connection until its protocol is known, then passes the connection on."""
+    """Reads from a new connection until its protocol is known, then hands the connection off."""
 
     def __init__(self, server: _Server, http2: Callable[[], asyncio.Protocol], http1: Http1Factory) -> None:
         self._server = server

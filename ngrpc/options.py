@@ -1,43 +1,41 @@
-"""Settings, which have the names of grpcio's channel arguments. Unknown ones are ignored, as in grpcio.
+"""Settings, named after grpcio's channel arguments. Unknown names are ignored, as in grpcio.
 
     ngrpc.server(options=[("grpc.max_concurrent_streams", 100)])
 
-A client takes the same, but does not limit the memory of a connection, and pings only if told to.
+A client takes the same options, but has no connection memory limit, and pings only if configured to.
 `maximum_concurrent_rpcs` limits the calls of a whole server. A request beyond a limit gets RESOURCE_EXHAUSTED
-with a text that names the limit. When most descriptors are in use, connections without a call are closed;
-when all are, new ones are refused.
+with a message that names the limit. When most descriptors are in use, idle connections are closed. When none
+are left, new connections are refused.
 
-These are the names and defaults:
+Names and defaults:
 
     grpc.max_receive_message_length      4194304    bytes of a message, also after decompression; -1: 4 GiB
     grpc.max_concurrent_streams          1024       concurrent calls on a connection
     grpc.max_metadata_size               16384      bytes of a call's headers
     ngrpc.max_connection_bytes           67108864   bytes in memory for a connection: received, unsent, and in
-                                                    the queue of nghttp2. Large responses have separate
+                                                    nghttp2's queue. Large responses have separate
                                                     budgets of this size: see send_budget.py
     ngrpc.max_server_bytes               268435456  the same for all connections of a server
     ngrpc.stream_window_bytes            1048576    bytes that a call may receive before they are read
     ngrpc.max_flush_bytes                524288     bytes that a connection sends without yielding to the loop
-    ngrpc.max_connections                0          0: as many as the limit of descriptors allows
+    ngrpc.max_connections                0          0: as many as the descriptor limit allows
     ngrpc.spare_descriptors              0          descriptors kept for files and other connections; 0: a
                                                     quarter of the limit, up to 1024
-    grpc.server_handshake_timeout_ms     20000      a new connection must begin HTTP/2 within this time
-    ngrpc.stalled_write_ms               60000      a connection is closed if the client reads nothing of what
-                                                    waits for it
+    grpc.server_handshake_timeout_ms     20000      a new connection must start HTTP/2 within this time
+    ngrpc.stalled_write_ms               60000      a connection is closed if the client stops reading
     grpc.keepalive_time_ms               7200000    a silent connection gets a ping after this time
-    grpc.keepalive_timeout_ms            20000      and is closed if it does not answer within this time
+    grpc.keepalive_timeout_ms            20000      and is closed if it does not reply within this time
     grpc.keepalive_permit_without_calls  0          1: also ping connections without calls
-    grpc.max_connection_idle_ms          0          a connection without calls is closed after this time; 0:
-                                                    never
+    grpc.max_connection_idle_ms          0          a connection without calls is closed after this; 0: never
     grpc.so_reuseport                    0          1: let other processes listen on the same port
-    grpc.primary_user_agent                         precedes ngrpc in the header user-agent
-    grpc.default_authority                          the header :authority, if it is not the target
+    grpc.primary_user_agent                         precedes ngrpc in the user-agent header
+    grpc.default_authority                          the :authority header, if it is not the target
     grpc.ssl_target_name_override                   the name that a client expects in the certificate, if it
                                                     is not the target
-    ngrpc.address_rotation               0          a client begins with this address of a name, in sorted
+    ngrpc.address_rotation               0          index of the address that a client tries first, in sorted
                                                     order and wrapping around; 0: in the resolver's order
-    ngrpc.first_dial_races               1          0: a client's first dial tries the next address only if
-                                                    one has failed, however slow that is
+    ngrpc.first_dial_races               1          0: a client's first dial tries the next address only after
+                                                    a failure, however long that takes
     ngrpc.early_method                   none       the path of an idempotent unary method, whose calls a
                                                     client sends without waiting for the HTTP/2 handshake
 """
@@ -52,7 +50,7 @@ from ngrpc.sockets.listener import descriptors_max
 
 MIB: Final = 1024 * 1024
 NO_LIMIT: Final = 2**32
-"""More than the bytes of any message, and more than the connections of any process."""
+"""A value above any possible message size or connection count."""
 
 _SPARE_DESCRIPTORS_MAX: Final = 1024
 
@@ -87,12 +85,12 @@ _ARGUMENTS: Final = {
 
 @dataclass(slots=True)
 class Settings:
-    """Times in seconds, sizes in bytes."""
+    """Server and channel settings. Times are in seconds, and sizes in bytes."""
 
     message_bytes_max: int = 4 * MIB
-    """Size of a received message. -1: as large as gRPC allows."""
+    """Maximum size of a received message. -1: as large as gRPC allows."""
     streams_max: int = 1024
-    """Simultaneous calls on one connection."""
+    """Maximum concurrent calls per connection."""
     header_bytes_max: int = 16 * 1024
     keepalive_s: float = 7200.0
     """Send a ping when nothing was received for this long."""
@@ -109,29 +107,31 @@ class Settings:
     user_agent: str = ""
     authority: str = ""
     tls_name: str = ""
-    """The name in the server's certificate, if it is not that of the dialled host."""
+    """The name in the server's certificate, if it differs from the dialled host."""
     address_rotation: int = 0
-    """Channels with consecutive values begin with different addresses of a name."""
+    """Channels with consecutive values start with different addresses of a host name."""
     first_dial_races: bool = True
     early_method: str = ""
-    """Such a call is sent again if the dial ends with another connection."""
+    """A method that is called before the handshake completes, and resent if another connection wins the
+    dial."""
     connections_max: int = 0
     """0: as many as `spare_descriptors` allows."""
     spare_descriptors: int = 0
     """Descriptors that incoming connections never use, so that they remain free for files and outgoing
     connections. 0: a quarter of the process's limit, up to 1024."""
     stalled_write_s: float = 60.0
-    """Close a connection if the other side accepts no data for this long although some is waiting."""
+    """Close a connection if the peer accepts no pending data for this long."""
     connection_bytes_max: int = 64 * MIB
-    """Received and unsent data of one connection in memory. Calls that exceed this are refused, and so are
-    new ones while it is exceeded. One message of the maximum size is always accepted."""
+    """Memory limit for one connection's received and unsent data. Calls that exceed it are refused, as are
+    new calls while it is exceeded. One message of the maximum size is always accepted."""
 
     server_bytes_max: int = 256 * MIB
-    """The same for all connections of a server together. Each may have a quarter of what is still free."""
+    """The same limit for all of a server's connections. Each may use a quarter of the free memory."""
     window_bytes: int = MIB
     """The flow-control window of a stream: how much it may receive before it is read."""
     flush_bytes_max: int = MIB // 2
-    """The most to send without yielding to the event loop. A socket whose peer reads fast never blocks."""
+    """Maximum bytes to send without yielding to the event loop. A socket whose peer reads fast never
+    blocks."""
 
     @property
     def held_bytes_max(self) -> int:
@@ -146,12 +146,12 @@ class Settings:
     @classmethod
     def of(cls, options: Iterable[tuple[str, Any]] | None) -> Settings:
         settings = cls()
-        kinds = {field.name: type(getattr(settings, field.name)) for field in fields(cls)}
+        types = {field.name: type(getattr(settings, field.name)) for field in fields(cls)}
         for argument, value in options or ():
             name = _ARGUMENTS.get(argument)
             if name is not None:
                 scaled = value / 1000 if argument.endswith("_ms") else value
-                setattr(settings, name, kinds[name](scaled))
+                setattr(settings, name, types[name](scaled))
         if settings.message_bytes_max < 0:
             settings.message_bytes_max = NO_LIMIT
         settings.connections_max = settings.connections_max or NO_LIMIT

@@ -15,7 +15,8 @@ from ngrpc.sockets.listener import Listener
 
 
 class Ports:
-    """Binds addresses at once, so that their port numbers are known, and accepts connections after `listen`.
+    """Binds addresses immediately, so that their port numbers are known, and accepts connections after
+    `listen`.
 
     `make_protocol` and `make_room` are passed to each `Listener`.
     """

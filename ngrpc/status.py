@@ -10,7 +10,7 @@ Metadata = Sequence[tuple[str, str | bytes]]
 
 
 class StatusCode(enum.Enum):
-    """gRPC's status codes, with the values of grpcio."""
+    """gRPC's status codes, with the same values as in grpcio."""
 
     OK = (0, "ok")
     CANCELLED = (1, "cancelled")
@@ -37,19 +37,19 @@ _CODE_OF_HEADER = {b"%d" % number: code for number, code in CODES.items()}
 
 
 def code_of(header: bytes) -> StatusCode:
-    """Return the status code in a header grpc-status."""
+    """Return the status code in a grpc-status header."""
     return _CODE_OF_HEADER.get(header, StatusCode.UNKNOWN)
 
 
 def number_of(code: Any) -> int:
-    """Return the number of a code, which may be grpcio's or a number itself. Anything else is UNKNOWN."""
+    """Return the numeric value of an ngrpc, grpcio or integer code. Anything else maps to UNKNOWN."""
     value = getattr(code, "value", code)
     number = value[0] if isinstance(value, tuple) and value else value
     return number if isinstance(number, int) and number in CODES else 2
 
 
 class RpcError(Exception):
-    """A call has failed or cannot continue."""
+    """A call failed or cannot continue."""
 
 
 class BaseError(RpcError):
@@ -57,11 +57,11 @@ class BaseError(RpcError):
 
 
 class UsageError(BaseError):
-    """For example two simultaneous reads, or a write after the end."""
+    """A misuse such as concurrent reads, or a write to a finished call."""
 
 
 class AbortError(BaseError):
-    """Raised by `context.abort` to end the handler. The status is already being sent."""
+    """Raised by `context.abort` to exit the handler. The status is already being sent."""
 
 
 class AioRpcError(RpcError):
@@ -100,11 +100,12 @@ _UNQUOTED = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 
 
 _MESSAGE_HEADER_BYTES_MAX = 7000
-"""grpcio's clients accept 8 KiB of headers. With a longer message they would not even see the status."""
+"""The size limit for grpc-message. grpcio clients accept 8 KiB of headers, and lose the status beyond
+that."""
 
 
 def message_header(text: str) -> bytes:
-    """Return the header grpc-message for a status message, which is truncated if it is too long."""
+    """Encode a status message as a grpc-message header, truncating it if necessary."""
     from urllib.parse import quote_from_bytes  # imported late: commands must start quickly
 
     header = quote_from_bytes(text[:_MESSAGE_HEADER_BYTES_MAX].encode("utf-8", "replace"), _UNQUOTED).encode()
@@ -116,7 +117,7 @@ def message_header(text: str) -> bytes:
 
 
 def message_of(header: bytes) -> str:
-    """Return the status message in a header grpc-message."""
+    """Decode a grpc-message header."""
     text = header.decode("latin-1")
     if "%" not in text:
         return text

@@ -23,16 +23,16 @@ from ngrpc.tls.restrictions import UNRESTRICTED, Restrictions
 ClientCall = grpc.aio.Call
 ServerContext = grpc.aio.ServicerContext
 
-_ANY_METHOD = "/ngrpc/Nothing"
+_DUMMY_METHOD = "/ngrpc/Nothing"
 """The path of a dummy call: grpcio reports why connecting failed only in the status of a call."""
 
 _NEXT_ATTEMPT_S = 0.65
-"""Long enough for one more attempt of grpcio, if callers limit its reconnect backoff to half a second."""
+"""The time to wait for grpcio's next connection attempt, assuming a reconnect backoff of at most 0.5 s."""
 
 
-_WAITING_MAX: Final = 2**31 - 1
-"""The limit on pending calls, which no handler has begun yet. By default grpcio cancels some of them from
-1,000 on, and nobody could tell whether they were answered."""
+_PENDING_CALLS_MAX: Final = 2**31 - 1
+"""The limit on calls that are waiting for a handler. By default grpcio starts cancelling them at 1,000, and
+their outcome would be unknown."""
 
 
 def server(
@@ -43,26 +43,24 @@ def server(
     http1: Callable[[], asyncio.Protocol] | None = None,
     **arguments: Any,
 ) -> Any:
-    """Return a grpc.aio.Server that does not cancel calls in a burst, and leaves descriptors for other uses.
+    """Return a grpc.aio.Server that does not cancel calls in a burst, and leaves spare file descriptors.
 
-    The two kinds of metadata have no effect here: grpcio adds nothing to refusals, and has a task for each
-    call.
+    The two metadata arguments have no effect: grpcio adds nothing to refusals, and runs each call in a task.
     """
     ignore_poller_errors()
-    given = tuple(options or ())
-    settings = Settings.of(given)
-    # grpcio counts only its own connections, not other open files of the process, such as those of other
-    # servers.
+    user_options = tuple(options or ())
+    settings = Settings.of(user_options)
+    # grpcio counts only its own connections, not the process's other files and sockets.
     connections_max = (descriptors_max() - settings.spare_descriptors) // 4
-    ours = (
-        ("grpc.server.max_pending_requests", _WAITING_MAX),
-        ("grpc.server.max_pending_requests_hard_limit", _WAITING_MAX),
+    defaults = (
+        ("grpc.server.max_pending_requests", _PENDING_CALLS_MAX),
+        ("grpc.server.max_pending_requests_hard_limit", _PENDING_CALLS_MAX),
         (
             "grpc.max_allowed_incoming_connections",
-            min(connections_max, settings.connections_max, _WAITING_MAX),
+            min(connections_max, settings.connections_max, _PENDING_CALLS_MAX),
         ),
     )
-    make_server = partial(grpc.aio.server, options=(*ours, *given), **arguments)
+    make_server = partial(grpc.aio.server, options=(*defaults, *user_options), **arguments)
     return make_server() if http1 is None else RelayServer(make_server, settings, http1)
 
 
@@ -73,28 +71,28 @@ async def take_each(call: Any, take: Callable[[bytes], None]) -> None:
 
 
 def write_through(call: Any) -> None:
-    """Stands in for ngrpc.rpc.call.write_through. With grpcio, each write takes an event loop iteration."""
+    """Stub for ngrpc.rpc.call.write_through. With grpcio, each write takes an event loop iteration."""
 
 
 def has_room_for(call: Any, size_bytes: int) -> bool:
-    """Stands in for ngrpc.rpc.server_call.has_room_for. grpcio does not limit unsent responses."""
+    """Stub for ngrpc.rpc.server_call.has_room_for. grpcio does not limit unsent responses."""
     return True
 
 
 async def reserve_room(context: Any, size_bytes: int) -> None:
-    """Stands in for ngrpc.rpc.server_call.reserve_room."""
+    """Stub for ngrpc.rpc.server_call.reserve_room."""
 
 
 def send_away(context: Any) -> None:
-    """Stands in for ngrpc.rpc.server_call.send_away. grpcio cannot end a single connection."""
+    """Stub for ngrpc.rpc.server_call.send_away. grpcio cannot close a single connection."""
 
 
 _process_id = 0
-"""The process that made the first channel."""
+"""The process that created the first channel."""
 
 
 def _check_process() -> None:
-    """grpcio's threads do not survive a fork: in the new process, calls would never end."""
+    """Refuse to run after a fork. grpcio's threads do not survive it, so calls in the child would hang."""
     global _process_id
     _process_id = _process_id or os.getpid()
     if _process_id != os.getpid():
@@ -105,7 +103,7 @@ def _check_process() -> None:
 
 
 class Channel:
-    """A grpc.aio.Channel whose `channel_ready` fails without a server, instead of trying forever."""
+    """A grpc.aio.Channel whose `channel_ready` fails without a server, instead of retrying forever."""
 
     def __init__(self, channel: Any) -> None:
         self._channel = channel
@@ -122,18 +120,18 @@ class Channel:
 
     @property
     def is_ready(self) -> bool:
-        """Whether there is a connection now."""
+        """Whether the channel is connected."""
         return self._channel.get_state() is grpc.ChannelConnectivity.READY
 
     async def channel_ready(self) -> None:
-        """Wait until there is a connection. Raises OSError."""
+        """Wait until the channel is connected. Raises OSError."""
         had_failed = self._channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
         while (state := self._channel.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
             if state is not grpc.ChannelConnectivity.TRANSIENT_FAILURE:
                 await self._channel.wait_for_state_change(state)
                 continue
             if had_failed:
-                # grpcio goes on dialling, and changes the state only on success.
+                # grpcio keeps dialling, and changes state only on success.
                 had_failed = False
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(_NEXT_ATTEMPT_S):
@@ -143,7 +141,7 @@ class Channel:
 
     async def _failure(self) -> str:
         try:
-            await self._channel.unary_unary(_ANY_METHOD)(b"", timeout=1.0)
+            await self._channel.unary_unary(_DUMMY_METHOD)(b"", timeout=1.0)
         except grpc.aio.AioRpcError as error:
             return error.details() or ""
         return "the connection was lost at once"

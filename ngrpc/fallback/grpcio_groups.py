@@ -1,9 +1,9 @@
 """Starts unary calls in groups, so that a server on grpcio can batch their work.
 
 grpc.aio accepts only one call every few iterations of the event loop, however many are waiting. A server that
-batches the requests of one iteration would never get a batch, and would pay the cost of one for each request.
-So, as in a group commit, the calls that arrive while one group runs form the next, and start in the same
-iteration. A call to an idle server starts at once.
+batches the requests of one iteration would never get a batch, and would pay the per-batch cost for each
+request. As in a group commit, the calls that arrive while one group runs therefore form the next group, and
+start in the same iteration. A call to an idle server starts immediately.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ import grpc
 import grpc.aio
 
 WAIT_S_MAX: Final = 0.01
-"""How long a group can hold up the next one, since one of its calls may block. Longer gains no throughput."""
+"""The longest that a group can delay the next, since a call may block. Waiting longer gains no throughput."""
 
 
 @dataclass(eq=False)
 class _Group:
     calls: int = 0
-    """Those that have not ended."""
+    """The number of unfinished calls."""
     started: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -58,7 +58,7 @@ class CallGroups(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # only 
         return call
 
     def _start_after(self, group: _Group | None) -> None:
-        """Start the next group if this is the one that runs. None stands for an idle server."""
+        """Start the next group if `group` is the running group. None means an idle server."""
         if group is not self._running:
             return
         self._running = None

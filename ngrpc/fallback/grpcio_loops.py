@@ -1,9 +1,9 @@
 """Lets several event loops of one process use grpcio without logging tracebacks.
 
-All loops wait on one socket for grpcio's events, and whichever reads it passes them on. An event for a
-loop that has been closed raises RuntimeError there. In older versions of grpcio, the loops that wake up in
-vain raise BlockingIOError (https://github.com/grpc/grpc/issues/25364). Neither affects a call: each event has
-its own byte on that socket, so the remaining ones are still delivered.
+All loops wait on one socket for grpcio's events, and the loop that reads it dispatches them. Dispatching to a
+closed loop raises RuntimeError. In older versions of grpcio, loops that wake up spuriously raise
+BlockingIOError (https://github.com/grpc/grpc/issues/25364). Neither affects a call: each event has its own
+byte on that socket, so the remaining events are still delivered.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 _POLLER: Final = "PollerCompletionQueue"
-"""The class whose callback raises them. The event loop names it in its message."""
+"""The class whose callback raises these errors. Its name appears in the event loop's error message."""
 
 
 def ignore_poller_errors() -> None:

@@ -16,14 +16,14 @@ class AbstractSockets:
     def __init__(self) -> None:
         self._name = _random_name()
         self.target = f"unix-abstract:{self._name}"
-        """Where grpcio is to listen."""
+        """The address for grpcio to listen on."""
 
-    def connect(self, own: socket.socket) -> str:
-        """Connect to grpcio from a random address, and return that as grpcio writes it. This never waits.
-        Raises OSError."""
+    def connect(self, sock: socket.socket) -> str:
+        """Connect to grpcio from a random address, and return that address in grpcio's notation. Never
+        blocks. Raises OSError."""
         name = _random_name()
-        own.bind(f"\0{name}")
-        own.connect(f"\0{self._name}")
+        sock.bind(f"\0{name}")
+        sock.connect(f"\0{self._name}")
         return f"unix-abstract:{name}"
 
     def close(self) -> None:
@@ -31,18 +31,18 @@ class AbstractSockets:
 
 
 class SocketFiles:
-    """Like `AbstractSockets`."""
+    """Socket files with the same interface as `AbstractSockets`."""
 
     def __init__(self) -> None:
         self._directory = TemporaryDirectory(prefix="ngrpc-")
         self._path = f"{self._directory.name}/grpcio"
         self.target = f"unix:{self._path}"
 
-    def connect(self, own: socket.socket) -> str:
-        path = f"{self._directory.name}/{secrets.token_hex(8)}"  # macOS allows 103 bytes in all
-        own.bind(path)
+    def connect(self, sock: socket.socket) -> str:
+        path = f"{self._directory.name}/{secrets.token_hex(8)}"  # macOS allows paths of up to 103 bytes
+        sock.bind(path)
         try:
-            own.connect(self._path)
+            sock.connect(self._path)
         finally:
             os.unlink(path)  # the socket keeps its address
         return f"unix:{path}"
@@ -52,7 +52,7 @@ class SocketFiles:
 
 
 def local_sockets() -> AbstractSockets | SocketFiles:
-    """Return the best kind that this system has."""
+    """Return abstract sockets if the system supports them, else socket files."""
     with socket.socket(socket.AF_UNIX) as probe:
         try:
             probe.bind(f"\0{_random_name()}")

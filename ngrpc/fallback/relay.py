@@ -1,9 +1,9 @@
 """Lets grpcio share a port with HTTP/1.1, although it insists on accepting its connections itself.
 
 This process listens, does the TLS handshake, and detects the protocol. It relays each HTTP/2 connection to
-grpcio, which listens on a UNIX socket. Our end of that connection has a random address, by which a call finds
-its real client and that client's certificate. Other local processes may be able to connect to that socket, so
-calls from all other addresses are refused.
+grpcio, which listens on a UNIX socket. Our end of that connection has a random address, which maps each call
+to its real client and that client's certificate. Other local processes may be able to connect to that socket,
+so calls from all other addresses are refused.
 """
 
 from __future__ import annotations
@@ -28,22 +28,22 @@ from ngrpc.sockets.forks import close_socket_on_fork
 from ngrpc.sockets.peer import Identities, address_of, auth_context_of
 
 _FLUSH_S: Final = 1.0
-"""How long a stopping server waits for clients to take what grpcio has sent last."""
+"""The time that a stopping server waits for clients to read grpcio's final output."""
 _BEHAVIOURS: Final = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
 
 
 class RelayServer:
-    """A grpc.aio.Server whose ports serve HTTP/1.1, too."""
+    """A grpc.aio.Server whose ports also serve HTTP/1.1."""
 
     def __init__(
         self, make_server: Callable[..., Any], settings: Settings, http1: Callable[[], asyncio.Protocol]
     ) -> None:
-        """Create the inner server by `make_server`, which takes grpc.aio.server's `interceptors`."""
+        """Create the inner server with `make_server`, which takes grpc.aio.server's `interceptors`."""
         self.settings = settings
         self.undecided: set[ProtocolDetector] = set()
         self.connections: set[_Client] = set()
         self.clients: dict[str, _Client] = {}
-        """Those that are connected to grpcio, by the address from which it sees their calls."""
+        """The clients connected to grpcio, keyed by the peer address that grpcio sees."""
         self.sockets = local_sockets()
         self._http1 = http1
         self._ports = Ports(settings, self.make_protocol)
@@ -64,7 +64,7 @@ class RelayServer:
         context = getattr(server_credentials, "context", None)
         if not isinstance(context, ssl.SSLContext):
             raise TypeError("with http1=, the credentials must come from ngrpc.server_credentials")
-        # grpcio refuses HTTP/2 requests that are not gRPC. Clients of gRPC offer only HTTP/2.
+        # grpcio refuses non-gRPC HTTP/2 requests. gRPC clients offer only HTTP/2.
         context.set_alpn_protocols(["http/1.1", "h2"])
         return self._ports.bind(address, context)
 
@@ -99,15 +99,15 @@ class RelayServer:
 
 
 class _End(asyncio.Protocol):
-    """One of the two connections of a relay. It reads only as fast as the other one writes."""
+    """One side of a relay. It reads only as fast as the opposite side can write."""
 
     transport: asyncio.Transport
     other: _End
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        if own := transport.get_extra_info("socket"):
-            close_socket_on_fork(own, owner=self)
+        if sock := transport.get_extra_info("socket"):
+            close_socket_on_fork(sock, owner=self)
 
     def data_received(self, data: bytes) -> None:
         if not self.other.transport.is_closing():
@@ -129,9 +129,9 @@ class _Client(_End):
         self._server = server
         self._loop = asyncio.get_running_loop()
         self._peer = ""
-        """The address from which grpcio sees the calls."""
+        """The peer address that grpcio sees."""
         self._early: list[bytes] | None = []
-        """What has arrived before the connection to grpcio was made; None from then on."""
+        """Data buffered until the connection to grpcio is established; None afterwards."""
         self._stalled: asyncio.TimerHandle | None = None
         self.closed: asyncio.Future[None] = self._loop.create_future()
 
@@ -143,15 +143,15 @@ class _Client(_End):
         self._connecting = self._loop.create_task(self._connect())
 
     async def _connect(self) -> None:
-        own = None
+        sock = None
         try:
-            own = socket.socket(socket.AF_UNIX)
-            own.setblocking(False)
-            self._peer = self._server.sockets.connect(own)
-            await self._loop.connect_accepted_socket(lambda: _Backend(self), own)
+            sock = socket.socket(socket.AF_UNIX)
+            sock.setblocking(False)
+            self._peer = self._server.sockets.connect(sock)
+            await self._loop.connect_accepted_socket(lambda: _Backend(self), sock)
         except OSError:  # no descriptor is left, or grpcio's backlog is full
-            if own is not None:
-                own.close()
+            if sock is not None:
+                sock.close()
             self.transport.abort()
 
     def backend_connected(self, backend: _Backend) -> None:
@@ -164,7 +164,8 @@ class _Client(_End):
         self.data_received(b"".join(early))
 
     def backend_lost(self) -> None:
-        """Called while the backend's socket is still open, so that nobody else can have its address yet."""
+        """Close the client connection. The backend socket is still open, so its address cannot be reused
+        yet."""
         self._server.clients.pop(self._peer, None)
         if not self.closed.done():
             self.transport.close()
@@ -202,7 +203,7 @@ class _Backend(_End):
 
 
 class _Context(Identities):
-    """grpcio's context of a call, with the facts about the real client."""
+    """A grpcio call context that reports the real client's address and identity."""
 
     def __init__(self, context: Any, client: _Client) -> None:
         self._context = context

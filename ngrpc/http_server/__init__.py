@@ -1,4 +1,4 @@
-"""An HTTP/1.1 server for requests that fit into memory. It needs none of the compiled modules.
+"""An HTTP/1.1 server for requests that fit in memory. It needs none of the compiled modules.
 
 A transaction takes several requests, so each must be cheap. httptools parses them, and one task per
 connection answers them in order. (aiohttp's server can do more, but takes several times the CPU time, and
@@ -22,25 +22,25 @@ from ngrpc.http_server.messages import HttpError, Request, Response
 class HttpSettings:
     body_bytes_max: int
     bodies_bytes_max: int = 256 << 20
-    """The limit for the bodies of all requests in flight."""
+    """The limit on the total body size of in-flight requests."""
     connections_max: float = inf
     idle_s_max: float = 100.0
-    """This includes requests whose headers never end. Go's client keeps idle connections for 90 s. If the
-    server closed one earlier, the close could race with a request, whose outcome would be unknown."""
+    """The idle timeout, which also covers incomplete headers. Go's client keeps idle connections for 90 s. If
+    the server closed one earlier, the close could race with a request, whose outcome would be unknown."""
     body_s_max: float = 100.0
-    """How long a body may take to arrive."""
+    """The timeout for receiving a body."""
     stalled_s_max: float | None = 100.0
-    """How long a connection may be blocked, by a client that does not read or by a full pipeline."""
+    """The timeout for a connection that is blocked by a client that does not read, or by a full pipeline."""
     requires_host: bool = True
-    """Whether to insist on exactly one Host header, as HTTP/1.1 does."""
+    """Whether to require exactly one Host header, as HTTP/1.1 does."""
     cancels_on_disconnect: bool = False
-    """Whether a request is cancelled when its client leaves. Otherwise it is still carried out."""
+    """Whether a request is cancelled when its client disconnects. Otherwise it runs to completion."""
     headers: tuple[tuple[str, str], ...] = ()
-    """Added to every response."""
+    """Headers added to every response."""
 
 
 class HttpServer[AnyRequest: Request]:
-    """Call this object to get the protocol for a new connection."""
+    """An HTTP/1.1 server. Calling it returns the protocol for a new connection."""
 
     def __init__(
         self,
@@ -63,7 +63,7 @@ class HttpServer[AnyRequest: Request]:
         self.expected_errors: tuple[type[Exception], ...] = (HttpError, *expected_errors)
         self.connections: set[Connection] = set()
         self.bodies_bytes = 0
-        """The size of the bodies of all requests in flight."""
+        """The total body size of in-flight requests."""
         self.is_closing = False
 
     def __call__(self) -> asyncio.Protocol:
@@ -72,19 +72,19 @@ class HttpServer[AnyRequest: Request]:
     async def close(self, timeout_s: float) -> None:
         """Close all connections. Requests in flight get `timeout_s` to finish."""
         self.is_closing = True
-        answering = [each.answering for each in self.connections if each.answering is not None]
+        answering = [conn.answering for conn in self.connections if conn.answering is not None]
         for connection in list(self.connections):
             if connection.answering is None:
                 connection.close()
         if answering:
-            _, late = await asyncio.wait(answering, timeout=timeout_s)
-            for task in late:
+            _, unfinished = await asyncio.wait(answering, timeout=timeout_s)
+            for task in unfinished:
                 task.cancel()
-            await asyncio.gather(*late, return_exceptions=True)
+            await asyncio.gather(*unfinished, return_exceptions=True)
         for connection in list(self.connections):
             connection.close()
 
     def disconnect(self) -> None:
-        """Abort the present connections, even if they wait for responses. New ones are still served."""
+        """Abort all open connections, even with responses pending. New connections are still served."""
         for connection in list(self.connections):
             connection.abort()

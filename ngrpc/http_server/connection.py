@@ -27,10 +27,10 @@ logger = logging.getLogger(__name__)
 
 HEAD_BYTES_MAX: Final = 64 << 10
 PIPELINED_MAX: Final = 32
-"""The most pipelined requests queued per connection. Further ones stay in the kernel's socket buffer."""
+"""The limit on queued pipelined requests per connection. The rest stay in the kernel's socket buffer."""
 REFUSED_BODY_S_MAX: Final = 10.0
-"""How long to keep discarding the body of a refused request. Closing at once would reset the connection, and
-the client could lose the response."""
+"""How long to keep discarding the body of a refused request. Closing immediately would reset the connection,
+and the client could lose the response."""
 
 _CHUNK_BYTES_MAX: Final = 8
 """The overhead of a chunk with a single byte."""
@@ -48,13 +48,13 @@ class Connection(asyncio.Protocol):
         self._remote = ""
         self._is_tls = False
         self._deadline: tuple[float, Callable[[], None]] | None = None
-        """The deadline for the client's next data, and what to call when it passes."""
+        """The deadline for the client's next data, and the callback to run when it expires."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_s = inf
-        """When the timer fires: never after the deadline, but often before it. So a request need not start
-        and cancel a timer."""
+        """The timer's expiry, which is never after the deadline and often before it. This saves starting and
+        cancelling a timer for each request."""
         self._is_last = False
-        """Whether no more requests are read."""
+        """Whether the connection has stopped reading requests."""
         self._waiting: deque[tuple[Request, _Handler]] = deque()
         self._is_paused = False
         self.answering: asyncio.Task[None] | None = None
@@ -70,7 +70,7 @@ class Connection(asyncio.Protocol):
         self._request: Request | None = None
         """The request whose head has arrived."""
         self._handler: _Handler | None = None
-        """The handler of that request; None if it was refused."""
+        """The current request's handler; None if the request was refused."""
         self._body = bytearray()
         self._body_bytes = 0
         self._other_bytes = 0
@@ -85,28 +85,28 @@ class Connection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
-    def _set_deadline(self, seconds: float, then: Callable[[], None]) -> None:
-        ends_s = self._loop.time() + seconds
-        self._deadline = ends_s, then
-        if ends_s < self._timer_s:
-            self._set_timer(ends_s)
+    def _set_deadline(self, seconds: float, callback: Callable[[], None]) -> None:
+        deadline_s = self._loop.time() + seconds
+        self._deadline = deadline_s, callback
+        if deadline_s < self._timer_s:
+            self._set_timer(deadline_s)
 
-    def _set_timer(self, ends_s: float) -> None:
+    def _set_timer(self, deadline_s: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._timer_s = self._loop.call_at(ends_s, self._check_deadline), ends_s
+        self._timer, self._timer_s = self._loop.call_at(deadline_s, self._check_deadline), deadline_s
 
     def _check_deadline(self) -> None:
         reached_s, self._timer, self._timer_s = self._timer_s, None, inf
         if self._deadline is None:
             return
-        ends_s, then = self._deadline
-        if ends_s > reached_s:
-            self._set_timer(ends_s)
+        deadline_s, callback = self._deadline
+        if deadline_s > reached_s:
+            self._set_timer(deadline_s)
         else:
-            then()
+            callback()
 
-    # What the event loop calls --------------------------------------------------------------------------
+    # Event loop callbacks ------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -125,7 +125,7 @@ class Connection(asyncio.Protocol):
             self._parse(data)
         except httptools.HttpParserError as error:
             if not self._is_last:
-                self._refuse_rest(_meaning(error))
+                self._refuse_rest(_as_http_error(error))
             return
         if self._other_bytes > HEAD_BYTES_MAX + _CHUNK_BYTES_MAX * self._body_bytes:
             self._refuse_rest(_bad_request(f"the headers have more than {HEAD_BYTES_MAX} bytes"))
@@ -163,7 +163,7 @@ class Connection(asyncio.Protocol):
                 return
             except httptools.HttpParserUpgrade as offer:
                 # Some clients offer an upgrade to HTTP/2 with their first request. This server declines by
-                # answering as usual. But the parser has stopped before the body, which it takes for the new
+                # answering as usual. But the parser has stopped before the body, which it treats as the new
                 # protocol, so feed it the headers again without the offer.
                 data = data[offer.args[0] :]
                 head = [f"{self._parser.get_method().decode()} {self._url.decode()} HTTP/1.1"]
@@ -211,16 +211,16 @@ class Connection(asyncio.Protocol):
             self._queue(request, _raising(error))
 
     def _await_body(self) -> None:
-        """The body of an admitted request did not arrive with its head."""
+        """Wait for the body of an admitted request whose head arrived first."""
         settings = self._settings
         if int(self._headers.get("content-length", 0)) > settings.body_bytes_max:
             self._refuse_size()
             return
-        late = _bad_request(f"the body did not arrive within {settings.body_s_max:g} s")
-        self._set_deadline(settings.body_s_max, lambda: self._refuse_rest(late))
+        timeout_error = _bad_request(f"the body did not arrive within {settings.body_s_max:g} s")
+        self._set_deadline(settings.body_s_max, lambda: self._refuse_rest(timeout_error))
         if self._headers.get("expect", "").lower() == "100-continue" and self.answering is None:
-            # Not while an earlier response is pending, for which it could be mistaken. Clients send the body
-            # after a short wait anyway.
+            # Skipped while an earlier response is pending, as the client could confuse the two. Clients send
+            # the body after a short wait anyway.
             assert self._transport is not None
             self._transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
@@ -246,7 +246,7 @@ class Connection(asyncio.Protocol):
         self._expect_request()
 
     def _refuse(self, error: HttpError) -> None:
-        """Answer the request that is arriving, unless it was refused before."""
+        """Reject the current request with `error`, unless it was already refused."""
         if self._request is None:
             self._request = self._server.request_type("", self._url.decode("latin-1"))
         elif self._handler is None:
@@ -268,7 +268,7 @@ class Connection(asyncio.Protocol):
         self._server.bodies_bytes -= len(self._body)
         self._body.clear()
 
-    # Answers --------------------------------------------------------------------------------------------
+    # Responses ------------------------------------------------------------------------------------------
 
     def _queue(self, request: Request, handler: _Handler) -> None:
         self._deadline = None
@@ -318,14 +318,14 @@ class Connection(asyncio.Protocol):
             if not isinstance(body, bytes):
                 await body.aclose()
             return
-        is_whole = request is not self._request
-        self._is_last |= not is_whole or response.is_last or self._server.is_closing
+        is_complete = request is not self._request
+        self._is_last |= not is_complete or response.is_last or self._server.is_closing
         is_last = self._is_last and not self._waiting
         if isinstance(body, bytes):
             head = self._head(request, response, is_last=is_last)
             transport.write(head if request.method == "HEAD" else head + body)
         else:
-            # HTTP/1.0 has no chunks. There, the end of the connection ends the answer.
+            # HTTP/1.0 has no chunks. Closing the connection marks the end of the response.
             is_last |= request.version == "1.0"
             async with aclosing(body):
                 transport.write(self._head(request, response, is_last=is_last))
@@ -333,13 +333,13 @@ class Connection(asyncio.Protocol):
         if not self._has_room.is_set():
             await self._wait_for_room()
         if is_last and self._transport is not None:
-            self._end(transport, is_body_unread=not is_whole)
+            self._end(transport, is_body_unread=not is_complete)
 
     async def _stream(
         self, transport: asyncio.Transport, request: Request, pieces: AsyncGenerator[bytes]
     ) -> None:
         is_chunked = request.version != "1.0"
-        if not is_chunked:  # an orderly close would pass for the end of the response, also after a crash
+        if not is_chunked:  # an orderly close would look like a complete response, even after a crash
             _reset_on_close(transport, is_enabled=True)
         try:
             async for piece in pieces:
@@ -350,7 +350,7 @@ class Connection(asyncio.Protocol):
                 if not self._has_room.is_set():
                     await self._wait_for_room()
         except self._server.expected_errors as error:
-            # The status was sent already. Only a broken connection can show that something is missing.
+            # The status was already sent, so only an aborted connection can signal truncation.
             logger.warning("the response to %s was cut short: %s", request.path, error)
             self.abort()
             return
@@ -369,7 +369,7 @@ class Connection(asyncio.Protocol):
             self.abort()
 
     def _end(self, transport: asyncio.Transport, *, is_body_unread: bool) -> None:
-        """End the connection after its last response."""
+        """Close the connection after its last response."""
         if not is_body_unread:
             transport.close()
             return
@@ -403,8 +403,8 @@ def _first_lines(status: int, media_type: str, headers: tuple[tuple[str, str], .
 
 def _reset_on_close(transport: asyncio.Transport, *, is_enabled: bool) -> None:
     """Choose whether closing the socket resets the connection, which the client sees as an error."""
-    if own := transport.get_extra_info("socket"):
-        own.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_enabled, 0))
+    if sock := transport.get_extra_info("socket"):
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_enabled, 0))
 
 
 def _raising(error: Exception) -> _Handler:
@@ -422,7 +422,7 @@ def _too_many(reason: str) -> HttpError:
     return HttpError(HTTPStatus.TOO_MANY_REQUESTS, reason)
 
 
-def _meaning(error: Exception) -> HttpError:
-    """Return what is wrong with a request that cannot be parsed."""
+def _as_http_error(error: Exception) -> HttpError:
+    """Convert a parser error to an HttpError."""
     cause = error.__context__
     return cause if isinstance(cause, HttpError) else _bad_request(f"this is not HTTP/1.1: {error}")

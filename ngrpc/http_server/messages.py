@@ -23,10 +23,10 @@ class Request:
     remote: str = ""
     """The address of the client."""
     version: str = "1.1"
-    """The version of HTTP."""
+    """The HTTP version."""
     is_tls: bool = False
     repeated_headers: Sequence[tuple[str, str]] = ()
-    """The further values of headers that occur more than once."""
+    """Additional values of repeated headers."""
     body: bytes = b""
 
     def parameters(self) -> Mapping[str, Sequence[str]]:
@@ -37,13 +37,13 @@ class Request:
 @dataclass(frozen=True, slots=True)
 class Response:
     body: bytes | AsyncGenerator[bytes]
-    """A generator streams the response, one chunk for each piece, and proxies are told not to buffer it. If
-    it fails, the connection is aborted."""
+    """The body. A generator is streamed, one chunk per item, with proxy buffering disabled. If it fails, the
+    connection is aborted."""
     status: int = 200
     media_type: str = JSON
     headers: Mapping[str, str] = field(default_factory=dict)
     is_last: bool = False
-    """Whether to close the connection, once the requests that have arrived on it are answered."""
+    """Whether to close the connection after responding to the requests already received."""
 
 
 def text_response(status: int, text: str, media_type: str = TEXT, **headers: str) -> Response:
@@ -51,7 +51,7 @@ def text_response(status: int, text: str, media_type: str = TEXT, **headers: str
 
 
 class HttpError(Exception):
-    """An error of the server itself: 400, 413 or 429 if no handler was called, and 500 if one has failed."""
+    """A server-generated error: 400, 413 or 429 if no handler was called, and 500 if a handler failed."""
 
     def __init__(self, status: HTTPStatus, reason: str) -> None:
         super().__init__(reason)

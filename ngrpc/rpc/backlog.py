@@ -1,12 +1,12 @@
 """Admission control for a connection on which responses queue up.
 
-If responses are produced faster than a connection carries them, their queue grows until each arrives after
+If responses are produced faster than a connection carries them, their queue grows until every response misses
 its deadline. The server then does all the work, and no call succeeds. Refusing calls prevents that, and a
 refusal does not wait in the queue, since it consists of headers only.
 
-Nothing is refused until the queue has lasted for half of a call's timeout, and would take longer than all of
-it. That is overload, and some calls must fail. From then on the queue is kept much shorter: that completes as
-many calls, and the streams on the connection are delayed less.
+Nothing is refused until the queue has persisted for half of a call's timeout and the estimated wait exceeds
+the full timeout. At that point the connection is overloaded, and some calls must fail. The queue is then kept
+much shorter, which completes just as many calls and delays the connection's streams less.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ if TYPE_CHECKING:
     from ngrpc._http2 import Connection
 
 BACKLOG_RESPONSES_MIN: Final = 32
-"""Fewer queued responses than this are no backlog."""
+"""The minimum number of queued responses that counts as a backlog."""
 
 SAMPLE_INTERVAL_S: Final = 0.25
 SAMPLES_MAX: Final = 8
-"""The rate is an average over about two seconds, since a peer opens its flow-control window in steps."""
+"""The rate is averaged over about two seconds, since a peer opens its flow-control window in steps."""
 
 OVERLOAD_MARGIN: Final = 4
 """Under overload, a call needs a timeout of this many times its estimated wait."""
 RECOVERY_S: Final = 5.0
-"""While the queue is short, the margin falls to zero within this time. If it fell at once, the next flood of
-calls would be admitted before the first of their responses is queued."""
+"""While the queue is short, the margin falls to zero within this time. If it dropped immediately, the next
+flood of calls would be admitted before the first of their responses is queued."""
 QUIET_S: Final = 2.0
-"""An overload also ends if the queue is short, and nothing was refused for this long."""
+"""An overload also ends if the queue is short and nothing was refused for this long."""
 
 
 class Backlog:
@@ -42,7 +42,7 @@ class Backlog:
         self._began_s = self._congested_s = now_s
         self._refused_s = -math.inf
         self._missed_timeout_s = 0.0
-        """The longest timeout that the queue has exceeded. Calls with much longer ones need no margin."""
+        """The longest timeout that the queue has exceeded. Calls with much longer timeouts need no margin."""
         self._samples = deque([(now_s, connection.started_count)], maxlen=SAMPLES_MAX)
 
     def update(self, now_s: float) -> bool:
@@ -55,13 +55,13 @@ class Backlog:
         return now_s - self._refused_s < QUIET_S and now_s - self._congested_s < RECOVERY_S
 
     def refuses(self, timeout_s: float, now_s: float) -> bool:
-        """Decide on a new call."""
-        connection, (then_s, started_then) = self._connection, self._samples[0]
-        started, ahead = connection.started_count - started_then, connection.unstarted_count
+        """Return whether to refuse a new call with this timeout."""
+        connection, (sampled_s, started_before) = self._connection, self._samples[0]
+        started, ahead = connection.started_count - started_before, connection.unstarted_count
         if now_s - self._began_s < timeout_s / 2 or ahead < BACKLOG_RESPONSES_MIN:
             return False
-        wait_s = ahead * (now_s - then_s) / max(started, 1)
-        if started and wait_s > timeout_s:  # a client that has paused shows nothing of the connection's rate
+        wait_s = ahead * (now_s - sampled_s) / max(started, 1)
+        if started and wait_s > timeout_s:  # a paused client reveals nothing about the connection's rate
             self._missed_timeout_s = max(self._missed_timeout_s, timeout_s)
         margin = OVERLOAD_MARGIN * (1 - (now_s - self._congested_s) / RECOVERY_S)
         if timeout_s > 1.5 * self._missed_timeout_s or margin * wait_s <= timeout_s:

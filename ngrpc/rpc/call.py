@@ -1,5 +1,4 @@
-"""The common part of client and server calls: messages in and out, with one reader and one writer at a
-time."""
+"""The base class of client and server calls: message I/O with one reader and one writer at a time."""
 
 from __future__ import annotations
 
@@ -14,7 +13,7 @@ from ngrpc.rpc.link import Link
 from ngrpc.status import UsageError
 
 UNSENT_BYTES_MAX: Final = 64 * 1024
-"""Unsent bytes of one call. Above this, a writer waits until the other side has taken most of them."""
+"""The send buffer limit per call. Above it, a writer waits until the buffer has mostly drained."""
 
 
 class _Eof:
@@ -31,7 +30,7 @@ EOF: Final = _Eof()
 
 
 class Call:
-    """A stream of messages in both directions. Subclasses know what its end means."""
+    """A bidirectional message stream. Subclasses interpret the end of the stream."""
 
     _link: Link | None = None
     _stream: _http2.Stream | None = None
@@ -45,7 +44,7 @@ class Call:
         """Return the next message, or EOF."""
 
     def wake(self) -> None:
-        """The stream has changed: wake the reader and the writer."""
+        """Wake the reader and the writer after the stream changes."""
         reader, writer = self._reader, self._writer
         if reader is not None and not reader.done():
             reader.set_result(None)
@@ -53,10 +52,10 @@ class Call:
             writer.set_result(None)
 
     async def _next_message(self, take: Callable[[bytes], None] | None = None) -> bytes | None:
-        """Return the next message, or None after the last one. Raises CompressionError. While this waits,
-        `take` gets the uncompressed messages instead."""
+        """Return the next message, or None after the last one. Raises CompressionError. While waiting, pass
+        uncompressed messages to `take` instead."""
         while True:
-            stream = self._stream  # each time, since a client's call that is retried gets another one
+            stream = self._stream  # reread, since a retried client call gets a new stream
             assert stream is not None
             message = stream.take()
             if message is not None:
@@ -66,7 +65,7 @@ class Call:
             await self._wait_for_change(take)
 
     async def _wait_for_change(self, take: Callable[[bytes], None] | None = None) -> None:
-        """Wait until the stream changes, except by a message that `take` gets. Raises what `take` raises."""
+        """Wait until the stream changes, other than by a message passed to `take`, whose errors propagate."""
         if self._reader is not None:
             raise UsageError("another read is in progress")
         stream, link = self._stream, self._link
@@ -88,7 +87,7 @@ class Call:
         return decompress(message, self._stream.encoding, self._stream.connection.message_bytes_max)
 
     async def _send(self, message: bytes) -> None:
-        """Queue a message. Wait while too much is unsent."""
+        """Queue a message, and wait while the send buffer is full."""
         stream, link = self._stream, self._link
         assert stream is not None and link is not None
         if self._writer is not None:
@@ -111,8 +110,8 @@ class Call:
             self._writer = None
 
     async def _wait_until_sent(self) -> None:
-        """Wait until most of a large answer was sent; until then the call is not over. Cancel the call if the
-        other side accepts nothing for too long."""
+        """Keep the call open until most of a large response is sent. Cancel it if the peer stops reading for
+        too long."""
         stream, link = self._stream, self._link
         assert stream is not None and link is not None
         while (unsent_bytes := stream.unsent_bytes) > UNSENT_BYTES_MAX:
@@ -125,15 +124,15 @@ class Call:
 
 
 async def take_each(call: Call, take: Callable[[bytes], None]) -> None:
-    """Give `take` each message of `call`, undecoded, in the event loop iteration in which it arrives, or
-    in the next if it was compressed. Return after the last one. Raises what `take` raises."""
+    """Pass each raw message of `call` to `take` in the event loop iteration in which it arrives, or in the
+    next if it is compressed. Return after the last message. Exceptions from `take` propagate."""
     while (message := await call._next_message(take)) is not None:
         take(message)
 
 
 def write_through(call: Call) -> None:
-    """Let `call` write to its socket as soon as its send buffer is full, and not in the next iteration of the
-    event loop. Its writer then waits only for the other side, and must yield to the loop by itself."""
+    """Make `call` write to its socket as soon as its send buffer is full, not in the next event loop
+    iteration. The writer then waits only for the peer, and must yield to the loop explicitly."""
     call._writes_through = True
 
 

@@ -3,7 +3,7 @@
 A channel dials when a call needs a connection. If the connection ends, or the server accepts no more calls on
 it, the channel dials again for the next call. There is no backoff between attempts, because callers know best
 when to retry. If the connection ends before a call is answered, the call fails with UNAVAILABLE. Only a call
-that the server refused before it began is retried, as in gRPC's transparent retry.
+that the server refused before processing it is retried, as in gRPC's transparent retry.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from ngrpc.status import Metadata, UsageError
 USER_AGENT: Final = "ngrpc"
 
 _DEFAULTS: Final = (("grpc.keepalive_time_ms", math.inf), ("ngrpc.max_connection_bytes", NO_LIMIT))
-"""Differences from a server: a client sends pings only if configured to, and needs no memory limit for
+"""Overrides of the server defaults: a client sends pings only if configured to, and needs no memory limit for
 responses that it requested."""
 
 
@@ -44,17 +44,17 @@ def secure_channel(
     options: Iterable[tuple[str, Any]] | None = None,
     compression: int | None = None,
 ) -> Channel:
-    """Like `insecure_channel`, with TLS. Sets the protocols (ALPN) of `credentials`."""
+    """Like `insecure_channel`, with TLS. Sets the ALPN protocols of `credentials`."""
     credentials.set_alpn_protocols(["h2"])
     return Channel(target, options, compression, credentials)
 
 
 _DIALS_MAX: Final = 3
-"""The most connection attempts in a row, if the server closes each before the HTTP/2 handshake."""
+"""The limit on consecutive connection attempts that the server closes before the HTTP/2 handshake."""
 
 
 class Method:
-    """Calls one method of a channel's server."""
+    """A callable for one remote method."""
 
     def __init__(self, channel: Channel, path: str, serializer: Any, deserializer: Any, kind: Any) -> None:
         self._channel = channel
@@ -98,7 +98,7 @@ class OneRequestMethod(Method):
         wait_for_ready: bool | None = None,
         compression: int | None = None,
     ) -> Any:
-        """Begin a call. `wait_for_ready` has no effect."""
+        """Start a call. `wait_for_ready` has no effect."""
         message = request if self._serializer is None else self._serializer(request)
         if not isinstance(message, bytes):
             raise TypeError(f"a request must be bytes, not {type(message).__name__}")
@@ -117,7 +117,7 @@ class ManyRequestsMethod(Method):
         wait_for_ready: bool | None = None,
         compression: int | None = None,
     ) -> Any:
-        """Begin a call."""
+        """Start a call."""
         call = self._begin(None, timeout, metadata, compression)
         if request_iterator is not None:
             call.feed(request_iterator)
@@ -135,7 +135,7 @@ class Channel:
         context: ssl.SSLContext | None = None,
     ) -> None:
         self._links: set[ClientLink] = set()
-        """The current connection, and earlier ones with calls in flight."""
+        """The current connection, and earlier connections with calls in flight."""
         self.settings = Settings.of([*_DEFAULTS, *(options or ())])
         self.target = target
         self.compression = Compression(compression or 0)
@@ -149,7 +149,7 @@ class Channel:
         self._link: ClientLink | None = None
         self._dialling: asyncio.Task[ClientLink] | None = None
         self.early_calls: dict[Callable[[Link], None], None] = {}
-        """Each is called once, with the next connection that begins its HTTP/2 handshake."""
+        """One-shot callbacks for the next connection that starts its HTTP/2 handshake."""
         agent = f"{self.settings.user_agent} {USER_AGENT}".strip().encode()
         host = "localhost" if isinstance(self._endpoint, str) else str(self._endpoint)
         self._first_headers = [
@@ -220,16 +220,16 @@ class Channel:
 
     @property
     def is_ready(self) -> bool:
-        """Whether there is a connection now."""
+        """Whether the channel is connected."""
         return self.live_link is not None
 
     @property
     def received_bytes(self) -> int:
-        """How much the latest connection has received."""
+        """The number of bytes received on the latest connection."""
         return 0 if self._link is None else self._link.received_bytes
 
     async def channel_ready(self) -> None:
-        """Wait until there is a connection. Raises OSError if the attempt fails."""
+        """Wait until the channel is connected. Raises OSError if the attempt fails."""
         await self.link()
 
     async def close(self, grace: float | None = None) -> None:
@@ -243,7 +243,7 @@ class Channel:
                 for link in self._links:
                     link.http2.leave()
                 await asyncio.wait([link.closed for link in self._links], timeout=grace)
-        finally:  # also if this call is cancelled
+        finally:  # even if this call is cancelled
             links = list(self._links)
             for link in links:
                 link.end("the channel was closed")
@@ -275,7 +275,7 @@ class Channel:
 
     async def _dial(self) -> ClientLink:
         """Connect to the first address that completes the HTTP/2 handshake. The TCP handshake is not enough:
-        the kernel completes that for a process that hangs."""
+        the kernel completes it even for a hung process."""
         delay_s = NEXT_ADDRESS_DELAY_S if self._races else self.settings.handshake_timeout_s
         self._races = True
         async with asyncio.timeout(self.settings.handshake_timeout_s):
@@ -299,8 +299,8 @@ class Channel:
         return addresses[first:] + addresses[:first]
 
     async def _connect(self, address: HostPort | str) -> ClientLink:
-        """A server that is about to stop closes new connections before any call begins. Retry then, because
-        its successor may already be listening."""
+        """Connect to one address. Retry if a stopping server closes the connection before any call starts,
+        because its successor may already be listening."""
         for _ in range(_DIALS_MAX - 1):
             try:
                 return await self._connect_once(address)
@@ -349,7 +349,7 @@ class ClientLink(Link):
     def __init__(self, settings: Settings) -> None:
         super().__init__(settings, is_client=True)
         self.ready: asyncio.Future[None] = self.loop.create_future()
-        """Set when the server has answered in HTTP/2, or the connection has ended."""
+        """Resolved when the server replies in HTTP/2, or the connection closes."""
         self.closed: asyncio.Future[None] = self.loop.create_future()
 
     def data_received(self, data: bytes) -> None:

@@ -63,16 +63,16 @@ class Outcome(NamedTuple):
 
 _CANCELLED: Final = Outcome(StatusCode.CANCELLED, "Locally cancelled by application!", is_given_up=True)
 RETRIES_MAX: Final = 3
-"""The most transparent retries of a call that was refused before it began: several servers may shut down one
-after the other."""
+"""The limit on transparent retries of a call that was refused before processing. Several servers may shut
+down in succession."""
 
 _EXPIRED: Final = Outcome(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
 _CLOSED: Final = Outcome(StatusCode.CANCELLED, "the channel was closed", is_given_up=True)
 
 
 class ClientCall(Call):
-    """A call, which begins when this object is made. Messages can be written and read until it ends. When the
-    last reference to it disappears, the call is cancelled."""
+    """A call that starts on construction. Messages can be written and read until it completes. Dropping the
+    last reference cancels it."""
 
     def __init__(
         self,
@@ -84,7 +84,7 @@ class ClientCall(Call):
         deserializer: Any,
         request: bytes | None,
     ) -> None:
-        """Begin the call. `request` is its only message, or None if messages will be written."""
+        """Start the call. `request` is its only message, or None if messages will be written."""
         loop = asyncio.get_running_loop()
         self._channel = channel
         self._headers = headers
@@ -94,10 +94,11 @@ class ClientCall(Call):
         self._request = request
         self._retries_left = RETRIES_MAX
         self._early_link: Link | None = None
-        """Where the call was sent while the channel is still dialling (ngrpc.early_method)."""
+        """The connection on which the call was sent while the channel is still dialling
+        (ngrpc.early_method)."""
         self._outcome: asyncio.Future[Outcome] = loop.create_future()
         self._begun: asyncio.Future[None] | None = None
-        """Set when the response's headers have arrived. None if no task waits for them."""
+        """Resolved when the response headers arrive. None if no task waits for them."""
         self._feeding: asyncio.Task[None] | None = None
         self._deadline_s: float | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -131,17 +132,17 @@ class ClientCall(Call):
                     await self.write(request)
             await self.done_writing()
         except RpcError:
-            self.cancel()  # does nothing if the call is over, which is the usual reason
+            self.cancel()  # a no-op if the call has finished, which is the usual cause
         except Exception as error:
             logger.exception("the requests of a call cannot be made: %s", type(error).__name__)
             self._give_up(
                 Outcome(StatusCode.CANCELLED, f"the requests cannot be made: {type(error).__name__}")
             )
 
-    # What callers use ----------------------------------------------------------------------------------
+    # Public API ----------------------------------------------------------------------------------------
 
     async def read(self) -> Any:
-        """Return the next message, or EOF if the call has ended with OK. Raises AioRpcError."""
+        """Return the next message, or EOF if the call completed with OK. Raises AioRpcError."""
         await self.wait_for_connection()
         message = None
         if self._stream is not None:
@@ -184,18 +185,18 @@ class ClientCall(Call):
         link.send_now(stream, compress(message, self._encoding) if self._encoding else message)
 
     async def done_writing(self) -> None:
-        """Tell the server that no more messages will come."""
+        """Signal the end of the request stream."""
         await self.wait_for_connection()
         if self._stream is not None and self._link is not None:
             self._stream.finish()
 
     async def wait_for_connection(self) -> None:
-        """Wait until the call was sent, or has failed."""
+        """Wait until the call is sent or fails."""
         if self._opening is not None and not self._opening.done():
             await asyncio.wait([self._opening])
 
     def cancel(self) -> bool:
-        """Cancel the call. Return False if it was over."""
+        """Cancel the call. Return False if it had already finished."""
         if self._outcome.done():
             return False
         self._give_up(_CANCELLED)
@@ -236,7 +237,7 @@ class ClientCall(Call):
     def __aiter__(self) -> Messages:
         return Messages(self)
 
-    # The connection, and the end -----------------------------------------------------------------------
+    # Connection and completion -------------------------------------------------------------------------
 
     async def _dial(self) -> None:
         if (b":path", self._channel.settings.early_method.encode()) in self._headers:
@@ -267,7 +268,7 @@ class ClientCall(Call):
         try:
             stream = link.http2.open(self._headers)
         except _http2.ConnectionFault as fault:
-            if not self._retry():  # the server has just begun to shut down
+            if not self._retry():  # the server has just started to shut down
                 self._finish(Outcome(StatusCode.UNAVAILABLE, str(fault)))
             return
         self._link, self._stream = link, stream
@@ -291,7 +292,7 @@ class ClientCall(Call):
 
     def wake(self) -> None:
         if self._early_link is not None:
-            return  # the dial decides whether this connection counts
+            return  # the dial decides whether this connection is used
         stream = self._stream
         assert stream is not None
         if stream.fault is not None:
@@ -301,20 +302,20 @@ class ClientCall(Call):
                 return
             self._finish(self._outcome_of(stream))
             if not stream.is_answered:
-                # The server has answered, and needs no more requests.
+                # The server has responded and needs no more requests.
                 stream.reset(_http2.NO_ERROR)
         if self._begun is not None and not self._begun.done():
             self._begun.set_result(None)
         super().wake()
 
     def _outcome_of(self, stream: _http2.Stream) -> Outcome:
-        """Return how the call ended, according to its ended stream."""
+        """Derive the call's outcome from its finished stream."""
         headers = stream.headers if stream.trailers is None else stream.trailers
-        found = dict(headers)
-        status = found.get(b"grpc-status")
+        by_name = dict(headers)
+        status = by_name.get(b"grpc-status")
         if status is not None:
             return Outcome(
-                code_of(status), message_of(found.get(b"grpc-message", b"")), from_headers(headers)
+                code_of(status), message_of(by_name.get(b"grpc-message", b"")), from_headers(headers)
             )
         assert self._link is not None
         if stream.error_code == _http2.CANCEL and self.time_remaining() == 0:
@@ -395,19 +396,19 @@ class UnaryCall(ClientCall):
         self._raise_unless_ok(outcome)
         message = None if self._stream is None else self._stream.take()
         if message is None:
-            raise self._broken(StatusCode.INTERNAL, "the server answered with no message", outcome)
+            raise self._response_error(StatusCode.INTERNAL, "the server answered with no message", outcome)
         try:
             return convert(self._deserializer, self._decompressed(message))
         except CompressionError as error:
-            raise self._broken(error.code, str(error), outcome) from None
+            raise self._response_error(error.code, str(error), outcome) from None
 
-    def _broken(self, code: StatusCode, text: str, outcome: Outcome) -> AioRpcError:
+    def _response_error(self, code: StatusCode, text: str, outcome: Outcome) -> AioRpcError:
         return AioRpcError(code, self._initial(), outcome.trailing, text)
 
 
 def _reason_of(error: Exception) -> str:
     """Return why connecting failed, as the operating system's message if there is one."""
-    if isinstance(error, socket.gaierror):  # has error numbers of its own
+    if isinstance(error, socket.gaierror):  # uses its own error numbers
         return str(error.strerror)
     if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError):
         return os.strerror(error.errno)

@@ -9,11 +9,11 @@ from ngrpc._http2 import Compressed
 from ngrpc.status import StatusCode
 
 ACCEPTED = b"identity,deflate,gzip"
-"""The value of the header grpc-accept-encoding."""
+"""The value of the grpc-accept-encoding header."""
 
 
 class Compression(enum.IntEnum):
-    """How messages are compressed, with the names and values of grpcio."""
+    """Compression algorithms, with the same names and values as in grpcio."""
 
     NoCompression = 0
     Deflate = 1
@@ -21,13 +21,13 @@ class Compression(enum.IntEnum):
 
 
 ENCODINGS = {Compression.Deflate: b"deflate", Compression.Gzip: b"gzip"}
-"""The value of the header grpc-encoding for each algorithm."""
+"""The grpc-encoding header value for each algorithm."""
 
 _WINDOW_BITS = {b"gzip": zlib.MAX_WBITS | 16, b"deflate": zlib.MAX_WBITS}
 
 
 class CompressionError(ValueError):
-    """A message cannot be decompressed. The code and the text are for the caller."""
+    """A message cannot be decompressed. The code and text become the call's status."""
 
     def __init__(self, code: StatusCode, text: str) -> None:
         super().__init__(text)
@@ -42,7 +42,7 @@ def compress(message: bytes, encoding: bytes) -> bytes:
 
 
 def decompress(data: bytes, encoding: bytes | None, bytes_max: int) -> bytes:
-    """Decompress a message. Raises CompressionError, also if it has more than `bytes_max` bytes."""
+    """Decompress a message. Raises CompressionError if it is invalid or exceeds `bytes_max`."""
     bits = _WINDOW_BITS.get(encoding or b"")
     if bits is None:
         text = "a compressed message came with a grpc-encoding that is not supported"

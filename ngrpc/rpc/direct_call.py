@@ -1,8 +1,7 @@
-"""Calls that are answered without a task: for a small call, that is half of the work.
+"""Calls that are answered without a task, which halves the cost of a small call.
 
-If a handler has a `direct` function, it gets the request of each call that has arrived completely and has
-no metadata, except for what the server's `ignored_metadata` name. It returns False to let the handler's
-ordinary function answer.
+A handler's `direct` function receives every fully received request that has no metadata other than the
+server's `ignored_metadata`. It returns False to defer to the regular handler.
 """
 
 from __future__ import annotations
@@ -27,17 +26,17 @@ logger = logging.getLogger(__name__)
 USUAL_HEADERS: Final = frozenset(
     {b"user-agent", b"grpc-accept-encoding", b"accept-encoding", b"content-length"}
 )
-"""The headers that are not metadata of the application."""
+"""Standard headers that are not application metadata."""
 
 
 @lru_cache(maxsize=64)
 def _ok_trailers(metadata: Metadata) -> list[tuple[bytes, bytes]]:
-    """Most responses have the same trailers, and validating them takes as long as the rest of a call."""
+    """Return cached trailers. Most responses share them, and validation would double the cost of a call."""
     return status_headers(StatusCode.OK, "", metadata)
 
 
 class DirectCall(ServerCall):
-    """A call that waits for `answer` or `fail`. After it is over, both do nothing."""
+    """A call that waits for `answer` or `fail`. Both are no-ops once the call has finished."""
 
     _sending: asyncio.Task[None] | None = None
 
@@ -53,16 +52,16 @@ class DirectCall(ServerCall):
         enforces it."""
         self.is_over = False
         self.when_over: Callable[[StatusCode], None] | None = None
-        """Called when the call is answered, or its client has gone: then with CANCELLED."""
+        """Called when the call is answered, or with CANCELLED when its client is gone."""
         link.server.call_count += 1
         stream.call = self
 
     async def read(self) -> Any:
-        """The request was the only message."""
+        """Return EOF, since the request was the only message."""
         return EOF
 
     def metadata(self, key: str) -> str | None:
-        """Return the value of a key that the server's `ignored_metadata` name."""
+        """Return the value of a key in the server's `ignored_metadata`."""
         wanted = key.encode()
         for name, value in self._stream.headers:
             if name == wanted:
@@ -70,11 +69,11 @@ class DirectCall(ServerCall):
         return None
 
     def auth_context(self) -> dict[str, list[bytes]]:
-        """Return the names in the client's certificate, under the keys of grpcio, or {} without one."""
+        """Return the names in the client's certificate, under grpcio's keys, or {} if there is none."""
         return self._link.auth_context()
 
     def answer(self, response: bytes, trailing_metadata: Metadata = ()) -> None:
-        """Send the response, with the status OK."""
+        """Send the response, with status OK."""
         if self.is_over or self._sending is not None:
             return
         trailers = _ok_trailers(tuple(trailing_metadata)) if trailing_metadata else None
@@ -115,12 +114,12 @@ class DirectCall(ServerCall):
             self.when_over(code)
 
     def withdraw(self) -> None:
-        """Give the call back, so that the ordinary handler can answer it."""
+        """Release the call, so that the regular handler can answer it."""
         self.when_over = None
         self._end(StatusCode.OK)
 
     def fall_back(self, waited_s: float) -> None:
-        """Start the ordinary handler for a call that was taken `waited_s` ago, and is not over."""
+        """Start the regular handler for an unfinished call that was accepted `waited_s` ago."""
         self.withdraw()
         timeout_s = None if self.timeout_s is None else self.timeout_s - waited_s
         ServerContext(self._link, self._stream, self._handler, timeout_s, self._request)
@@ -133,13 +132,13 @@ def answer_directly(
     stream: _http2.Stream,
     timeout_s: float | None,
 ) -> bool:
-    """Return whether the handler's `direct` has taken the call."""
+    """Offer the call to the handler's `direct` function, and return whether it accepted."""
     call = DirectCall(link, stream, handler, timeout_s, request)
     try:
         if handler.direct(request, call):
             return True
     except Exception as error:
-        # It may have begun the work, so the ordinary handler must not run as well.
+        # `direct` may have started the work, so the regular handler must not run as well.
         logger.exception("a handler failed: %s", type(error).__name__)
         call.fail(StatusCode.UNKNOWN, f"Unexpected {type(error)}")
         return True

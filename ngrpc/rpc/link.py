@@ -1,10 +1,10 @@
-"""An HTTP/2 connection on a socket: the common part of servers and clients.
+"""An HTTP/2 connection on a socket: the base class for servers and clients.
 
-What is sent on a connection during one event loop iteration is coalesced into one write at its end, except
-by `send_now`, and by `answer` for a call that is alone. If the other side reads nothing, the socket's buffer
-fills. From then on data waits in the streams, and their writers wait, too.
+Output from one event loop iteration is coalesced into a single write at the end of the iteration. The
+exceptions are `send_now`, and `answer` for a connection's only call. If the peer stops reading, the socket
+buffer fills, data queues up in the streams, and their writers block.
 
-Reading and writing are compiled (_link.pxi). This file has the beginning, the end and the timeouts.
+Reading and writing are compiled (_link.pxi). This module handles setup, teardown and timeouts.
 """
 
 from __future__ import annotations
@@ -22,8 +22,7 @@ from ngrpc.sockets.forks import close_socket_on_fork
 logger = logging.getLogger(__name__)
 
 WRITE_BYTES: Final = 256 * 1024
-"""The most bytes in one write to the socket. Its buffer has about this size, so that calls share it
-fairly."""
+"""The size limit for one socket write. The write buffer is about this size, so that calls share it fairly."""
 
 CONNECTION_WINDOW_BYTES: Final = 16 * 1024 * 1024
 
@@ -32,7 +31,7 @@ class Link(_http2.LinkBase, asyncio.Protocol):
     """One connection. Wakes the call of each stream that has changed."""
 
     def __init__(self, settings: Settings, *, is_client: bool, memory: _http2.Memory | None = None) -> None:
-        """Create a connection. Those of one server share `memory`."""
+        """Create a connection. A server's connections share `memory`."""
         self._settings = settings
         self.stalled_write_s = settings.stalled_write_s
         http2 = _http2.Connection(
@@ -47,33 +46,33 @@ class Link(_http2.LinkBase, asyncio.Protocol):
         )
         super().__init__(http2, asyncio.get_running_loop(), WRITE_BYTES, settings.flush_bytes_max)
         self.cause = ""
-        """Why the connection ended, if this side knows it."""
-        self._made_s = self._busy_s = self._taken_s = self.loop.time()
-        self._taken_bytes = 0
-        """How much the socket had sent when that last increased."""
+        """The reason why the connection closed, if known."""
+        self._created_s = self._busy_s = self._drained_s = self.loop.time()
+        self._drained_bytes = 0
+        """The number of bytes that the socket had sent as of `_drained_s`."""
         self._next_check: asyncio.TimerHandle | None = None
         self._is_server = not is_client
-        self._sent_s, self._sent_bytes = self._made_s, 0
-        """When a check last found that more had been sent, and how much that was."""
+        self._sent_s, self._sent_bytes = self._created_s, 0
+        """The time when a check last saw new output, and the total bytes sent by then."""
 
     def begin_call(self, stream: _http2.Stream) -> None:
-        """Called on a server when an open stream has changed that has no call yet. For subclasses."""
+        """Handle a change to an open server stream that has no call yet. Subclasses override this."""
 
     def call_failed(self, stream: _http2.Stream, error: Exception) -> None:
-        """Called if `begin_call` or a call's `wake` has raised an exception."""
+        """Handle an exception from `begin_call` or from a call's `wake`."""
         logger.error("a call failed: %s", type(error).__name__, exc_info=error)
         stream.reset(_http2.INTERNAL_ERROR)
 
     def ended(self) -> None:
-        """Called after the connection has ended and every call was woken. For subclasses."""
+        """Clean up after the connection closes and every call is woken. Subclasses override this."""
 
-    # What the event loop calls -------------------------------------------------------------------------
+    # Event loop callbacks -----------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
         self.transport.set_write_buffer_limits(high=WRITE_BYTES)
-        if own := transport.get_extra_info("socket"):
-            close_socket_on_fork(own, owner=self)
+        if sock := transport.get_extra_info("socket"):
+            close_socket_on_fork(sock, owner=self)
         self._check()
         self.flush()
 
@@ -93,11 +92,11 @@ class Link(_http2.LinkBase, asyncio.Protocol):
     # For servers and clients ---------------------------------------------------------------------------
 
     def silent_s(self) -> float:
-        """Return for how long nothing was received."""
+        """Return the time since data was last received."""
         return self.loop.time() - self.last_received_s
 
     def end(self, cause: str) -> None:
-        """End the connection at once, and every call on it."""
+        """Close the connection immediately, ending all of its calls."""
         self.cause = self.cause or cause
         self.http2.terminate(_http2.NO_ERROR)
         transport = self.transport
@@ -108,15 +107,14 @@ class Link(_http2.LinkBase, asyncio.Protocol):
                 self.write_output()
         self.is_ending = True
         if transport.get_write_buffer_size() or transport.get_extra_info("ssl_object") is not None:
-            transport.abort()  # closing TLS would wait for the other side
+            transport.abort()  # closing TLS would wait for the peer
         else:
             transport.close()
 
-    # Keepalive and timeouts
-    # -------------------------------------------------------------------------------------
+    # Keepalive and timeouts ----------------------------------------------------------------------------
 
     def _check(self) -> None:
-        """Check regularly whether the connection is alive, has begun with HTTP/2, and accepts data."""
+        """Check periodically that the connection is alive, has completed the handshake, and accepts data."""
         now_s = self.loop.time()
         cause = self._fault(now_s)
         if cause is not None:
@@ -131,12 +129,12 @@ class Link(_http2.LinkBase, asyncio.Protocol):
         self._next_check = self.loop.call_later(max(interval_s / 4, 0.01), self._check)
 
     def _fault(self, now_s: float) -> str | None:
-        """Return why the connection must end, or None. Send a ping if one is due."""
+        """Return the reason to close the connection, or None. Send a ping if one is due."""
         settings, http2 = self._settings, self.http2
         if self._is_stalled(now_s):
             return "the other side accepted no data for too long"
         if not http2.is_ready:
-            return "handshake timeout" if now_s - self._made_s > settings.handshake_timeout_s else None
+            return "handshake timeout" if now_s - self._created_s > settings.handshake_timeout_s else None
         if http2.streams:
             self._busy_s = now_s
         elif settings.idle_timeout_s and now_s - self._busy_s > settings.idle_timeout_s:
@@ -149,17 +147,18 @@ class Link(_http2.LinkBase, asyncio.Protocol):
         return None
 
     def _silence_s(self, now_s: float) -> float:
-        """Return for how long nothing was received, or a server has sent nothing. The ping of a client waits
-        behind its upload, so on a thin link only the server's own ping shows that the connection lives."""
+        """Return the time since the last input or, on a server, the last output if that is older. A client's
+        ping queues behind its upload, so on a slow link only the server's ping shows that the connection is
+        alive."""
         if self.http2.sent_bytes > self._sent_bytes:
             self._sent_s, self._sent_bytes = now_s, self.http2.sent_bytes
         return now_s - (min(self.last_received_s, self._sent_s) if self._is_server else self.last_received_s)
 
     def _is_stalled(self, now_s: float) -> bool:
-        """Whether the socket has unsent data, and has sent none of it for too long."""
+        """Return whether the socket has unsent data and has made no progress for too long."""
         assert self.transport is not None
         waiting_bytes = self.transport.get_write_buffer_size()
-        taken_bytes = self.http2.sent_bytes - waiting_bytes
-        if not waiting_bytes or taken_bytes > self._taken_bytes:
-            self._taken_bytes, self._taken_s = taken_bytes, now_s
-        return now_s - self._taken_s > self.stalled_write_s
+        drained_bytes = self.http2.sent_bytes - waiting_bytes
+        if not waiting_bytes or drained_bytes > self._drained_bytes:
+            self._drained_bytes, self._drained_s = drained_bytes, now_s
+        return now_s - self._drained_s > self.stalled_write_s

@@ -1,6 +1,6 @@
 """Converts metadata and timeouts to headers and back.
 
-Values are printable ASCII text. Those of keys that end in "-bin" are bytes, which headers contain in base64.
+Values are printable ASCII text. Values of keys that end in "-bin" are bytes, and are sent as base64.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _RESERVED: Final = frozenset(
         b"grpc-timeout",
     }
 )
-"""Headers of gRPC itself, which metadata cannot contain. Other keys that begin with grpc- are allowed, such
+"""gRPC's own headers, which metadata cannot contain. Other keys that start with grpc- are allowed, such
 as grpc-status-details-bin."""
 
 _UNIT_S = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
@@ -65,16 +65,16 @@ def _header(key: str, value: str | bytes) -> tuple[bytes, bytes]:
 
 def from_headers(headers: Iterable[tuple[bytes, bytes]]) -> Metadata:
     """Return the metadata in `headers`. A value that is not valid base64 remains unchanged."""
-    found: list[tuple[str, str | bytes]] = []
+    metadata: list[tuple[str, str | bytes]] = []
     for name, value in headers:
         if name in _RESERVED or name[:1] == b":":
             continue
         if name.endswith(b"-bin"):
             for part in value.split(b","):
-                found.append((name.decode("latin-1"), _decoded(part)))
+                metadata.append((name.decode("latin-1"), _decoded(part)))
         else:
-            found.append((name.decode("latin-1"), value.decode("latin-1")))
-    return tuple(found)
+            metadata.append((name.decode("latin-1"), value.decode("latin-1")))
+    return tuple(metadata)
 
 
 def _decoded(value: bytes) -> bytes:
@@ -85,7 +85,7 @@ def _decoded(value: bytes) -> bytes:
 
 
 def timeout_header(timeout_s: float) -> bytes:
-    """Return the header grpc-timeout for a number of seconds: at most eight digits, and a unit."""
+    """Return the grpc-timeout header for a number of seconds: at most eight digits, and a unit."""
     for unit, scale in ((b"n", 1e9), (b"u", 1e6), (b"m", 1e3), (b"S", 1.0), (b"M", 1 / 60)):
         amount = max(0.0, timeout_s * scale)
         if amount < 10**_TIMEOUT_DIGITS_MAX:
@@ -94,7 +94,7 @@ def timeout_header(timeout_s: float) -> bytes:
 
 
 def timeout_of(header: bytes) -> float:
-    """Return the seconds in a header grpc-timeout. Raises ValueError."""
+    """Convert a grpc-timeout header to seconds. Raises ValueError."""
     digits, unit = header[:-1], header[-1:]
     if unit not in _UNIT_S or not digits.isdigit() or len(digits) > _TIMEOUT_DIGITS_MAX:
         raise ValueError("bad grpc-timeout")

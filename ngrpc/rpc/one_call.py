@@ -1,7 +1,6 @@
-"""A single call on a connection of its own, without an event loop: importing asyncio would take longer than
-the call.
+"""A single blocking call on a dedicated connection. Importing asyncio would take longer than the call.
 
-It returns only a successful response. Use a channel for error details or retries.
+Only a successful response is returned. Use a channel for error details or retries.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ def one_call(
 ) -> bytes | None:
     """Call a method that takes one message and returns one. `host` must be ASCII.
 
-    Return None if there is no connection, nothing arrives for `silence_s`, or the call fails.
+    Return None if connecting fails, nothing arrives for `silence_s`, or the call fails.
     """
     http2 = _http2.Connection(is_client=True)
     stream = http2.open(
@@ -38,13 +37,13 @@ def one_call(
     stream.send(request)
     stream.finish()
     try:
-        # As bytes, so that Python does not load its tables for international names.
-        place = host.strip("[]").encode("ascii")
-        with socket.create_connection((place, port), silence_s) as dialled:  # type: ignore[arg-type]
+        # Pass bytes, so that Python does not load the IDNA codec.
+        ascii_host = host.strip("[]").encode("ascii")
+        with socket.create_connection((ascii_host, port), silence_s) as sock:  # type: ignore[arg-type]
             while not (stream.is_ended or stream.is_closed or stream.fault):
                 while data := http2.output():
-                    dialled.sendall(data)
-                data = dialled.recv(_RECEIVE_BYTES)
+                    sock.sendall(data)
+                data = sock.recv(_RECEIVE_BYTES)
                 if not data:
                     return None
                 http2.receive(data)

@@ -1,6 +1,6 @@
-"""Passes an HTTP/2 request that is not gRPC to the protocol that serves HTTP/1.
+"""Passes a non-gRPC HTTP/2 request to the HTTP/1 protocol.
 
-Browsers, probes and proxies choose HTTP/2 when a server offers it. They must get the same pages as by
+Browsers, probes and proxies choose HTTP/2 when a server offers it. They must get the same pages as over
 HTTP/1.1.
 """
 
@@ -35,7 +35,7 @@ class PlainRequest(asyncio.Transport):
         self._link = link
         self._stream = stream
         self._head: bytes | None = b""
-        """The response's headers as written so far; None when they are complete."""
+        """The response headers written so far; None when they are complete."""
         self._is_received = self._is_paused = self._is_over = False
         self._is_reading = True
         self._is_chunked = False
@@ -47,7 +47,7 @@ class PlainRequest(asyncio.Transport):
         self.wake()
 
     def wake(self) -> None:
-        """The stream has changed."""
+        """Handle a change to the stream."""
         stream = self._stream
         if self._is_over:
             self._discard_rest()
@@ -62,7 +62,7 @@ class PlainRequest(asyncio.Transport):
             self._protocol.resume_writing()
 
     def _begin(self) -> None:
-        """Pass the head of the request on. `_http2` has checked that no part of it can pass for another."""
+        """Forward the request head. `_http2` has already validated its fields, which rules out injection."""
         stream, body = self._stream, b""
         lines = [b"%s %s HTTP/1.0" % (stream.method or b"POST", stream.path)]
         lines += [b"%s: %s" % (name, value) for name, value in stream.headers if name not in _HOP_BY_HOP]
@@ -75,7 +75,7 @@ class PlainRequest(asyncio.Transport):
         self._protocol.data_received(b"\r\n".join(lines) + _HEAD_END + body)
 
     def _pass_body_on(self) -> None:
-        """Taking what has arrived lets the client send more."""
+        """Forward the body received so far, which lets the client send more."""
         data = b"".join(iter(self._stream.take, None))
         self._is_received = self._stream.is_ended
         if self._is_chunked:
@@ -99,7 +99,7 @@ class PlainRequest(asyncio.Transport):
         if stream.is_ended or stream.is_closed:
             stream.call = None
 
-    # What the protocol uses ----------------------------------------------------------------------------
+    # Transport interface -------------------------------------------------------------------------------
 
     def write(self, data: Any) -> None:
         if self._is_over:
@@ -154,7 +154,7 @@ class PlainRequest(asyncio.Transport):
         return self._stream.unsent_bytes
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Does nothing: the limit is UNSENT_BYTES_MAX, as for gRPC calls."""
+        """Do nothing: the limit is UNSENT_BYTES_MAX, as for gRPC calls."""
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         self._protocol = protocol

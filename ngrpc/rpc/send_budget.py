@@ -1,10 +1,10 @@
 """Memory budgets for large responses that clients have yet to read.
 
-Requests and small responses share the limit of their connection, beyond which new calls are refused. Large
-responses are counted here instead, so that they never cause the refusal of a small call. Each `Kind` has a
-budget of its own, so that a value of 100 KB does not wait for a list of 100 MB.
+Requests and small responses share their connection's limit, beyond which new calls are refused. Large
+responses are counted here instead, so that they never cause the refusal of a small call. Each `Kind` has its
+own budget, so that a 100 KB value does not wait behind a 100 MB list.
 
-Without room in its budget, a unary response is refused, and so is a new streaming call. A handler gets
+When a budget is exhausted, unary responses and new streaming calls are refused. A handler gets
 backpressure instead if it calls `reserve_room` before it builds its response.
 """
 
@@ -28,7 +28,7 @@ class Kind(Enum):
     UNARY = auto()
     """A unary response of up to `BULK_BYTES`."""
     BULK = auto()
-    """A larger one, or a stream that has reserved room for its messages."""
+    """A larger unary response, or a stream that reserved space for its messages."""
     STREAMED = auto()
     """A message of any other stream."""
 
@@ -41,14 +41,14 @@ class SendBudget:
     """The budget of one connection for one kind of response."""
 
     def __init__(self, kind: Kind, settings: Settings, server_bytes: Counter[Kind]) -> None:
-        """Create an empty budget. `server_bytes` counts what all connections of the server reserve."""
+        """Create an empty budget. `server_bytes` totals the reservations of all the server's connections."""
         self._kind = kind
         self._settings = settings
         self._server_bytes = server_bytes
         self._used_bytes = 0
         self._reserved: dict[Stream, int] = {}
         self._waiting: dict[Stream, tuple[int, asyncio.Event]] = {}
-        """In the order of arrival. The limit of concurrent streams bounds their number."""
+        """Waiters in arrival order. The concurrent stream limit bounds their number."""
 
     @property
     def has_room(self) -> bool:
@@ -56,13 +56,13 @@ class SendBudget:
         return not self._waiting and self._is_within_limits()
 
     def reserve_nowait(self, stream: Stream, size_bytes: int) -> None:
-        """Count the unsent data of `stream` as `size_bytes`, even if there is no room."""
+        """Count the unsent data of `stream` as `size_bytes`, even if that exceeds the budget."""
         self._count(size_bytes - self._reserved.get(stream, 0))
         self._reserved[stream] = size_bytes
         stream.set_budgeted(True)
 
     async def reserve(self, stream: Stream, size_bytes: int) -> None:
-        """Wait for room, and reserve it. The caller must `release` it, even if this is cancelled."""
+        """Wait for space, and reserve it. The caller must `release` it, even if this is cancelled."""
         granted = asyncio.Event()
         self._waiting[stream] = size_bytes, granted
         self._grant()
@@ -75,8 +75,8 @@ class SendBudget:
         self._grant()
 
     def _is_within_limits(self) -> bool:
-        """A connection may have a quarter of what is free at the server, and always one response. So a call
-        waits only for its own client."""
+        """Return whether the connection is within its share: a quarter of the server's free budget, and at
+        least one response. A call therefore waits only for its own client."""
         free_bytes = self._settings.common_bytes_max - self._server_bytes[self._kind]
         return not self._reserved or self._used_bytes < min(self._settings.held_bytes_max, free_bytes // 4)
 

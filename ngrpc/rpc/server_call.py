@@ -40,15 +40,15 @@ class _Status:
 
 
 class ServerCall(Call):
-    """A call at a server, with or without a task."""
+    """A server-side call, with or without a task."""
 
     _link: ServerLink
     _stream: _http2.Stream
     _budget: SendBudget | None = None
-    """Where the call has reserved room for its response."""
+    """The budget in which the call reserved space for its response."""
 
     def _send_response(self, data: bytes) -> bool:
-        """Queue a unary response. Return False if there is no room for it."""
+        """Queue a unary response. Return False if its send budget is exhausted."""
         if len(data) > UNSENT_BYTES_MAX:
             if not has_room_for(self, len(data)):
                 return False
@@ -59,21 +59,21 @@ class ServerCall(Call):
 
 
 def has_room_for(call: ServerCall, size_bytes: int) -> bool:
-    """Return whether a unary response of this size would be sent, and not refused."""
+    """Return whether a unary response of this size would be sent rather than refused."""
     if size_bytes <= UNSENT_BYTES_MAX or call._budget is not None:
         return True
     return call._link.send_budget(Kind.of_unary(size_bytes)).has_room
 
 
 def send_away(context: ServerContext) -> None:
-    """Tell the client of a call, which may have ended, to make a new connection for further calls (GOAWAY).
-    The present one ends with the last call that was sent on it."""
+    """Send GOAWAY, so that the call's client reconnects for further calls. The call may already have
+    finished. The current connection closes after its last call."""
     context._link.announce_leave()
 
 
 async def reserve_room(context: ServerContext, size_bytes: int) -> None:
-    """Wait until the connection has room for a response of about this size, or for one message of a stream at
-    a time. The room is reserved until the call ends. Call this once at most."""
+    """Wait for send budget for a response of about this size, or for one stream message at a time. The
+    reservation lasts until the call completes. Call this at most once."""
     if context._budget is not None:
         raise UsageError("the call has reserved room already")
     kind = Kind.BULK if context._handler.response_streaming else Kind.of_unary(size_bytes)
@@ -82,12 +82,12 @@ async def reserve_room(context: ServerContext, size_bytes: int) -> None:
 
 
 class ServerContext(ServerCall, Identities):
-    """The context of a call, which the handler gets with the request. Runs the handler in a task."""
+    """The context that a handler receives with the request. It also runs the handler in a task."""
 
     _status: _Status | None = None
     _is_next_plain = False
     _cause: StatusCode | None = None
-    """Why the server cancelled the handler."""
+    """The reason why the server cancelled the handler."""
     _timer: asyncio.TimerHandle | None = None
     deadline_s: float | None = None
 
@@ -99,7 +99,7 @@ class ServerContext(ServerCall, Identities):
         timeout_s: float | None,
         request: bytes | None = None,
     ) -> None:
-        """Start the handler. `request` is the first message, if it was taken from the stream already."""
+        """Start the handler. `request` is the first message, if it was already read from the stream."""
         self._link = link
         self._stream = stream
         self._handler = handler
@@ -147,7 +147,7 @@ class ServerContext(ServerCall, Identities):
         return True
 
     async def abort(self, code: Any, details: str = "", trailing_metadata: Metadata = ()) -> NoReturn:
-        """End the call with a status. Always raises, which ends the handler."""
+        """End the call with a status. Always raises, which exits the handler."""
         status = self._status or _Status()
         number = number_of(code) or StatusCode.UNKNOWN.value[0]  # OK is not allowed here
         self._finish(CODES[number], details or status.details, trailing_metadata or status.trailing)
@@ -158,7 +158,7 @@ class ServerContext(ServerCall, Identities):
         await self.abort(status.code, status.details, status.trailing_metadata or ())
 
     async def send_initial_metadata(self, initial_metadata: Metadata) -> None:
-        """Send the response's headers. Call this once at most, before the first message."""
+        """Send the response headers. Call this at most once, before the first message."""
         if self._stream.is_answering:
             raise UsageError("the initial metadata was sent already")
         self._begin(initial_metadata)
@@ -167,7 +167,7 @@ class ServerContext(ServerCall, Identities):
         self._pending_status().trailing = trailing_metadata
 
     def set_code(self, code: Any) -> None:
-        """Set the status for when the handler returns. With an error, its answer is not sent."""
+        """Set the status to send when the handler returns. An error status suppresses the response."""
         self._pending_status().code = code
 
     def set_details(self, details: str) -> None:
@@ -196,26 +196,25 @@ class ServerContext(ServerCall, Identities):
         return from_headers(self._stream.headers)
 
     def time_remaining(self) -> float | None:
-        """Return the seconds until the deadline, or None without one."""
+        """Return the seconds until the deadline, or None if there is no deadline."""
         return None if self.deadline_s is None else max(0.0, self.deadline_s - self._link.loop.time())
 
     def cancelled(self) -> bool:
-        """Whether the client cancelled the call, disconnected, or sent something unacceptable."""
+        """Return whether the client cancelled the call, disconnected, or sent invalid data."""
         return self._cause is not None
 
     def done(self) -> bool:
         return self.task.done()
 
     def add_done_callback(self, callback: Callable[[Any], None]) -> None:
-        """Call `callback` with this context when the handler has ended and its response has mostly been
-        sent."""
+        """Call `callback` with this context when the handler has exited and most of its response is sent."""
         self.task.add_done_callback(lambda _: callback(self))
 
     def peer(self) -> str:
         return self._link.peer
 
     def auth_context(self) -> dict[str, list[bytes]]:
-        """Return the names in the client's certificate, under the keys of grpcio, or {} without one."""
+        """Return the names in the client's certificate, under grpcio's keys, or {} if there is none."""
         return self._link.auth_context()
 
     # Running the handler -----------------------------------------------------------------------------
@@ -302,7 +301,7 @@ class ServerContext(ServerCall, Identities):
         return self._status
 
     def _begin(self, initial: Metadata) -> None:
-        """Queue the headers, which name the compression."""
+        """Queue the headers, which declare the compression."""
         headers = to_headers(initial)
         if self._compression:
             headers.append((b"grpc-encoding", ENCODINGS[self._compression]))
@@ -334,13 +333,13 @@ class ServerContext(ServerCall, Identities):
 
     @property
     def _refusal_metadata(self) -> Metadata:
-        """The trailers for a malformed or oversized request. A handler with a single request starts only when
-        that is complete, so it has not seen the request."""
+        """The trailers for a malformed or oversized request. A unary-request handler starts only once the
+        request is complete, so it has not seen the request."""
         return () if self._handler.request_streaming else self._link.server.refusal_metadata
 
     def _expire(self) -> None:
         if self._stream.unsent_bytes:
-            # The client does not accept data, so it would not accept the status either.
+            # The client is not reading, so it would not receive the status either.
             self._stream.reset(_http2.CANCEL)
         else:
             self._finish(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded", ())
@@ -360,7 +359,7 @@ class ServerContext(ServerCall, Identities):
         self._stream.finish(status_headers(code, details, trailing))
 
     def _release(self) -> None:
-        """Release everything: the count of calls, the reserved room, the timer, and a reference cycle."""
+        """Release the call's slot, send budget and timer, and break a reference cycle."""
         if self._budget is not None:
             self._budget.release(self._stream)
         self._link.server.forget_call()
@@ -370,7 +369,7 @@ class ServerContext(ServerCall, Identities):
 
 
 def status_headers(code: Any, details: str, trailing: Metadata = ()) -> list[tuple[bytes, bytes]]:
-    """Return the trailers for a status. `code` may be grpcio's StatusCode or a number, too."""
+    """Return the trailers for a status. `code` may also be grpcio's StatusCode or a number."""
     headers = [(b"grpc-status", b"%d" % number_of(code))]
     if details:
         headers.append((b"grpc-message", message_header(details)))

@@ -15,11 +15,11 @@ from typing import Any, Final, NamedTuple
 from quorumlog.keepalive import enable_keepalive
 
 BACKLOG: Final = 1024
-"""Connections that may wait to be accepted. The kernel may allow fewer."""
+"""The listen backlog. The kernel may cap it."""
 
 
 NEXT_ADDRESS_DELAY_S: Final = 0.25
-"""How long an address may take to answer before the next one of the same name is tried, too (RFC 8305)."""
+"""The delay before also trying a host name's next address (RFC 8305)."""
 
 
 class HostPort(NamedTuple):
@@ -46,14 +46,14 @@ def parse_target(target: str) -> HostPort | str:
 
 
 def listening_host(host: str) -> str:
-    """Return the host to bind for `host`. "::" is every address of both families, and so those of IPv4 if the
-    kernel has no IPv6. "0.0.0.0" is only those of IPv4."""
+    """Return the host to bind for `host`. "::" means all IPv4 and IPv6 addresses, or only IPv4 if the kernel
+    has no IPv6. "0.0.0.0" means IPv4 only."""
     if host == "::":
         try:
             socket.socket(socket.AF_INET6).close()
         except OSError as error:
             if error.errno == errno.EAFNOSUPPORT:
-                return "0.0.0.0"  # noqa: S104  # every address was asked for
+                return "0.0.0.0"  # noqa: S104  # the caller requested all addresses
     return host
 
 
@@ -63,11 +63,11 @@ def listening_sockets(target: str, *, reuses_port: bool) -> list[socket.socket]:
     if isinstance(endpoint, str):
         return [_unix_socket(endpoint)]
     host = listening_host(endpoint.host)
-    found = socket.getaddrinfo(host, endpoint.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    candidates = socket.getaddrinfo(host, endpoint.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     bound: list[socket.socket] = []
-    refusal: OSError | None = None
+    last_error: OSError | None = None
     port = endpoint.port
-    for family, kind, protocol, _, address in found:
+    for family, kind, protocol, _, address in candidates:
         listening = socket.socket(family, kind, protocol)
         try:
             listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -81,17 +81,17 @@ def listening_sockets(target: str, *, reuses_port: bool) -> list[socket.socket]:
         except OSError as error:
             listening.close()
             if endpoint.port and error.errno == errno.EADDRINUSE:
-                # Otherwise some clients would reach this server, and some another one.
+                # Otherwise some clients would reach this server, and others a different server.
                 for other in bound:
                     other.close()
                 raise
-            refusal = error
+            last_error = error
             continue
         port = listening.getsockname()[1]
         bound.append(listening)
     # "localhost" often has two addresses, and on many machines one of them does not exist.
     if not bound:
-        raise refusal or OSError(f"{target} has no address")
+        raise last_error or OSError(f"{target} has no address")
     return bound
 
 
@@ -111,9 +111,9 @@ def _unix_socket(path: str) -> socket.socket:
 
 
 def _is_listening(path: str) -> bool:
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as dialled:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
         try:
-            dialled.connect(path)
+            sock.connect(path)
         except ConnectionRefusedError:
             return False
         except OSError:
@@ -128,7 +128,7 @@ async def resolve_endpoint(endpoint: HostPort | str) -> list[HostPort | str]:
 
 async def resolve_host(endpoint: HostPort) -> list[HostPort]:
     try:
-        # A numeric address needs no resolver, and so no other thread.
+        # A numeric address needs no resolver, and thus no thread.
         socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
         return [endpoint]
     except socket.gaierror:
@@ -140,8 +140,8 @@ async def resolve_host(endpoint: HostPort) -> list[HostPort]:
 async def look_up(name: str) -> tuple[str, ...]:
     """Return the addresses of a host name. Raises the resolver's OSError.
 
-    Every call asks the resolver, so that a changed address is noticed at once. While the name server is down,
-    its last answer is used however old it is, so that a cluster outlasts that.
+    Every call queries the resolver, so that address changes take effect immediately. While the name server is
+    down, the last answer is used regardless of age, so that a cluster survives the outage.
     """
     from quorumlog.io import LoopIo  # imported late: most commands dial a numeric address
     from quorumlog.names import host_named
@@ -158,9 +158,9 @@ async def look_up(name: str) -> tuple[str, ...]:
 async def connect[Protocol: asyncio.BaseProtocol](
     endpoint: HostPort | str, protocol_factory: Callable[[], Protocol], **tls: Any
 ) -> Protocol:
-    """Connect to an address that `resolve_endpoint` has returned. Raises OSError.
+    """Connect to an address returned by `resolve_endpoint`. Raises OSError.
 
-    The event loop must create the socket. If it were given one, and the other side closed the connection
+    The event loop must create the socket. If it were given a socket and the peer closed the connection
     immediately, both uvloop 0.23 and, later, Python would close the descriptor, which by then may belong to
     another file.
     """
@@ -169,6 +169,6 @@ async def connect[Protocol: asyncio.BaseProtocol](
         _, protocol = await loop.create_unix_connection(protocol_factory, endpoint, **tls)
     else:
         transport, protocol = await loop.create_connection(protocol_factory, *endpoint, **tls)
-        if not transport.is_closing() and (dialled := transport.get_extra_info("socket")):
-            enable_keepalive(dialled)
+        if not transport.is_closing() and (sock := transport.get_extra_info("socket")):
+            enable_keepalive(sock)
     return protocol

@@ -14,17 +14,17 @@ from weakref import WeakKeyDictionary, WeakSet
 
 
 class Socket(Protocol):
-    """A socket, or what a transport gives as its `socket`."""
+    """A socket, or a transport's `socket` wrapper."""
 
     def fileno(self) -> int:
         """Return the file descriptor, or -1 once the socket is closed."""
 
 
 _sockets: WeakKeyDictionary[object, Socket] = WeakKeyDictionary()
-"""By their owners. Only the object can tell whether a socket is closed and its number reused: on macOS, all
-TCP sockets have the same device and inode."""
+"""Sockets by owner. Only the socket object shows whether a socket is closed and its number reused: on macOS,
+all TCP sockets have the same device and inode."""
 _files: dict[int, tuple[int, int]] = {}
-"""The device and inode of each registered descriptor. They tell if its number has been reused."""
+"""The device and inode of each registered descriptor. They reveal whether its number was reused."""
 _locks: WeakSet[ForkSafeLock] = WeakSet()
 
 
@@ -78,7 +78,8 @@ def _after_fork() -> None:
 
 
 def _close(descriptor: int) -> None:
-    """Close what the descriptor refers to. The number stays in use, since its owner may yet close it."""
+    """Close the underlying file, but keep the descriptor number in use, since its owner may still close
+    it."""
     with suppress(OSError), open(os.devnull, "rb") as placeholder:
         os.dup2(placeholder.fileno(), descriptor, inheritable=False)
 

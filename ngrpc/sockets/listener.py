@@ -1,10 +1,10 @@
 """Accepts connections, and keeps descriptors free for the rest of the process.
 
 A process without free descriptors cannot open files. The system gives each new socket the lowest free number.
-So refusing connections with a high number keeps the numbers above that limit free, without any counting: no
-matter what else the process has open, and how many listeners there are.
+Refusing connections with a high number therefore keeps all higher numbers free without any counting,
+regardless of what else the process has open or how many listeners there are.
 
-Event loops can listen, too, but they accept every connection, and uvloop closes the port permanently when
+Event loops can also listen, but they accept every connection, and uvloop closes the port permanently when
 accepting fails.
 """
 
@@ -29,18 +29,17 @@ from quorumlog.keepalive import enable_keepalive
 logger = logging.getLogger(__name__)
 
 _ACCEPTED_MAX: Final = 64
-"""The most connections accepted in one event loop iteration, so that other work is not starved."""
+"""The limit on connections accepted per event loop iteration, so that other work is not starved."""
 _BACKOFF_S: Final = 1.0
-"""The backoff after a persistent failure, such as no free descriptors or memory."""
+"""The backoff after a persistent failure, such as running out of descriptors or memory."""
 _WARNING_INTERVAL_S: Final = 60.0
 """Minimum time between identical warnings."""
 _REFUSALS_LOGGED_MAX: Final = 10
-"""The most refused clients that are logged within that time. Each may retry endlessly, and there may be
-many."""
+"""The limit on refused clients logged per interval. There may be many, and each may retry endlessly."""
 
 
 def descriptors_max() -> int:
-    """Return how many descriptors this process may have."""
+    """Return this process's file descriptor limit."""
     allowed, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return sys.maxsize if allowed == resource.RLIM_INFINITY else allowed
 
@@ -60,11 +59,11 @@ class Listener:
         handshakes_max: float = math.inf,
         plaintext_reply: bytes = b"",
     ) -> None:
-        """Begin to listen. `make_room` is called for each new connection when most descriptors are in use.
+        """Start listening. `make_room` is called for each new connection when most descriptors are in use.
 
-        With `handshakes_max` TLS handshakes in progress, a new one ends the oldest, so that silent clients
-        cannot lock others out. With `plaintext_reply`, refused clients are told why: by this reply if they
-        speak no TLS, and otherwise by a TLS alert.
+        With `handshakes_max` TLS handshakes in progress, a new handshake aborts the oldest, so that silent
+        clients cannot lock others out. If `plaintext_reply` is set, plaintext clients receive that reply, and
+        other refused clients receive a TLS alert.
         """
         self._loop = asyncio.get_running_loop()
         self._listening = listening
@@ -78,8 +77,8 @@ class Listener:
         self._plaintext_reply = plaintext_reply if tls else b""
         name = listening.getsockname()
         self._name = name if isinstance(name, str) else f"{name[0]}:{name[1]}"
-        self._beginning: dict[asyncio.Task[None], None] = {}
-        """The tasks that set connections up, the oldest first."""
+        self._setup_tasks: dict[asyncio.Task[None], None] = {}
+        """Connection setup tasks, oldest first."""
         self._resuming: asyncio.TimerHandle | None = None
         self._warned_s: dict[str, float] = {}
         listening.setblocking(False)
@@ -88,9 +87,9 @@ class Listener:
 
     def accept_last(self) -> set[asyncio.Task[None]]:
         """Accept the connections in the backlog, which closing would reset. Return the tasks that set them
-        up. Then call `close`."""
+        up. Call `close` afterwards."""
         self._accept()
-        return set(self._beginning)
+        return set(self._setup_tasks)
 
     def close(self) -> None:
         if self._resuming is not None:
@@ -98,7 +97,7 @@ class Listener:
         self._loop.remove_reader(self._listening)
         self._listening.close()
         if self._plaintext_reply:  # refused clients may linger
-            for task in self._beginning:
+            for task in self._setup_tasks:
                 self._loop.call_soon(task.cancel)
 
     def _listen(self) -> None:
@@ -121,45 +120,45 @@ class Listener:
             self._take(accepted)
 
     def _take(self, accepted: socket.socket) -> None:
-        number = accepted.fileno()
-        if number >= self._crowded_from:
+        fd = accepted.fileno()
+        if fd >= self._crowded_from:
             self._make_room()
-        if number >= self._refused_from:
+        if fd >= self._refused_from:
             accepted.close()
             self._warn_of_shortage(
                 "connections on %s are refused: there are none left of the %d descriptors for them"
             )
             return
-        if number >= self._crowded_from:
+        if fd >= self._crowded_from:
             self._warn_of_shortage(
                 "connections on %s will soon be refused: most of the %d descriptors for them are in use"
             )
         accepted.setblocking(False)
         enable_keepalive(accepted)
         task = self._loop.create_task(self._begin(accepted))
-        self._beginning[task] = None
-        task.add_done_callback(lambda _: self._beginning.pop(task, None))
-        if len(self._beginning) > self._handshakes_max:
-            oldest = next(iter(self._beginning))
-            del self._beginning[oldest]
+        self._setup_tasks[task] = None
+        task.add_done_callback(lambda _: self._setup_tasks.pop(task, None))
+        if len(self._setup_tasks) > self._handshakes_max:
+            oldest = next(iter(self._setup_tasks))
+            del self._setup_tasks[oldest]
             self._loop.call_soon(oldest.cancel)  # once it has started, so that it closes its socket
             if self._should_log("handshakes"):
                 logger.warning("too many TLS handshakes are in progress on %s: ending the oldest", self._name)
 
     async def _begin(self, accepted: socket.socket) -> None:
         with contextlib.suppress(OSError):  # clients may disconnect at any time, or time out
-            with contextlib.ExitStack() as unless_passed_on:
-                unless_passed_on.callback(accepted.close)
-                refused = partial(self._warn_of_refusal, accepted.getpeername())
+            with contextlib.ExitStack() as cleanup:
+                cleanup.callback(accepted.close)
+                log_refusal = partial(self._warn_of_refusal, accepted.getpeername())
                 tls = self._tls
                 if tls and self._plaintext_reply:
                     async with asyncio.timeout(self._handshake_timeout_s):
                         if await is_plaintext(accepted):
-                            refused("it does not speak TLS, but this port is https")
+                            log_refusal("it does not speak TLS, but this port is https")
                             await turn_away(accepted, self._plaintext_reply)
                             return
-                    tls = Handshake.of(tls, lambda error: refused(_reason_of(error)))
-                unless_passed_on.pop_all()
+                    tls = Handshake.of(tls, lambda error: log_refusal(_reason_of(error)))
+                cleanup.pop_all()
             try:
                 await self._loop.connect_accepted_socket(
                     self._make_protocol, accepted, ssl=tls, ssl_handshake_timeout=self._handshake_timeout_s
@@ -167,7 +166,7 @@ class Listener:
             except ssl.SSLEOFError, ssl.SSLZeroReturnError:
                 pass
             except ssl.SSLError as error:
-                refused(_reason_of(error))
+                log_refusal(_reason_of(error))
 
     def _warn_of_shortage(self, text: str) -> None:
         if self._should_log(text):
@@ -179,9 +178,9 @@ class Listener:
             logger.warning("a client from %s was refused on %s: %s", host, self._name, reason)
 
     def _should_log(self, warning: str, warnings_max: float = math.inf) -> bool:
-        """Rate-limit warnings: allow this one unless it, or `warnings_max` others, were logged recently."""
+        """Return whether to log `warning`: not if it, or `warnings_max` others, were logged recently."""
         now_s = self._loop.time()
-        self._warned_s = {each: at for each, at in self._warned_s.items() if now_s - at < _WARNING_INTERVAL_S}
+        self._warned_s = {key: at for key, at in self._warned_s.items() if now_s - at < _WARNING_INTERVAL_S}
         if warning in self._warned_s or len(self._warned_s) >= warnings_max:
             return False
         self._warned_s[warning] = now_s
@@ -189,7 +188,7 @@ class Listener:
 
 
 def _reason_of(error: ssl.SSLError) -> str:
-    """Return why a TLS handshake failed, in OpenSSL's words."""
+    """Return OpenSSL's reason for a failed TLS handshake."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate is not valid: {error.verify_message}"
     return f"TLS failed: {(error.reason or str(error)).replace('_', ' ').lower()}"

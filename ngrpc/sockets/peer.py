@@ -1,4 +1,4 @@
-"""What a server knows about the client of a connection."""
+"""The address and TLS identity of a connection's client."""
 
 from __future__ import annotations
 
@@ -15,32 +15,32 @@ def address_of(transport: asyncio.BaseTransport | None) -> str:
 
 
 def auth_context_of(transport: asyncio.BaseTransport | None) -> dict[str, list[bytes]]:
-    """Return the names in the client's verified certificate, or {} without one."""
+    """Return the names in the client's verified certificate, or {} if there is none."""
     certificate = None if transport is None else transport.get_extra_info("peercert")
     if not certificate:
         return {}
-    found: dict[str, list[bytes]] = {"transport_security_type": [b"ssl"]}
+    context: dict[str, list[bytes]] = {"transport_security_type": [b"ssl"]}
     for part in certificate.get("subject", ()):
         for name, value in part:
             if name == "commonName":
-                found.setdefault("x509_common_name", []).append(value.encode())
+                context.setdefault("x509_common_name", []).append(value.encode())
     names = [value.encode() for _, value in certificate.get("subjectAltName", ())]
     if names:
-        found["x509_subject_alternative_name"] = names
-    return found
+        context["x509_subject_alternative_name"] = names
+    return context
 
 
 class Identities:
-    """The methods of a call's context that follow from `auth_context`."""
+    """A mixin with the context methods that derive from `auth_context`."""
 
     @abstractmethod
     def auth_context(self) -> dict[str, list[bytes]]: ...
 
     def peer_identity_key(self) -> str | None:
         """Return the key of `auth_context` that identifies the client."""
-        found = self.auth_context()
+        context = self.auth_context()
         return next(
-            (key for key in ("x509_subject_alternative_name", "x509_common_name") if key in found), None
+            (key for key in ("x509_subject_alternative_name", "x509_common_name") if key in context), None
         )
 
     def peer_identities(self) -> list[bytes] | None:

@@ -8,19 +8,20 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final
 
-_VAGUENESS: Final = {
+_ERROR_RANKS: Final = {
     errno.ECONNREFUSED: 1,
     errno.ENETUNREACH: 2,
     errno.EADDRNOTAVAIL: 2,
     errno.EAFNOSUPPORT: 2,
 }
-"""A name often has an IPv6 address that is not in use. Its error must not hide a refused certificate."""
+"""Error ranks, lowest first. The error from a host's unused IPv6 address must not mask a certificate
+error."""
 
 
 async def first_success[Result](
     attempts: Iterable[Callable[[], Coroutine[Any, Any, Result]]], delay_s: float
 ) -> Result:
-    """Return the result of the first attempt that succeeds, and cancel the others. Each begins `delay_s`
+    """Return the result of the first attempt that succeeds, and cancel the others. Each starts `delay_s`
     after the previous one, or as soon as one fails. If all fail, raise the most specific error."""
     waiting = deque(attempts)
     running: list[asyncio.Task[Result]] = []
@@ -36,7 +37,7 @@ async def first_success[Result](
                 if (error := task.exception()) is None:
                     return task.result()
                 errors.append(error)
-        raise min(errors, key=lambda error: _VAGUENESS.get(getattr(error, "errno", 0), 0))
+        raise min(errors, key=lambda error: _ERROR_RANKS.get(getattr(error, "errno", 0), 0))
     finally:
         for task in running:
             task.cancel()

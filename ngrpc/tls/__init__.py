@@ -1,1 +1,1 @@
-"""TLS: credentials from files, the server's handshake, and the restrictions on connections."""
+"""TLS: credentials from files, the server's handshake, and connection restrictions."""

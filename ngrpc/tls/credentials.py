@@ -1,7 +1,7 @@
-"""TLS certificates from files. Servers and clients reload changed files, since they may run longer than
-those are valid.
+"""TLS certificates from files. Servers and clients reload changed files, since a process may outlive its
+certificates.
 
-Every certificate in a file of CAs is trusted, as in Go, even an intermediate CA without its root.
+Every certificate in a CA file is trusted, as in Go, even an intermediate CA without its root.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ def server_credentials(
 def channel_credentials(
     authorities: str = "", certificate: str = "", key: str = "", restrictions: Restrictions = UNRESTRICTED
 ) -> ssl.SSLContext:
-    """Return a client's TLS context. It accepts certificates of `authorities`, by default those that the
-    system trusts, and presents `certificate` on request. Raises OSError and ValueError, which name the
+    """Return a client's TLS context. It accepts certificates signed by `authorities` (by default, the
+    system's CAs), and presents `certificate` on request. Raises OSError and ValueError, which name the
     file."""
     if bool(certificate) != bool(key):
         raise ValueError(f"{certificate or key}: a certificate and its key must be given together")
@@ -43,8 +43,8 @@ def channel_credentials(
 
 
 def pem_in_use(credentials: ssl.SSLContext) -> tuple[bytes, bytes]:
-    """Return the certificate file and the file of CAs with which a context of this module begins new
-    connections. They differ from those on disk while these cannot be loaded. Either may be empty."""
+    """Return the certificate and CA PEM data that `credentials` uses for new connections. The data differs
+    from the files on disk while they fail to load. Either may be empty."""
     assert isinstance(credentials, _ReloadingContext)
     return credentials.current_pem()
 
@@ -60,10 +60,10 @@ class _Files(NamedTuple):
         """Return a value that changes with the files."""
         paths = (self.certificate, self.key, self.authorities, self.restrictions.crl)
         try:
-            found = [os.stat(path) for path in paths if path]
+            stats = [os.stat(path) for path in paths if path]
         except OSError as error:  # loading them reports it
             return (error.filename,)
-        return tuple((status.st_ino, status.st_mtime_ns, status.st_size) for status in found)
+        return tuple((status.st_ino, status.st_mtime_ns, status.st_size) for status in stats)
 
     def load_into(self, context: ssl.SSLContext) -> tuple[bytes, bytes]:
         """Load the files, and return the contents of `certificate` and `authorities`."""
@@ -92,10 +92,10 @@ class _Files(NamedTuple):
 
 
 class _ReloadingContext(ssl.SSLContext):
-    """Begins each connection with the current files.
+    """A context that uses the current files for each new connection.
 
-    Whenever these change, a new context takes over. It has no cached TLS sessions. With the old context,
-    clients could resume a session without their certificates being checked again.
+    When the files change, a new context with an empty session cache takes over. With the old context, clients
+    could resume a session without having their certificates checked again.
     """
 
     _files: _Files
@@ -103,7 +103,7 @@ class _ReloadingContext(ssl.SSLContext):
     _pem: tuple[bytes, bytes]
     _protocols: tuple[str, ...] = ()
     _newest: ssl.SSLContext | None = None
-    """The context that has taken over, if the files have changed."""
+    """The replacement context, if the files have changed."""
 
     @classmethod
     def of(cls, files: _Files) -> _ReloadingContext:
@@ -120,15 +120,15 @@ class _ReloadingContext(ssl.SSLContext):
             self._newest.set_alpn_protocols(self._protocols)
 
     def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
-        """Begin a connection. Event loops call this."""
+        """Start a connection. Event loops call this."""
         self._renew()
-        begin = super().wrap_bio if self._newest is None else self._newest.wrap_bio
-        return begin(*arguments, **options)
+        wrap = super().wrap_bio if self._newest is None else self._newest.wrap_bio
+        return wrap(*arguments, **options)
 
     def wrap_socket(self, *arguments: Any, **options: Any) -> ssl.SSLSocket:
         self._renew()
-        begin = super().wrap_socket if self._newest is None else self._newest.wrap_socket
-        return begin(*arguments, **options)
+        wrap = super().wrap_socket if self._newest is None else self._newest.wrap_socket
+        return wrap(*arguments, **options)
 
     def current_pem(self) -> tuple[bytes, bytes]:
         self._renew()
@@ -154,7 +154,7 @@ class _ReloadingContext(ssl.SSLContext):
 def _load_certificate(context: ssl.SSLContext, certificate: str, key: str) -> None:
     _check_readable(certificate, key)
     try:
-        # With an empty password, since otherwise OpenSSL would ask for one on the terminal.
+        # Pass an empty password, or OpenSSL would prompt for one on the terminal.
         context.load_cert_chain(certificate, key, password="")
     except ssl.SSLError as error:
         if error.reason == _MISMATCH:

@@ -1,10 +1,10 @@
-"""When a certificate chain stops being accepted: with the first of its certificates to expire.
+"""Computes when a certificate chain expires, which is when its first certificate does.
 
-A file of CAs may hold several, for example the old and the new one during a rotation. Issuers are matched by
+A CA file may hold several CAs, for example the old and the new CA during a rotation. Issuers are matched by
 name and key identifier, as OpenSSL does. No signature is verified, so this must never grant access.
 
-The few fields are read here, and not by `cryptography`. That rejects certificates which OpenSSL accepts, for
-example with trust settings or an irregular extension, and their expiry would go unnoticed.
+The few fields needed are parsed here, because `cryptography` rejects some certificates that OpenSSL accepts,
+for example with trust settings or an irregular extension, and their expiry would go unnoticed.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Certificate(NamedTuple):
     key: bytes
     key_id: bytes
     issuer_key_id: bytes
-    """Like `key_id`, empty if it has none."""
+    """Empty if absent, like `key_id`."""
 
     def is_issued_by(self, other: Certificate) -> bool:
         has_other_key = self.issuer_key_id and other.key_id and self.issuer_key_id != other.key_id
@@ -46,36 +46,36 @@ class Certificate(NamedTuple):
 
 
 def from_pem(pem: bytes) -> list[Certificate]:
-    """Return the certificates of a PEM file in their order, except those that cannot be parsed."""
-    found = []
+    """Return the certificates of a PEM file in order, skipping any that cannot be parsed."""
+    certificates = []
     for block in _PEM.findall(pem):
         with suppress(ValueError):
-            found.append(_parse(base64.b64decode(block)))
-    return found
+            certificates.append(_parse(base64.b64decode(block)))
+    return certificates
 
 
 def first_to_expire(chain: Sequence[Certificate], authorities: Sequence[Certificate]) -> Certificate:
-    """Return the certificate that ends `chain`: one of its own, or of the `authorities` that have issued
-    them. Of several that fit as an issuer, the one that lasts longest counts: it has renewed the others."""
+    """Return the first certificate to expire in `chain` or among its issuers in `authorities`. If several
+    issuers match, use the last to expire, since it is a renewal of the others."""
 
-    def end_of(certificate: Certificate) -> Certificate:
-        if certificate not in ends:
-            ends[certificate] = certificate  # CAs may have signed each other
+    def limit_of(certificate: Certificate) -> Certificate:
+        if certificate not in limits:
+            limits[certificate] = certificate  # CAs may have signed each other
             issuers = [] if certificate.is_issued_by(certificate) else authorities
-            found = (end_of(each) for each in issuers if certificate.is_issued_by(each))
-            last = max(found, key=_BY_EXPIRY, default=certificate)
-            ends[certificate] = min(certificate, last, key=_BY_EXPIRY)
-        return ends[certificate]
+            issuer_limits = (limit_of(issuer) for issuer in issuers if certificate.is_issued_by(issuer))
+            last = max(issuer_limits, key=_BY_EXPIRY, default=certificate)
+            limits[certificate] = min(certificate, last, key=_BY_EXPIRY)
+        return limits[certificate]
 
-    ends: dict[Certificate, Certificate] = {}
-    return min(map(end_of, chain), key=_BY_EXPIRY)
+    limits: dict[Certificate, Certificate] = {}
+    return min(map(limit_of, chain), key=_BY_EXPIRY)
 
 
 def next_to_expire(authorities: Sequence[Certificate], now_s: float) -> Certificate:
-    """Return the trusted CA that expires next, since anybody may have a certificate of it. One that is also
-    there in a renewed form does not count, nor does one that has expired, unless all have."""
-    renewed = {(each.subject, each.key): each for each in sorted(authorities, key=_BY_EXPIRY)}.values()
-    valid = [each for each in renewed if each.expires_s > now_s]
+    """Return the trusted CA that expires next, since any peer's certificate may depend on it. Ignore CAs
+    whose renewal is also present, and expired CAs unless all have expired."""
+    renewed = {(ca.subject, ca.key): ca for ca in sorted(authorities, key=_BY_EXPIRY)}.values()
+    valid = [ca for ca in renewed if ca.expires_s > now_s]
     return min(valid, key=_BY_EXPIRY) if valid else max(renewed, key=_BY_EXPIRY)
 
 

@@ -1,8 +1,8 @@
-"""The server's side of a TLS handshake, such that a client learns why it is refused.
+"""A server-side TLS handshake that reports to the client why it was refused.
 
 When a handshake fails, event loops close the connection without sending OpenSSL's alert. In TLS 1.3 the
 client has sent its request by then. It could not tell a rejected certificate from a crash of the server, and
-so would not know that its request had no effect.
+would not know that its request had no effect.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ _HANDSHAKE_RECORD: Final = b"\x16"
 """The first byte that a TLS client sends."""
 _CHUNK_BYTES: Final = 65_536
 _DISCARDED_CHUNKS_MAX: Final = 256
-"""More than any request has. Without a limit, a fast sender could starve the event loop."""
+"""A limit above the size of any request. Without it, a fast sender could starve the event loop."""
 
 
 class Handshake(ssl.SSLContext):
-    """Stands in for the TLS context of one connection, of which event loops call only `wrap_bio`.
+    """A proxy for one connection's TLS context. Event loops call only its `wrap_bio`.
 
-    After a failure it keeps asking for more data. So the event loop sends the alert, and the connection stays
+    After a failure it keeps requesting more data, so the event loop sends the alert, and the connection stays
     open until the client closes it or the handshake times out. Closing it first could discard the alert.
     """
 

@@ -1,6 +1,6 @@
-"""What a TLS connection must satisfy beyond a trusted certificate: versions, cipher suites, names, a CRL.
+"""TLS requirements beyond a trusted certificate: versions, cipher suites, names and revocation.
 
-Python has no callback for verifying certificates. So names and revocation are checked as the last step of
+Python has no callback for verifying certificates, so names and revocation are checked as the last step of
 `do_handshake`, before any data is read.
 """
 
@@ -19,12 +19,12 @@ _PEM_CRL: Final = re.compile(rb"-----BEGIN X509 CRL.*?(?:-----END X509 CRL-----|
 
 
 class Restrictions(NamedTuple):
-    """Each field restricts nothing by default. The last three apply to the certificate of the other side."""
+    """TLS restrictions, all off by default. The last three fields apply to the peer's certificate."""
 
     min_version: ssl.TLSVersion = ssl.TLSVersion.TLSv1_2
     max_version: ssl.TLSVersion = ssl.TLSVersion.TLSv1_3
     ciphers: tuple[str, ...] = ()
-    """The cipher suites of TLS 1.2, by OpenSSL's names. Those of TLS 1.3 cannot be chosen."""
+    """TLS 1.2 cipher suites, by their OpenSSL names. TLS 1.3 suites are not configurable."""
     crl: str = ""
     """The path of a certificate revocation list."""
     common_names: tuple[str, ...] = ()
@@ -51,7 +51,7 @@ class Restrictions(NamedTuple):
             _after_handshake(context, partial(self._check_peer, revoked))
 
     def _check_peer(self, revoked: frozenset[int], connection: ssl.SSLObject | ssl.SSLSocket) -> str | None:
-        """Return why the peer's certificate is rejected, if it is."""
+        """Return the reason to reject the peer's certificate, or None."""
         certificate: Mapping[str, Any] | None = connection.getpeercert()
         if not certificate:
             return "there is none"
@@ -62,7 +62,7 @@ class Restrictions(NamedTuple):
         if self.common_names and name not in self.common_names:
             return f"its common name {name!r} is not allowed"
         alternatives = certificate.get("subjectAltName", ())
-        if self.hosts and not any(_matches(host, *one) for host in self.hosts for one in alternatives):
+        if self.hosts and not any(_matches(host, *san) for host in self.hosts for san in alternatives):
             return "it names none of the allowed hosts"
         return None
 
@@ -88,14 +88,14 @@ def revoked_serials(path: str) -> frozenset[int]:
 
 
 def _after_handshake(context: ssl.SSLContext, check: Callable[[Any], str | None]) -> None:
-    """Let the handshakes of `context` fail if `check(connection)` returns a reason."""
+    """Make the handshakes of `context` fail if `check(connection)` returns a reason."""
 
     class Object(ssl.SSLObject):
         def do_handshake(self) -> None:
             super().do_handshake()
             if reason := check(self):
                 with suppress(ssl.SSLError):
-                    self.unwrap()  # the other side already takes the connection for established
+                    self.unwrap()  # the peer already considers the connection established
                 raise _refusal(reason)
 
     class Socket(ssl.SSLSocket):
@@ -114,7 +114,7 @@ def _refusal(reason: str) -> ssl.SSLCertVerificationError:
 
 
 def _serials(connection: Any) -> list[int]:
-    """Return the serial numbers of the certificates that the other side has presented."""
+    """Return the serial numbers of the certificates that the peer presented."""
     # The public method returns the certificates undecoded.
     chain = connection._sslobj.get_unverified_chain() or ()
     decoded = [connection.getpeercert(), *(certificate.get_info() for certificate in chain)]
