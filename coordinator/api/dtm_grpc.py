@@ -42,6 +42,7 @@ from coordinator.storage.encoding import encode
 from coordinator.transaction import Status
 from quorumlog._protocol import fingerprints
 from quorumlog._protocol.payloads import write_payload
+from quorumlog.cancellation import shield
 
 logger = logging.getLogger(__name__)
 
@@ -223,7 +224,7 @@ class GrpcServer:
         self._http.bodies_bytes += len(request.body)
         task.add_done_callback(partial(self._release, len(request.body)))
         try:
-            response = await asyncio.shield(task)
+            response = await shield(task)
         finally:
             wait_limit.end()
         if request.failure is not None:

@@ -24,6 +24,7 @@ from zlib import crc32
 from coordinator.errors import Unreadable
 from coordinator.storage import keys, packing
 from coordinator.storage.kv import KV, Item, Write, prefix_end
+from quorumlog.cancellation import shield
 
 SEGMENT_IDS_MAX: Final = 48
 """A write has two conditions for each id, and etcd accepts about a hundred."""
@@ -90,7 +91,7 @@ class Reader:
             except Unreadable as error:
                 if bits not in self._repairs:
                     self._repairs[bits] = asyncio.create_task(self._repair(bits, error.revision))
-            await asyncio.shield(self._repairs[bits])  # the repair may outlast the request
+            await shield(self._repairs[bits])  # the repair may outlast the request
 
     async def _repair(self, bits: str, revision: int) -> None:
         """Rebuild a corrupt bucket. No id can be added to it in the meantime."""

@@ -19,6 +19,7 @@ import bcrypt
 
 from kvstore.auth.commands import NAME_BYTES_MAX
 from kvstore.errors import TOO_MANY_REQUESTS, ApiError, Code, Fault
+from quorumlog.cancellation import shield
 
 COST: Final = 10
 """bcrypt's work factor, as in etcd."""
@@ -152,7 +153,7 @@ class Logins:
             check = asyncio.create_task(self._check(queue.turn, fingerprint, password, password_hash))
             check.add_done_callback(partial(self._leave, name, fingerprint))
             queue.checks[fingerprint] = check
-        return await asyncio.shield(check)
+        return await shield(check)
 
     def _queue_with_room(self, name: str) -> _Queue:
         if name not in self._queues and len(self._queues) < NAMES_MAX:

@@ -24,7 +24,7 @@ from kvstore.client.failover import Failover
 from kvstore.lock_leases import KEPT_ALIVE_LEASES, LOCK_LEASES, new_lease
 from kvstore.pb import rpc_pb2
 from kvstore.pb.rpc_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse
-from quorumlog.cancellation import despite_cancellation
+from quorumlog.cancellation import despite_cancellation, shield
 
 logger = logging.getLogger(__name__)
 
@@ -280,10 +280,10 @@ class _Stream:
 
     async def renew(self) -> LeaseKeepAliveResponse:
         if self._reading is not None:
-            await asyncio.shield(self._reading)
+            await shield(self._reading)
             self._is_due.set()
         self._reading = asyncio.ensure_future(anext(self._responses))
-        return await asyncio.shield(self._reading)
+        return await shield(self._reading)
 
     async def _later_requests(self) -> AsyncGenerator[LeaseKeepAliveRequest]:
         while await self._is_due.wait():

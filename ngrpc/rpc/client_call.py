@@ -26,6 +26,7 @@ from ngrpc.status import (
     code_of,
     message_of,
 )
+from quorumlog.cancellation import shield
 
 if TYPE_CHECKING:
     from ngrpc.rpc.client import Channel
@@ -364,7 +365,7 @@ class ClientCall(Call):
     async def _ended(self) -> Outcome:
         if self._outcome.done():
             return self._outcome.result()
-        return await asyncio.shield(self._outcome)
+        return await shield(self._outcome)
 
 
 class _WeakWaker:

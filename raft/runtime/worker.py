@@ -13,6 +13,8 @@ import threading
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from quorumlog.cancellation import shield
+
 type Job = Callable[[], Any]
 type Done = Callable[[Any, BaseException | None], None]
 """done(result, error), on the loop's thread; error is None if the job returned."""
@@ -63,7 +65,7 @@ class ThreadWorker:
         if self._stopped is None:
             self._stopped = self._loop.create_future()
             self._jobs.put(None)
-        await asyncio.shield(self._stopped)
+        await shield(self._stopped)
         self._thread.join()
 
     def _run(self) -> None:

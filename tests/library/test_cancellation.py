@@ -75,3 +75,14 @@ async def test_anyio_does_not_swallow_a_cancellation_of_the_task() -> None:
     with suppress(asyncio.CancelledError):
         await leaving
     assert leaving.cancelled()
+
+
+async def test_a_shielded_future_outlives_its_waiter_and_logs_no_failure(caplog) -> None:
+    inner = asyncio.get_running_loop().create_future()
+    abandoned, waiting = (quorumlog.cancellation.shield(inner) for _ in range(2))
+    abandoned.cancel()
+    await asyncio.sleep(0)
+    inner.set_exception(ValueError("card 4111"))
+    with pytest.raises(ValueError, match="card 4111"):
+        await waiting
+    assert not caplog.records

@@ -1,4 +1,4 @@
-"""Shielding that lets a block send its final request even if its task is cancelled.
+"""Protection from cancellation: for a shared future, and for the last request of a block.
 
 asyncio can cancel a task as it exits the block. anyio (and thus FastAPI) also cancels every later `await`.
 """
@@ -17,6 +17,27 @@ the request continues in the background."""
 
 _running: Final[set[asyncio.Task[None]]] = set()
 """Strong references to the tasks, since the event loop keeps only weak ones."""
+
+
+def shield[Result](awaitable: Awaitable[Result]) -> asyncio.Future[Result]:
+    """Like `asyncio.shield`, which logs a failure that follows the cancellation, even if other code handles
+    it. This does not, since such an error may quote a user's data."""
+    inner = asyncio.ensure_future(awaitable)
+    if inner.done():
+        return inner
+    outer: asyncio.Future[Result] = inner.get_loop().create_future()
+
+    def copy_outcome(_: object) -> None:
+        if outer.done() or inner.cancelled():
+            outer.cancel()
+        elif (error := inner.exception()) is not None:
+            outer.set_exception(error)
+        else:
+            outer.set_result(inner.result())
+
+    inner.add_done_callback(copy_outcome)
+    outer.add_done_callback(lambda _: inner.remove_done_callback(copy_outcome))
+    return outer
 
 
 def shielded() -> AbstractContextManager[object]:

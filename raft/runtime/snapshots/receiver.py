@@ -25,6 +25,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from quorumlog.cancellation import shield
 from raft.core.types import NodeId
 from raft.runtime.config import NodeConfig
 from raft.runtime.snapshots import queries
@@ -153,7 +154,7 @@ class SnapshotReceiver:
                 f"from piece {part.number + 1} on" if part.number else "from its beginning",
             )
             await self._receive_pieces(part, pipe)
-            return await asyncio.shield(self._finish(node_id, part))
+            return await shield(self._finish(node_id, part))
         except _Refused as refused:
             self._discard()
             logger.warning("the snapshot of member %x at %d: %s", node_id, meta.index, refused.text)

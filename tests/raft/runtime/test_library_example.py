@@ -112,7 +112,7 @@ def test_the_page_names_only_what_exists() -> None:
 def test_check_explains_its_failures() -> None:
     """Except those of the library's own invariants, which no state machine can cause."""
     check = importlib.import_module("raft.testing.check")  # the module, not the function of that name
-    named = set(re.findall(r"^ {8}([a-z_]+)  ", str(check.check.__doc__), re.M))
+    named = set(re.findall(r"^ {4}([a-z_]+)  ", str(check.check.__doc__), re.M))
     source = "".join(map(inspect.getsource, (check, crash_points, reference, instrumented, invariants)))
     raised = set(re.findall(r'Violation\(\s*"(\w+)"', source))
     assert named <= raised, named - raised

@@ -102,7 +102,7 @@ def test_garbage_is_refused_or_read(data: bytes) -> None:
 def test_every_kind_of_frame_has_an_encoder_and_a_decoder() -> None:
     bodies = {field.name for field in pb.SnapshotFrame.DESCRIPTOR.oneofs_by_name["body"].fields}
     assert set(codec._DECODERS) == bodies == {name for name, _ in codec._ENCODERS.values()}
-    assert set(codec._ENCODERS) == set(codec.Frame.__args__)  # type: ignore[attr-defined]
+    assert set(codec._ENCODERS) == set(codec.Frame.__value__.__args__)
     assert {x.value for x in codec.Outcome} == set(pb.SnapshotOutcome.values())
 
 

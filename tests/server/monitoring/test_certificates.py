@@ -168,11 +168,10 @@ def test_doctor_names_a_shared_ca_once(files):
     assert found.what == "the CA 'ca', in the chain of the certificate for other members, expires in 5 days"
 
 
-@pytest.mark.parametrize("chain", [{}, {"get_verified_chain": lambda: None}], ids=["missing", "empty"])
-def test_doctor_does_without_the_private_method_for_the_chain(files, chain):
+def test_doctor_does_without_a_verified_chain(files):
     leaf = issue("leaf", 365, OLD)
     connection = SimpleNamespace(
-        _sslobj=SimpleNamespace(**chain),
+        get_verified_chain=list,
         getpeercert=lambda binary_form: leaf.certificate.public_bytes(Encoding.DER),
         context=channel_credentials(files([leaf], [OLD]).authorities),
     )

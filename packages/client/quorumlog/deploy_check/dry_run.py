@@ -22,6 +22,7 @@ from typing import Any, Final, NoReturn
 
 from .._protocol.entries import Entry
 from .._protocol.redaction import redact
+from ..cancellation import shield
 from ..workflows.determinism.fingerprints import Inputs
 from ..workflows.execution.execution import Execution
 from ..workflows.journal.connection import Answer, Connection
@@ -147,7 +148,7 @@ class _NoEffects:
     """An `Environment` that calls neither a function nor a service."""
 
     async def listen[Result](self, thread: Future[Result]) -> Result:
-        return await asyncio.shield(asyncio.wrap_future(thread))
+        return await shield(asyncio.wrap_future(thread))
 
     def unix_ms(self) -> int:
         return time.time_ns() // 1_000_000

@@ -26,6 +26,7 @@ from types import ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from .._protocol.signing import configured_keys
+from ..cancellation import shield
 from ..http import Reply
 from ..io import LoopIo
 from ..nodes import Nodes
@@ -100,7 +101,7 @@ class SimulatedEnvironment:
         context.run(_AWAITED.set, awaited)
         ended = self._loop.run_in_executor(None, context.run, function)
         try:
-            result = await asyncio.shield(ended)
+            result = await shield(ended)
         except asyncio.CancelledError:
             for task in awaited:
                 task.cancel()

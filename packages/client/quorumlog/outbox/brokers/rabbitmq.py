@@ -17,6 +17,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from ..._protocol.trace_context import trace_fields
+from ...cancellation import shield
 from ..destinations import EXCHANGE, RABBITMQ_KEY_HEADER, exchange_and_key
 from ..results import SUCCESS, AttemptResult, failed
 from ..table import Message
@@ -127,7 +128,7 @@ class _Connection:
         self._senders += 1
         self._is_unused.clear()
         try:
-            await (await asyncio.shield(self._opening)).transport.ready()  # waits while it is blocked
+            await (await shield(self._opening)).transport.ready()  # waits while it is blocked
             await self._route(message)
         finally:
             self._senders -= 1

@@ -20,6 +20,7 @@ from threading import Lock, Thread, local
 from typing import Any, Final
 
 from ..._protocol.signing import Keys
+from ...cancellation import shield
 from ...databases import scopes
 from ...databases.scopes import close_connections, current_application
 from ...http import Reply
@@ -64,7 +65,7 @@ class RealEnvironment:
 
     async def listen[Result](self, thread: Future[Result]) -> Result:
         """Wait for the thread's message. The shield keeps its future open if this task is cancelled."""
-        return await asyncio.shield(asyncio.wrap_future(thread))
+        return await shield(asyncio.wrap_future(thread))
 
     async def post(
         self, url: str, params: Mapping[str, str], payload: str, timeout_s: float, headers: Mapping[str, str]
@@ -109,7 +110,7 @@ class StepThreads:
         try:
             ended = asyncio.wrap_future(self._begin(step, function))
             try:
-                return await asyncio.shield(ended)
+                return await shield(ended)
             except asyncio.CancelledError:
                 step.cancel()
                 await asyncio.wait([ended])
