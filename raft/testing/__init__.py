@@ -2,7 +2,7 @@
 whole run.
 
 `check` runs your own state machine on every node of such a cluster (docs/raft/embedding.md).
-Begin reading with simulator.py.
+Start reading at simulator.py.
 """
 
 from raft.testing.check import CheckFailed, check

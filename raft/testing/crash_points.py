@@ -1,8 +1,8 @@
 """Checks what a kill in the middle of `apply` or `flush` would leave in a machine's directory.
 
-One machine applies the beginning of a log. Python changes files only through C functions, so a profiler hook
-looks at the directory whenever one returns, and keeps each new content. Then a machine starts from each of
-those, and must continue the log as the reference did.
+One machine applies a prefix of the log. Python modifies files only through C functions, so a profiler hook
+inspects the directory after each C call, and records every new state. A machine is then started from each
+recorded state, and must match the reference for the rest of the log.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ ENTRIES_MAX: Final = 30
 ENTRIES_PER_FLUSH: Final = 10
 
 READ_BYTES_MAX: Final = 128 * 1024 * 1024
-"""Bounds time and memory: the search ends when it has read this much."""
+"""The search stops after reading this many bytes, which bounds its time and memory."""
 FILE_OVERHEAD_BYTES: Final = 4096
 
 _IN_MEMORY: Final = (str, bytes, bytearray, int, list, dict, set)
-"""Methods of these types change no file."""
+"""Types whose methods never modify files."""
 
 type _Content = tuple[tuple[Path, bytes | None], ...]
 """Relative paths with their data, which is None for a directory. Parents come first."""
@@ -41,7 +41,7 @@ class _Recorder:
         self._directory = directory
         self._read_bytes = 0
         self.contents: dict[_Content, str] = {}
-        """Each content that the directory has had, and the line of code at which it was first seen."""
+        """Each observed directory state, and the line of code at which it was first seen."""
 
     def __call__(self, frame: FrameType, event: str, function: object) -> None:
         if event != "c_return" or self._read_bytes > READ_BYTES_MAX:
@@ -50,11 +50,11 @@ class _Recorder:
             return
         try:
             content = self._read()
-            # A second look, since a background thread of the machine may have been writing.
+            # Read twice, since one of the machine's background threads may have been writing.
             if content and content not in self.contents and content == self._read():
                 self.contents[content] = _line_of(frame)
         except FileNotFoundError:
-            return  # such a thread has removed a file
+            return  # a background thread removed a file
 
     def _read(self) -> _Content:
         paths = sorted(self._directory.rglob("*"))
@@ -102,7 +102,7 @@ def _record(factory: Factory, log: Sequence[Applied], directory: Path) -> dict[_
     directory.mkdir()
     recorder = _Recorder(directory)
     with closing(make_machine(factory, directory)) as machine:
-        # The files of a JsonMachine are not the user's code. A running profiler could not be put back.
+        # A JsonMachine's files are not written by user code. An active profiler could not be restored.
         if type(machine) is JsonMachine or sys.getprofile() is not None:
             return {}
         sys.setprofile(recorder)

@@ -1,7 +1,7 @@
 """Serializes a reference to a function and what it uses, so that the second process of `check` can load it.
 
-The other process imports the function's module and looks it up there. A lambda, or a function within a
-function, has no name of its own in the module: it is recognized by its location in the source.
+The other process imports the function's module and looks it up there. A lambda or nested function has no
+module-level name, so it is identified by its source location.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from types import BuiltinFunctionType, CellType, CodeType, FunctionType, MethodT
 from typing import Any, Final
 
 type Serialized = dict[str, Any]
-"""The serialized form of an object, which JSON can represent."""
+"""The JSON-compatible form of an object."""
 
 MAIN: Final = "__main__"
 MAIN_ELSEWHERE: Final = "__mp_main__"
@@ -27,12 +27,11 @@ _COLLECTIONS: Final = {kind.__name__: kind for kind in (list, tuple, set, frozen
 
 
 class NotSerializable(Exception):
-    """Another process could not find the object. The message says which one."""
+    """Another process could not load the object that the message names."""
 
 
 class AbortImport(BaseException):
-    """Aborts the import of a program that is about to begin its work. `except Exception` does not catch
-    it."""
+    """Aborts the import of a program that is about to start running. `except Exception` does not catch it."""
 
 
 def serialize(value: Any) -> Serialized:
@@ -70,11 +69,11 @@ def serialize(value: Any) -> Serialized:
 
 
 def _serialize_module(module: str) -> list[str]:
-    found = sys.modules.get(module)
-    file = "" if module in sys.builtin_module_names else getattr(found, "__file__", None)
-    if found is None or file is None:
+    loaded = sys.modules.get(module)
+    file = "" if module in sys.builtin_module_names else getattr(loaded, "__file__", None)
+    if loaded is None or file is None:
         raise NotSerializable(f"the module {module} has no file")
-    spec = found.__spec__
+    spec = loaded.__spec__
     return [spec.name if module == MAIN and spec is not None else module, file]
 
 
@@ -95,13 +94,12 @@ def _location(code: CodeType) -> list[object]:
 
 
 def _columns(code: CodeType) -> list[list[int | None]]:
-    """Return the source positions, which distinguish functions that begin in the same line."""
+    """Return the source positions, which distinguish functions that start on the same line."""
     return [list(position) for position in code.co_positions()]
 
 
 def deserialize(serialized: Serialized) -> Any:
-    """Load the object that `serialize` was given. Raises NotSerializable, and whatever the import of its
-    module raises."""
+    """Load a serialized object. Raises NotSerializable, or any error from importing its module."""
     match serialized:
         case {"value": value}:
             return value
@@ -117,33 +115,35 @@ def deserialize(serialized: Serialized) -> Any:
             return partial(deserialize(function), *deserialize(members), **deserialize(keywords))
         case {"object": kind, "attributes": attributes}:
             kind = deserialize(kind)
-            made = kind.__new__(kind)
-            vars(made).update(deserialize(attributes))
-            return made
+            instance = kind.__new__(kind)
+            vars(instance).update(deserialize(attributes))
+            return instance
     module = _import(*serialized["module"])
     if "attribute" in serialized:
-        found = _attribute(module, serialized["attribute"])
-        if found is None:
+        attribute = _attribute(module, serialized["attribute"])
+        if attribute is None:
             raise NotSerializable(f"{serialized['attribute']} is not in {module.__name__}")
-        return found
+        return attribute
     return _find_code(serialized, module) if "code" in serialized else module
 
 
 def _find_code(serialized: Serialized, module: ModuleType) -> FunctionType:
-    whole = SourceFileLoader(*serialized["module"]).get_code(serialized["module"][0])
-    codes = [code for code in _codes(whole) if _location(code) == serialized["code"]] if whole else []
-    same = [code for code in codes if _columns(code) == serialized["columns"]]
-    if not same and len(codes) != 1:
+    module_code = SourceFileLoader(*serialized["module"]).get_code(serialized["module"][0])
+    codes = (
+        [code for code in _codes(module_code) if _location(code) == serialized["code"]] if module_code else []
+    )
+    exact = [code for code in codes if _columns(code) == serialized["columns"]]
+    if not exact and len(codes) != 1:
         raise NotSerializable(f"{serialized['code'][0]} is not found in {module.__name__}")
     cells = tuple(CellType(deserialize(value)) for value in serialized["cells"])
     defaults = tuple(deserialize(value) for value in serialized["defaults"])
-    function = FunctionType((same or codes)[0], vars(module), None, defaults, cells)
+    function = FunctionType((exact or codes)[0], vars(module), None, defaults, cells)
     function.__kwdefaults__ = {key: deserialize(value) for key, value in serialized["keywords"].items()}
     return function
 
 
 def _codes(code: CodeType) -> Iterator[CodeType]:
-    """Yield all functions of a module, also those within others."""
+    """Yield all functions of a module, including nested functions."""
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield constant
@@ -151,10 +151,10 @@ def _codes(code: CodeType) -> Iterator[CodeType]:
 
 
 def _attribute(module: ModuleType, path: str) -> object:
-    found: object = module
+    value: object = module
     for part in path.split("."):
-        found = getattr(found, part, None)
-    return found
+        value = getattr(value, part, None)
+    return value
 
 
 def _import(module: str, file: str) -> ModuleType:

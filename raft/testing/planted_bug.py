@@ -1,4 +1,4 @@
-"""Describes a bug that a simulation plants in the real code. tests/raft_simulator/planted_bugs has them."""
+"""Describes a bug that a simulation plants in the real code. See tests/raft_simulator/planted_bugs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class PlantedBug:
     raft: type[Raft] = Raft
     direct: frozenset[str] = frozenset()
     """Invariants that check for the bug directly. Without them the simulator must still find the bug by
-    its consequences, since nobody has written an invariant for the next unknown bug."""
+    its consequences, since the next unknown bug will have no dedicated invariant."""
     node: type[Node] = Node
     traps: tuple[int, ...] = ()
     """Numbers in tests/raft/known-bugs.md."""
@@ -34,7 +34,7 @@ class PlantedBug:
 
     @property
     def about(self) -> str:
-        """The docstring of the class with the mistake, in one line."""
+        """The docstring of the buggy class, on one line."""
         classes = {AckTracker: self.tracker, RawNode: self.raw_node, Node: self.node}
         planted = next((other for real, other in classes.items() if other is not real), self.raft)
         return " ".join((planted.__doc__ or "").split())

@@ -1,5 +1,4 @@
-"""The reference state machine: it runs outside the cluster, and applies the committed log one entry at a
-time."""
+"""The reference state machine, which applies the committed log entry by entry outside the cluster."""
 
 from __future__ import annotations
 
@@ -26,7 +25,7 @@ def make_machine(factory: Factory, directory: Path) -> StateMachine:
 def apply_entry(
     machine: StateMachine, index: LogIndex, term: Term, command: bytes | None
 ) -> Sequence[object]:
-    """Apply one entry of the log, which may have no command. Return the results, at most one."""
+    """Apply one log entry, which may have no command. Return the results, at most one."""
     commands = [Command(index, term, command)] if command is not None else []
     results = _apply(machine, commands, index)
     check_apply_contract(machine, "the reference", index, len(commands), results)
@@ -49,7 +48,7 @@ def _apply(machine: StateMachine, commands: Sequence[Command], index: LogIndex) 
 def check_apply_contract(
     machine: StateMachine, owner: str, index: LogIndex, count: int, results: Sequence[object]
 ) -> None:
-    """Check what every apply must do, whatever the commands are."""
+    """Check the parts of the `apply` contract that do not depend on the commands."""
     if len(results) != count:
         raise Violation("one_result_a_command", f"{owner} returned {len(results)} results for {count}")
     if machine.applied_index != index:
@@ -59,14 +58,14 @@ def check_apply_contract(
 
 
 def state_of(machine: StateMachine, digest: Digest | None) -> object:
-    """Return what is compared of the machine's state, or None."""
+    """Return the digest of the machine's state, or None if there is no digest."""
     if digest is not None:
         return digest(machine)
     return machine.digest() if isinstance(machine, JsonMachine) else None
 
 
 def copy_of(value: object) -> object:
-    """Return `value` as it is now. It may be part of a machine's state, which the next command changes."""
+    """Return a deep copy of `value`, which may alias state that the next command changes."""
     if isinstance(value, BaseException):
         return value  # some cannot be copied, and none is part of a state
     try:
@@ -77,7 +76,7 @@ def copy_of(value: object) -> object:
 
 
 def is_same(one: object, other: object) -> bool:
-    """Whether two results are equal. Exceptions are compared by their type and arguments."""
+    """Return whether two results are equal. Exceptions are compared by their type and arguments."""
     if isinstance(one, BaseException) and isinstance(other, BaseException):
         return type(one) is type(other) and one.args == other.args
     return one == other

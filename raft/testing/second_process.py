@@ -1,8 +1,8 @@
 """Replays the committed log of simulated runs in a separate process, to detect nondeterminism.
 
-All nodes of a simulated cluster share one Python process. So they agree on things that differ between the
-members of a real cluster: the iteration order of a set of strings, the date, and the addresses of objects. In
-the second process all of that is different, and every result and state must still be the same.
+All nodes of a simulated cluster share one Python process, so they agree on things that differ between the
+members of a real cluster: the iteration order of a set of strings, the date, and object addresses. All of
+these differ in the second process, yet every result and state must still be the same.
 """
 
 from __future__ import annotations
@@ -24,24 +24,24 @@ from raft.testing import functions
 from raft.testing.reference import Digest, Factory, apply_entry, make_machine, state_of
 
 TIMEOUT_S: Final = 600.0
-"""The limit for the replay, far more than it should take even on a busy machine."""
+"""The replay timeout, which is generous even on a busy machine."""
 
 TEXT_CHARS_MAX: Final = 200
-"""Longer descriptions are cut, and end with a hash of the whole."""
+"""Longer descriptions are truncated, and end with a hash of the full text."""
 
 MODULES_WITH_TEXT: Final = frozenset({"builtins", "datetime", "decimal", "fractions", "uuid"})
-"""Types whose equal values have the same representation in every process."""
+"""Modules whose types give equal values the same repr in every process."""
 
 DAY_S: Final = 24 * 60 * 60
 
 
 class Applied(NamedTuple):
-    """A log entry, with the result and the state that it led to in the first process."""
+    """A log entry, with the result and the state that it produced in the first process."""
 
     index: LogIndex  # type: ignore[assignment] # shadows tuple.index
     term: Term
     command: str | None
-    """In hexadecimal digits. None: an entry of the library's own."""
+    """The command in hex, or None for an internal entry."""
     result: str
     state: str
 
@@ -49,14 +49,14 @@ class Applied(NamedTuple):
 class Difference(NamedTuple):
     seed: int
     kind: str
-    """ "results" or "state"."""
+    """Either "results" or "state"."""
     index: LogIndex  # type: ignore[assignment] # shadows tuple.index
     first: str
     second: str
 
 
 class ReplayUnavailable(Exception):
-    """The second process could not do its work. The text says why."""
+    """The second process could not run the replay. The message gives the reason."""
 
 
 is_replay_process = False
@@ -64,7 +64,7 @@ is_replay_process = False
 
 
 def describe(value: object) -> str:
-    """Return a text that is the same for equal values, whichever process they are in."""
+    """Return a description that is identical for equal values in any process."""
     text = _text(value)
     if len(text) > TEXT_CHARS_MAX:
         return f"{text[:TEXT_CHARS_MAX]}... ({sha256(text.encode(errors='replace')).hexdigest()[:16]})"
@@ -87,23 +87,23 @@ def _text(value: object) -> str:
         return f"{kind.__name__}{_text({field.name: getattr(value, field.name) for field in fields(value)})}"
     if kind.__module__ in MODULES_WITH_TEXT and kind.__repr__ is not object.__repr__:
         return repr(value)
-    return kind.__name__  # its text may contain an address
+    return kind.__name__  # its repr may contain an address
 
 
 def repeat(factory: Factory, digest: Digest | None, runs: dict[int, list[Applied]]) -> Difference | None:
-    """Apply the logs of `runs`, which has them by seed, in a second process. Return the first difference.
+    """Replay the logs in `runs`, keyed by seed, in a second process. Return the first difference.
     Raises ReplayUnavailable."""
     try:
-        order = {"factory": functions.serialize(factory), "digest": functions.serialize(digest), "runs": runs}
+        job = {"factory": functions.serialize(factory), "digest": functions.serialize(digest), "runs": runs}
     except functions.NotSerializable as error:
         raise ReplayUnavailable(str(error)) from None
     except RecursionError, ValueError:
         raise ReplayUnavailable("it uses objects that refer to each other") from None
     with tempfile.TemporaryDirectory(prefix="raft-check-") as directory:
-        Path(directory, "order.json").write_text(json.dumps(order))
+        Path(directory, "order.json").write_text(json.dumps(job))
         code = "from raft.testing.second_process import main; main()"
         try:
-            done = subprocess.run(
+            process = subprocess.run(
                 [sys.executable, "-c", code, directory],
                 env=_environment(),
                 stdin=subprocess.DEVNULL,
@@ -114,21 +114,21 @@ def repeat(factory: Factory, digest: Digest | None, runs: dict[int, list[Applied
             )
         except subprocess.TimeoutExpired:
             raise ReplayUnavailable(f"it took longer than {TIMEOUT_S:g} s") from None
-        if done.returncode:
-            lines = done.stderr.decode(errors="replace").strip().splitlines()
-            raise ReplayUnavailable(lines[-1] if lines else f"it ended with status {done.returncode}")
-        found = json.loads(Path(directory, "difference.json").read_text())
-    return Difference(*found) if found else None
+        if process.returncode:
+            lines = process.stderr.decode(errors="replace").strip().splitlines()
+            raise ReplayUnavailable(lines[-1] if lines else f"it ended with status {process.returncode}")
+        difference = json.loads(Path(directory, "difference.json").read_text())
+    return Difference(*difference) if difference else None
 
 
 def _environment() -> dict[str, str]:
-    """Return an environment in which as much as possible differs from that of this process."""
+    """Return an environment that differs from this process's as much as possible."""
     is_east = time.localtime().tm_gmtoff > 0
     return {
         **os.environ,
         "PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path),
         "PYTHONHASHSEED": "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1",
-        "PYTHONUTF8": "1",  # the locale changes how texts are sorted, not how files are read
+        "PYTHONUTF8": "1",  # the locale changes how strings are sorted, not how files are read
         "LC_ALL": "C",
         "TZ": "YESTERDAY+24:59" if is_east else "TOMORROW-24:59",
     }
@@ -141,15 +141,17 @@ def main() -> None:
     global is_replay_process
     is_replay_process = True
     directory = Path(sys.argv.pop())
-    order = json.loads((directory / "order.json").read_text())
+    job = json.loads((directory / "order.json").read_text())
     _move_clock()
-    factory, digest = functions.deserialize(order["factory"]), functions.deserialize(order["digest"])
+    factory, digest = functions.deserialize(job["factory"]), functions.deserialize(job["digest"])
     difference = None
-    for seed, entries in order["runs"].items():
+    for seed, entries in job["runs"].items():
         (directory / seed).mkdir()
-        found = _first_difference(factory, digest, directory / seed, [Applied(*entry) for entry in entries])
-        if found is not None:
-            difference = [int(seed), *found]
+        mismatch = _first_difference(
+            factory, digest, directory / seed, [Applied(*entry) for entry in entries]
+        )
+        if mismatch is not None:
+            difference = [int(seed), *mismatch]
             break
     (directory / "difference.json").write_text(json.dumps(difference))
 
@@ -173,9 +175,9 @@ def _first_difference(
             results = apply_entry(machine, index, term, None if command is None else bytes.fromhex(command))
         except Exception as error:
             return "results", index, result, f"an exception that it raised: {describe(error)}"
-        if (found := describe(results[0]) if results else "") != result:
-            return "results", index, result, found
-        if (found := describe(state_of(machine, digest))) != state:
-            return "state", index, state, found
+        if (actual := describe(results[0]) if results else "") != result:
+            return "results", index, result, actual
+        if (actual := describe(state_of(machine, digest))) != state:
+            return "state", index, state, actual
     machine.close()
     return None

@@ -1,12 +1,12 @@
 """Checks what a kill after each step of installing a snapshot would leave in a machine's directory.
 
-One machine applies the beginning of a log, and makes a snapshot. For each step, another one, which is behind,
-installs it up to that step, and its directory is copied. A machine that starts from the copy must have the
-old state before `commit`, and the new one from then on. It installs the snapshot if it still lacks it, and
-continues the log.
+One machine applies a prefix of the log, and takes a snapshot. For each step, a lagging machine installs the
+snapshot up to that step, and its directory is copied. A machine started from the copy must have the old state
+before `commit`, and the new state afterwards. It then installs the snapshot if necessary, and applies the
+rest of the log.
 
-A state in a database server is not part of the copy. So each step needs a receiver of its own, which is then
-stopped as a node would stop it: that releases its locks, and leaves it with the state that it had.
+State in a database server is not part of the copy, so each step needs its own receiver. The receiver is then
+stopped the way a node would stop it, which releases its locks and preserves its state.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ _STEPS: Final = ("begin_restore", "write", "finish", "commit", "restore")
 
 
 class _Kill(NamedTuple):
-    """What a kill after `step` has left."""
+    """The files left by a kill after `step`."""
 
     step: str
     directory: Path
     indexes: range
-    """The applied indexes at which a machine may start from it."""
+    """The applied indexes at which a machine may start from these files."""
 
 
 def check_snapshot_steps(factory: Factory, digest: Digest | None, log: Sequence[Applied], root: Path) -> None:
     """Restart a machine after each step of an installation, in new directories under `root`. Raises
-    Violation, and whatever the machine raises."""
+    Violation, and propagates the machine's exceptions."""
     if log:
         _Installation(factory, digest, log[:ENTRIES_MAX], root).check()
 
@@ -56,7 +56,7 @@ class _Installation:
         self._chunks: list[bytes] = []
         self._results: dict[LogIndex, object] = {}
         self._states: dict[LogIndex, object] = {}
-        """These two are the sender's, at each index."""
+        """The sender's results and states, by index."""
 
     def check(self) -> None:
         with closing(self._open(self._new_directory("sender"))) as sender:
@@ -78,7 +78,7 @@ class _Installation:
                     self._chunks = [bytes(chunk.data) for chunk in source.chunks(None) if chunk.data]
 
     def _receive_until(self, step: str) -> _Kill | None:
-        """Return what a kill after `step` leaves of a new receiver; None if that cannot be copied."""
+        """Run a new receiver through `step`, and return a copy of its files; None if copying fails."""
         directory, when = self._new_directory(f"until-{step}"), "before a snapshot"
         with closing(self._open(directory)) as receiver:
             self._advance(receiver, self._flush_index, when)
@@ -91,7 +91,7 @@ class _Installation:
             kill, copy = None, self._root / f"after-{step}"
             if is_committed := step in ("commit", "restore"):
                 indexes = range(self._snapshot_index, self._snapshot_index + 1)
-            with suppress(shutil.Error):  # a background thread of the machine has removed a file
+            with suppress(shutil.Error):  # one of the machine's background threads removed a file
                 shutil.copytree(directory, copy, symlinks=True)
                 kill = _Kill(step, copy, indexes)
             if is_committed:
@@ -101,8 +101,8 @@ class _Installation:
         return kill
 
     def _install(self, machine: SnapshotMachine, sink: SnapshotSink) -> Iterator[str]:
-        """Install the snapshot through a new `sink`, and yield the name of each step after it. Of the writes,
-        only the first is a step."""
+        """Install the snapshot through a new `sink`, and yield each step's name when it completes. Only the
+        first write counts as a step."""
         yield "begin_restore"
         for number, data in enumerate(self._chunks):
             sink.write(data)
@@ -139,16 +139,16 @@ class _Installation:
     def _advance(self, machine: SnapshotMachine, index: LogIndex, when: str) -> None:
         """Apply the log up to `index`, and compare each result and state with the sender's."""
         for entry in self._log[machine.applied_index : index]:
-            found, expected = _apply(machine, entry), self._results[entry.index]
-            if not is_same(found, expected):
-                fault = f"the result at {entry.index} is {found!r}, but the log gives {expected!r}"
+            actual, expected = _apply(machine, entry), self._results[entry.index]
+            if not is_same(actual, expected):
+                fault = f"the result at {entry.index} is {actual!r}, but the log gives {expected!r}"
                 raise Violation("results_follow_the_log", f"{when}, {fault}")
             self._check_state(machine, when)
 
     def _check_state(self, machine: SnapshotMachine, when: str) -> None:
         index = machine.applied_index
-        if (found := state_of(machine, self._digest)) != self._states[index]:
-            fault = f"the state at {index} is {found!r}, but the log gives {self._states[index]!r}"
+        if (actual := state_of(machine, self._digest)) != self._states[index]:
+            fault = f"the state at {index} is {actual!r}, but the log gives {self._states[index]!r}"
             raise Violation("state_follows_the_log", f"{when}, {fault}")
 
     def _new_directory(self, name: str) -> Path:

@@ -33,7 +33,7 @@ from raft.testing.world.interface import World
 
 
 def describe(message: Message) -> str:
-    """Return one line on `message`, without its sender and receiver."""
+    """Return a one-line summary of `message`, without its sender and receiver."""
     match message:
         case AppendEntries():
             entries = message.entries
@@ -47,8 +47,8 @@ def describe(message: Message) -> str:
             text = f"AppendEntriesReply: has all through {message.match_index}"
         case RequestVote() | PreVote():
             forced = " by a transfer" if isinstance(message, RequestVote) and message.forced else ""
-            ends = f"log ends at {message.last_index} of term {message.last_term}"
-            text = f"{type(message).__name__}{forced}, {ends}"
+            position = f"log ends at {message.last_index} of term {message.last_term}"
+            text = f"{type(message).__name__}{forced}, {position}"
         case RequestVoteReply() | PreVoteReply():
             text = f"{type(message).__name__}: {'yes' if message.granted else 'no'}"
         case Heartbeat():
@@ -87,17 +87,17 @@ class TextTrace:
         self._heartbeats = heartbeats
 
     def event(self, now: Time, node_id: NodeId, text: str) -> None:
-        who = f"node {node_id}" if node_id else "world "
-        self._out.write(f"{now / TICK:9.3f}  {who}  {text}\n")
+        source = f"node {node_id}" if node_id else "world "
+        self._out.write(f"{now / TICK:9.3f}  {source}  {text}\n")
 
     def message(self, now: Time, verb: str, message: Message) -> None:
         if not self._messages or (isinstance(message, Heartbeat | HeartbeatReply) and not self._heartbeats):
             return
         if verb == "sends":
-            who, direction, other = message.sender, "->", message.to
+            source, direction, other = message.sender, "->", message.to
         else:
-            who, direction, other = message.to, "<-", message.sender
-        self._out.write(f"{now / TICK:9.3f}  node {who}      {direction} {other}  {describe(message)}\n")
+            source, direction, other = message.to, "<-", message.sender
+        self._out.write(f"{now / TICK:9.3f}  node {source}      {direction} {other}  {describe(message)}\n")
 
 
 class _TraceHandler(logging.Handler):
@@ -116,12 +116,12 @@ class _TraceHandler(logging.Handler):
 def logs_into_trace(world: World) -> Iterator[None]:
     """Write the library's log messages into the trace, and nowhere else."""
     logger = logging.getLogger("raft")
-    before = logger.level, logger.propagate, logger.handlers[:]
+    saved = logger.level, logger.propagate, logger.handlers[:]
     logger.setLevel(logging.INFO if world.trace is not None else logging.CRITICAL + 1)
     logger.propagate = False
     logger.handlers[:] = [_TraceHandler(world)]
     try:
         yield
     finally:
-        logger.setLevel(before[0])
-        logger.propagate, logger.handlers[:] = before[1], before[2]
+        logger.setLevel(saved[0])
+        logger.propagate, logger.handlers[:] = saved[1], saved[2]

@@ -1,1 +1,1 @@
-"""The users of a simulated cluster: clients, and operators that change the members and the ack policy."""
+"""The users of a simulated cluster: clients, and operators that change the membership and the ack policy."""

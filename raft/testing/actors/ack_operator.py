@@ -1,8 +1,8 @@
-"""An operator that changes the ack policy (ADR 0015), and the labels of members, including their priorities.
+"""An operator that changes the ack policy (ADR 0015) and member labels, including priorities.
 
-It sets policies and labels, satisfiable or not, at any node. In the liveness phase it leaves a policy on if
-all members are healthy, because the cluster must return to it by itself. If a member stays faulty it switches
-the policy off, as an operator would who cannot repair the member.
+It sets policies and labels, satisfiable or not, at any node. In the liveness phase it leaves the policy
+enabled if all members are healthy, because the cluster must restore it unaided. If a member stays faulty it
+disables the policy, like a real operator who cannot repair the member.
 
 Its settings are drawn last, from a separate generator, so they do not affect seeds without a policy.
 """
@@ -44,7 +44,7 @@ class AckOperator:
         self._seen_index: LogIndex = 0
         """Index of the newest committed configuration that was counted."""
         self._held: dict[NodeId, LogIndex] = {}
-        """By leader: the index that a majority has, and that the policy does not let it commit yet."""
+        """For each leader, the majority-replicated index whose commit the policy is holding back."""
 
     def start(self) -> None:
         repeat(self._world, self._random, self._world.profile.acks.change_ticks, self._change)
@@ -64,7 +64,7 @@ class AckOperator:
         if node is not None and (view := node.core.membership.effective).members:
             member = self._random.choice(sorted(view.members))
             labels = dict(dict(view.labels).get(member, ())) | {PRIORITY_LABEL: self._random.choice("0012")}
-            self._ask(node, MembershipChange(labels=((member, tuple(sorted(labels.items()))),)))
+            self._request(node, MembershipChange(labels=((member, tuple(sorted(labels.items()))),)))
 
     def _change(self) -> None:
         node = self._draw_node()
@@ -82,11 +82,11 @@ class AckOperator:
                 on_timeout=self._random.choice((OnTimeout.FAIL, OnTimeout.DEGRADE)),
                 recover_hold_ms=3000,
             )
-            self._ask(node, MembershipChange(ack=policy))
+            self._request(node, MembershipChange(ack=policy))
         else:
-            self._ask(node, self._draw(view))
+            self._request(node, self._draw(view))
 
-    def _ask(self, node: SimNode, change: MembershipChange) -> None:
+    def _request(self, node: SimNode, change: MembershipChange) -> None:
         self._world.counts["policies_asked"] += 1
         self._world.note(node.node_id, "is asked for the ack policy {}, labels {}", change.ack, change.labels)
         node.loop.post(self._requests.change, node, change, "policies_refused", partial(_has_policy, change))
@@ -110,7 +110,7 @@ class AckOperator:
         rules = (LabelRule("zone", random.choice(("", "a", "b")), random.choice((1, 1, 2))),)
         return AckPolicy(
             requirement=AckRequirement(
-                # Mostly all others, so that a missing member matters.
+                # Usually all other voters, so that a missing member matters.
                 replicas=random.choice((0, 1, 2, others, others, others, others + 1)),
                 rules=rules if random.random() < 0.25 else (),
                 stage=AckStage.APPLIED if is_applied else AckStage.PERSISTED,
@@ -127,7 +127,7 @@ class AckOperator:
     # The liveness phase
 
     def drop_impossible_policy(self) -> None:
-        """Switch off a policy that a cluster with a broken member could never meet."""
+        """Disable a policy that a cluster with a broken member could never meet."""
         world = self._world
         newest = world.cluster.configurations.newest
         if not world.faults_stopped or not newest.ack.policy.is_on:
@@ -139,20 +139,22 @@ class AckOperator:
         for node_id, node in sorted(world.nodes.items()):
             if node.up and not node.paused and world.cluster.nodes[node_id].leader_in:
                 # A joint configuration must be left before anything else is changed.
-                ends = newest.is_joint and not newest.auto_leave
-                self._ask(node, MembershipChange(leaves=True) if ends else MembershipChange(ack=AckPolicy()))
+                must_leave = newest.is_joint and not newest.auto_leave
+                self._request(
+                    node, MembershipChange(leaves=True) if must_leave else MembershipChange(ack=AckPolicy())
+                )
 
     # Observations
 
     def stepped(self, node: SimNode) -> None:
         """Update the counters after a node's step, once all other checks have run."""
         counts, core = self._world.counts, node.core
-        trace = self._world.cluster.configurations
-        if trace.newest_index != self._seen_index:
-            found = trace.since(self._seen_index)
-            for before, after in pairwise(found):
+        history = self._world.cluster.configurations
+        if history.newest_index != self._seen_index:
+            memberships = history.since(self._seen_index)
+            for before, after in pairwise(memberships):
                 self._count(before, after)
-            self._seen_index = trace.newest_index
+            self._seen_index = history.newest_index
         view = node.acks.known
         if view.members:
             self._world.cluster.acks_reported(node.node_id, view)

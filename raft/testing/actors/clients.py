@@ -1,5 +1,4 @@
-"""Simulated clients: each has one call in flight at a time, at a node of its choice, and trusts the
-responses."""
+"""Simulated clients. Each has one call in flight, picks its own node, and trusts the responses."""
 
 from __future__ import annotations
 
@@ -12,11 +11,11 @@ from raft.testing.world.interface import World
 LIVENESS_TIMEOUT_TICKS = 10_000
 
 PROBE_ELECTIONS = 4
-"""Election timeouts after which a probe stops waiting for an answer, and asks again."""
+"""Election timeouts after which a probe gives up on a call and retries."""
 
 
 class Client:
-    """Reads and writes at random until the run ends. Every answer is checked."""
+    """Reads and writes at random until the run ends. Every response is checked."""
 
     def __init__(self, world: World, number: int) -> None:
         self._world = world
@@ -25,14 +24,14 @@ class Client:
         self._calls = 0
         self._stopped = False
         self._open: Operation | None = None
-        self._seen: dict[int, int] = {}
-        """The value last seen of each key, which a compare-and-put expects."""
+        self._last_values: dict[int, int] = {}
+        """The last value seen for each key, which a compare-and-put expects."""
         self._stays_with_node = self._random.random() < 0.5
-        """Whether it stays with one node as long as that answers. If not, each call goes to any node."""
+        """Whether the client sticks to one node while that node responds, or picks a node for each call."""
         self._node_id = self._random.choice(sorted(world.nodes))
 
     def think(self) -> None:
-        """Make the next call after a while."""
+        """Schedule the next call after a random think time."""
         profile = self._world.profile
         pause = int(self._random.random() * profile.think_ticks_max * TICK)
         self._world.clock.call_later(pause, self._call)
@@ -49,9 +48,9 @@ class Client:
             self.think()
             return
         self._calls += 1
-        # Unique over all clients of a run. It is also the value that a put writes.
+        # Unique across all clients of a run. It is also the value that a put writes.
         number = self._calls * 100 + self._number
-        operation, command, description = self._ask(number)
+        operation, command, description = self._draw_call(number)
         self._open = operation
         world.note(node.node_id, "is asked by client {}: {} (call {})", self._number, description, number)
         timeout = int(self._timeout_ticks() * TICK)
@@ -59,21 +58,21 @@ class Client:
         node.calls.begin(operation, self, command)
 
     def _timeout_ticks(self) -> float:
-        # In the liveness phase a client waits as long as it takes. Otherwise a cluster with small windows
+        # In the liveness phase a client waits almost indefinitely. Otherwise a cluster with small windows
         # could fail that phase only because its queue is longer than its clients' timeout.
         if self._world.faults_stopped:
             return LIVENESS_TIMEOUT_TICKS
         return self._world.profile.timeout_ticks * (0.5 + self._random.random())
 
-    def _ask(self, number: int) -> tuple[Operation, bytes, str]:
-        """Return the next call: for the checker, for the node, and for the trace."""
+    def _draw_call(self, number: int) -> tuple[Operation, bytes, str]:
+        """Return the next call's operation, encoded command and trace description."""
         world, random, profile = self._world, self._random, self._world.profile
         key = random.randrange(profile.keys)
         if random.random() < profile.read_share:
             return world.answers.invoke(number, key, None, world.clock.now), b"", f"read key {key}"
         description = f"put {number} at key {key}"
         if random.random() < profile.compare_share:
-            write = Write(number, WriteKind.COMPARE_AND_PUT, key, self._seen.get(key, 0))
+            write = Write(number, WriteKind.COMPARE_AND_PUT, key, self._last_values.get(key, 0))
             description += f" if it is {write.expected}"
         else:
             write = Write(number, WriteKind.PUT, key, 0)
@@ -83,7 +82,7 @@ class Client:
     def _move(self) -> None:
         self._node_id = self._random.choice(sorted(self._world.nodes))
 
-    # Answers
+    # Responses
 
     def write_returned(self, operation: Operation, result: object) -> None:
         if operation is not self._open:
@@ -93,9 +92,9 @@ class Client:
         world.counts["writes_acknowledged"] += 1
         if isinstance(result, WriteResult) and not result.applied:
             world.counts["compares_failed"] += 1
-            self._seen[operation.key] = result.before
+            self._last_values[operation.key] = result.before
         else:
-            self._seen[operation.key] = operation.number
+            self._last_values[operation.key] = operation.number
         world.note(self._node_id, "answers call {}: {}", operation.number, result)
         self._done()
 
@@ -106,11 +105,11 @@ class Client:
         world.note(self._node_id, "answers call {}: key {} is {}", operation.number, operation.key, value)
         world.answers.read_returned(operation, value)
         world.counts["reads_served"] += 1
-        self._seen[operation.key] = value
+        self._last_values[operation.key] = value
         self._done()
 
     def refused(self, operation: Operation) -> None:
-        """The node says that the call certainly had no effect."""
+        """Handle a refusal, which guarantees that the call had no effect."""
         if operation is self._open:
             self._lost(operation, certain=True)
 
@@ -122,7 +121,7 @@ class Client:
         if operation is not self._open:
             return
         node = self._world.nodes.get(self._node_id)
-        # A node that is not running cannot say what it knows.
+        # A node that is not running cannot report the call's outcome.
         is_responsive = node is not None and node.life == life and not node.paused
         self._lost(operation, certain=is_responsive and node is not None and node.calls.give_up(operation))
 
@@ -146,12 +145,12 @@ class Client:
         self.think()
 
     def stop(self) -> None:
-        """Begin no more calls."""
+        """Stop making calls."""
         self._stopped = True
 
 
 class Probe(Client):
-    """Asks one member for a write and for a read, until it has answered both."""
+    """Sends a write and a read to one member, retrying until both succeed."""
 
     def __init__(self, world: World, number: int, node_id: NodeId) -> None:
         super().__init__(world, number)
@@ -178,7 +177,7 @@ class Probe(Client):
     def _move(self) -> None:
         """Stay with the member."""
 
-    def _ask(self, number: int) -> tuple[Operation, bytes, str]:
+    def _draw_call(self, number: int) -> tuple[Operation, bytes, str]:
         world, key = self._world, self._random.randrange(self._world.profile.keys)
         if False in self._answered:
             return world.answers.invoke(number, key, None, world.clock.now), b"", f"read key {key}"

@@ -1,13 +1,13 @@
 """An operator that changes the membership, transfers leadership, and starts and stops nodes.
 
-It sends requests to any node, based on that node's view of the membership: perhaps a leader that was deposed
-a while ago, or a follower that lags. Its requests may be invalid, may be strict or not, and come at any time.
-The core must decide whether a change is allowed, and the checkers verify the result.
+It sends requests to any node, based on that node's view of the membership. The node may be a long-deposed
+leader or a lagging follower. Requests may be invalid, strict or not, and arrive at any time. The core must
+decide whether a change is allowed, and the checkers verify the result.
 
-The operator only makes sure that the cluster can recover at the end. It stops a member permanently some time
+The operator only ensures that the cluster can recover at the end. It stops a member permanently some time
 after its removal was committed: from then on no quorum needs it, because every later leader has that entry.
 Until then the member keeps running unaware of its removal, and disrupts the others. The operator never
-removes a member whose state is needed by members that have lost theirs.
+removes a member whose state other members need to replace a lost state.
 """
 
 from __future__ import annotations
@@ -38,8 +38,7 @@ VOTERS_MAX = 6
 
 
 class Operator:
-    """Requests changes again and again until the faults stop. `begin` switches a node on, and `end` switches
-    it off."""
+    """Requests changes repeatedly until the faults stop. `begin` starts a node, and `end` shuts it down."""
 
     def __init__(self, world: World, begin: Callable[[NodeId], None], end: Callable[[NodeId], None]) -> None:
         self._world = world
@@ -47,12 +46,12 @@ class Operator:
         self._requests = PendingRequests(world, self._random)
         self._begin = begin
         self._end = end
-        self._begun = set(world.cluster.named)
-        self._ended: set[NodeId] = set()
+        self._started = set(world.cluster.named)
+        self._shut_down: set[NodeId] = set()
         self._seen_index: LogIndex = 0
         """Index of the newest committed configuration that was counted."""
         first = len(world.cluster.initial.voters) + 1
-        self._supply = range(first, first + world.profile.membership.spares)
+        self._spare_ids = range(first, first + world.profile.membership.spares)
 
     def start(self) -> None:
         settings = self._world.profile.membership
@@ -62,25 +61,25 @@ class Operator:
     # Nodes
 
     def update_nodes(self) -> None:
-        """Start the nodes that are members in somebody's log, and end those that were removed."""
+        """Start the nodes that are members in any log, and shut down removed nodes."""
         world, cluster, random = self._world, self._world.cluster, self._random
         settings = world.profile.membership
         if cluster.configurations.newest_index != self._seen_index:
             for before, after in pairwise(cluster.configurations.since(self._seen_index)):
                 self._count(before, after)
             self._seen_index = cluster.configurations.newest_index
-        for node_id in sorted(cluster.named - self._begun):
-            self._begun.add(node_id)
+        for node_id in sorted(cluster.named - self._started):
+            self._started.add(node_id)
             ticks = random.random() * (1 if world.faults_stopped else settings.join_ticks_max)
             world.clock.call_later(int(ticks * TICK), self._start_member, node_id)
-        for node_id in sorted(set(cluster.configurations.newest.removed) - self._ended):
-            self._ended.add(node_id)
+        for node_id in sorted(set(cluster.configurations.newest.removed) - self._shut_down):
+            self._shut_down.add(node_id)
             timeout = world.profile.core.election_timeout_ticks
             ticks = random.random() * (timeout if world.faults_stopped else settings.linger_ticks_max)
             world.clock.call_later(int(ticks * TICK), self._end_member, node_id)
 
     def _count(self, before: Membership, after: Membership) -> None:
-        """Count the change from `before` to `after`, which is committed."""
+        """Count the committed change from `before` to `after`."""
         world, counts = self._world, self._world.counts
         world.note(0, "the members are {}", described(after))
         counts["changes_committed"] += not before.is_joint
@@ -98,7 +97,7 @@ class Operator:
             counts["members_replaced"] += bool(after.voters - before.voters and before.voters - stays)
 
     def _start_member(self, node_id: NodeId) -> None:
-        if node_id not in self._ended:
+        if node_id not in self._shut_down:
             self._world.counts["members_joined"] += 1
             self._begin(node_id)
 
@@ -108,9 +107,8 @@ class Operator:
             self._end(node_id)
 
     def run_only_members(self) -> None:
-        """In the liveness phase: switch off the nodes that are not members. An entry that was replaced may
-        have named them, and nobody would ever tell them. Switch one on again if it is added after all, by a
-        request that had timed out."""
+        """Shut down non-members in the liveness phase. An overwritten entry may have added them, and they
+        would never be notified. Restart such a node if a timed-out request adds it after all."""
         cluster = self._world.cluster
         members = cluster.configurations.newest.members
         needed = set(members)
@@ -138,11 +136,11 @@ class Operator:
             cluster.leaving |= change.removes
         world.counts["changes_asked"] += 1
         world.note(node.node_id, "is asked for {}; it is in {}", _describe_change(change), described(view))
-        self._ask(node, change)
+        self._request(node, change)
 
-    def _ask(self, node: SimNode, change: MembershipChange) -> None:
-        known = node.core.membership.effective.members
-        added = sorted((change.voters | change.learners) - known)
+    def _request(self, node: SimNode, change: MembershipChange) -> None:
+        members = node.core.membership.effective.members
+        added = sorted((change.voters | change.learners) - members)
         details = tuple((node_id, encode_details((peer_url(node_id),))) for node_id in added)
         change = replace(change, details=details)
         node.loop.post(self._requests.change, node, change, "changes_refused", partial(_has_members, change))
@@ -159,7 +157,7 @@ class Operator:
         random, settings = self._random, self._world.profile.membership
         if view.is_joint and random.random() < 0.5:
             return MembershipChange(leaves=True)
-        voters, learners, removes = self._draw_names(view)
+        voters, learners, removes = self._draw_ids(view)
         return MembershipChange(
             voters=voters,
             learners=learners - voters,
@@ -168,11 +166,11 @@ class Operator:
             is_strict=random.random() >= settings.lax,
         )
 
-    def _draw_names(self, view: Membership) -> tuple[frozenset[NodeId], frozenset[NodeId], frozenset[NodeId]]:
-        """Draw who becomes a voter, who becomes a learner, and who is removed."""
+    def _draw_ids(self, view: Membership) -> tuple[frozenset[NodeId], frozenset[NodeId], frozenset[NodeId]]:
+        """Draw the new voters, the new learners, and the members to remove."""
         random = self._random
         voters, learners = sorted(view.voters), sorted(view.learners)
-        fresh = self._fresh(view)
+        fresh = self._unused_ids(view)
         random.shuffle(voters)
         random.shuffle(learners)
         none = frozenset[NodeId]()
@@ -193,22 +191,26 @@ class Operator:
             case "several":
                 count = random.randrange(3)
                 departed = frozenset(voters[1:][: random.randrange(1 + len(voters))])
-                learns = frozenset(random.choice(([], fresh[count : count + 1], voters[:1])))
-                return frozenset(fresh[:count]) | frozenset(learners[:1]), learns, departed - learns
+                new_learners = frozenset(random.choice(([], fresh[count : count + 1], voters[:1])))
+                return (
+                    frozenset(fresh[:count]) | frozenset(learners[:1]),
+                    new_learners,
+                    departed - new_learners,
+                )
             case "nonsense":
                 removed = frozenset(view.removed[:1])
-                known = frozenset(voters[:1])
-                joins = ((removed, none, none), (none, removed, none), (known, none, none))
+                existing = frozenset(voters[:1])
+                joins = ((removed, none, none), (none, removed, none), (existing, none, none))
                 return random.choice((*joins, (none, none, frozenset({NOBODY})), (none, none, view.voters)))
             case _ if grows:
                 return frozenset(fresh[:1]), none, none
             case _:
                 return none, none, frozenset(voters[:1]) if len(voters) > 1 else none
 
-    def _fresh(self, view: Membership) -> list[NodeId]:
+    def _unused_ids(self, view: Membership) -> list[NodeId]:
         cluster = self._world.cluster
         used = view.members | cluster.leaving | set(cluster.configurations.newest.removed)
-        return [node_id for node_id in self._supply if node_id not in used]
+        return [node_id for node_id in self._spare_ids if node_id not in used]
 
     # Transfers
 
@@ -218,8 +220,8 @@ class Operator:
             return
         world, random = self._world, self._random
         view = node.core.membership.effective
-        known = sorted({*view.members, *view.removed[-1:], NO_NODE, NOBODY})
-        targets = sorted(view.voters) if random.random() < 0.7 else known
+        all_targets = sorted({*view.members, *view.removed[-1:], NO_NODE, NOBODY})
+        targets = sorted(view.voters) if random.random() < 0.7 else all_targets
         target = random.choice(targets)
         world.counts["transfers_asked"] += 1
         world.note(node.node_id, "is asked to hand over to {}", target or "anybody")
@@ -232,9 +234,8 @@ class Operator:
 
 
 class GrowthOperator(Operator):
-    """Adds one voter after the other to a cluster that begins with one member. It stops that first member
-    before, so that its disk can be copied, and again and again afterwards, often while it cannot reach the
-    others."""
+    """Adds voters one by one to a single-member cluster. It stops the first member beforehand, so that its
+    disk can be copied, and repeatedly afterwards, often while that member is partitioned."""
 
     def _change(self) -> None:
         first = self._world.nodes[min(self._world.cluster.initial.voters)]
@@ -250,7 +251,7 @@ class GrowthOperator(Operator):
     def _draw(self, view: Membership) -> MembershipChange:
         if view.is_joint:
             return MembershipChange(leaves=True)
-        return MembershipChange(voters=frozenset(self._fresh(view)[:1]), is_strict=False)
+        return MembershipChange(voters=frozenset(self._unused_ids(view)[:1]), is_strict=False)
 
 
 def _has_members(change: MembershipChange, membership: Membership) -> bool:

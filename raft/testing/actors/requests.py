@@ -1,4 +1,4 @@
-"""An operator's calls to raft.Node, and the check of their results."""
+"""An operator's calls to raft.Node, and the validation of their results."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raft.testing.world.event_loop import TICK_S
 from raft.testing.world.interface import World
 
 EXPECTED_ERRORS = (ChangeRefused, NotLeader, OutcomeUnknown, Stopping, TransferFailed)
-"""How a change or a transfer may fail."""
+"""The errors with which a change or a transfer may legitimately fail."""
 
 
 class PendingRequests:
@@ -37,8 +37,8 @@ class PendingRequests:
         count: str,
         is_fulfilled: Callable[[Membership], bool],
     ) -> None:
-        """Ask for `change`. If the node says that it is done, it must be committed. `count` counts
-        refusals."""
+        """Request `change`, and check that it is committed if it succeeds. `count` names the refusal
+        counter."""
         self.begin(
             node,
             count,
@@ -53,7 +53,7 @@ class PendingRequests:
         call: Callable[[], asyncio.Future[Any]],
         done: Callable[[], None],
     ) -> None:
-        """Make a call inside the process of `node`, and run `done` if it succeeds."""
+        """Make a call inside `node`'s process, and run `done` if it succeeds."""
         try:
             future = call()
         except EXPECTED_ERRORS as error:
@@ -83,7 +83,7 @@ class PendingRequests:
     def _changed(
         self, node: SimNode, change: MembershipChange, is_fulfilled: Callable[[Membership], bool]
     ) -> None:
-        """The node says that a change is done: some committed configuration must have it."""
+        """Check that a committed configuration includes a change that the node reported as done."""
         world = self._world
         world.counts["changes_told_of"] += 1
         world.note(node.node_id, "says that it is done: {}", change)

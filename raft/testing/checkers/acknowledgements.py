@@ -1,8 +1,8 @@
 """Checks the acknowledgements that raft.Node reports to the callers of writes (ADR 0015).
 
-A caller is told that its write has the acknowledgements that were asked for, that the policy has degraded, or
-that they are missing. Each answer is compared with the disks of all members and with the configurations that
-were committed from the write on. What was merely appended does not count.
+A write's result reports that the requested acknowledgements arrived, that the policy degraded, or that
+acknowledgements are missing. Each result is checked against all members' disks and the configurations
+committed since the write. Entries that were appended but not synced do not count.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class AckChecker:
 
     def check_answer(self, number: int, ack_request: AckRequest | None, answer: object) -> None:
         """Check the answer to a write that was applied. `answer` is AckedResult, PolicyUnmet, or the bare
-        result if nothing was asked for. Raises Violation."""
+        result if no acks were requested. Raises Violation."""
         cluster, answers = self._world.cluster, self._world.answers
         index = answers.positions.get(number)
         if index is None:
@@ -44,39 +44,45 @@ class AckChecker:
         elif not self._is_met(entry) and not self._is_lifted(entry):
             raise self._violation(entry, "is acknowledged, and the policy was neither met nor degraded")
 
-    # The facts
+    # Ground truth
 
     def _holders(self, entry: Entry) -> frozenset[NodeId]:
         cluster = self._world.cluster
         return frozenset(member for member in cluster.nodes if cluster.has_durably(member, entry))
 
-    def _judges(self, entry: Entry) -> set[NodeId]:
-        """Return the leaders by whose reports the entry may have been judged."""
+    def _possible_leaders(self, entry: Entry) -> set[NodeId]:
+        """Return the leaders whose reports may have been used to evaluate the entry."""
         return {leader for term, leader in self._world.cluster.leaders.items() if term >= entry.term}
 
-    def _others(self, entry: Entry) -> frozenset[NodeId]:
-        return max((self._holders(entry) - {leader} for leader in sorted(self._judges(entry))), key=len)
+    def _other_holders(self, entry: Entry) -> frozenset[NodeId]:
+        return max(
+            (self._holders(entry) - {leader} for leader in sorted(self._possible_leaders(entry))), key=len
+        )
 
     def _policies(self, entry: Entry) -> list[tuple[AckPolicy, AckState]]:
-        """Return the policies that may have been in force when the entry was judged."""
-        found = self._world.cluster.configurations.since(entry.index)
-        return [(membership.ack.policy, membership.ack.state) for membership in found]
+        """Return the policies that may have been in force when the entry was evaluated."""
+        memberships = self._world.cluster.configurations.since(entry.index)
+        return [(membership.ack.policy, membership.ack.state) for membership in memberships]
 
     def _memberships(self, entry: Entry) -> list[Membership]:
         return self._world.cluster.configurations.since(entry.index)
 
     def _is_met(self, entry: Entry, ack_request: AckRequest | None = None) -> bool:
-        return any(self._has(entry, policy.requirement, ack_request) for policy, _ in self._policies(entry))
+        return any(
+            self._satisfies(entry, policy.requirement, ack_request) for policy, _ in self._policies(entry)
+        )
 
-    def _has(self, entry: Entry, required: AckRequirement, ack_request: AckRequest | None = None) -> bool:
-        """Whether enough members have the entry durably. (A crash takes back what they have applied.)"""
-        has = {m: MemberAcks(m, entry.index, entry.index, True) for m in self._holders(entry)}
-        for leader, membership in product(self._judges(entry), self._memberships(entry)):
-            others = has.keys() - {leader}
-            view = AckView(entry.term, leader, membership, has)
+    def _satisfies(
+        self, entry: Entry, required: AckRequirement, ack_request: AckRequest | None = None
+    ) -> bool:
+        """Return whether the entry is durable on enough members. (A crash can undo an apply.)"""
+        member_acks = {m: MemberAcks(m, entry.index, entry.index, True) for m in self._holders(entry)}
+        for leader, membership in product(self._possible_leaders(entry), self._memberships(entry)):
+            others = member_acks.keys() - {leader}
+            view = AckView(entry.term, leader, membership, member_acks)
             is_met = required.is_nothing or policy_index(required, view) >= entry.index
-            asked = 0 if ack_request is None else ack_request.replicas
-            if is_met and len(others & counting(required, membership)) >= asked:
+            requested = 0 if ack_request is None else ack_request.replicas
+            if is_met and len(others & counting(required, membership)) >= requested:
                 return True
         return False
 
@@ -86,15 +92,15 @@ class AckChecker:
             for policy, state in self._policies(entry)
         )
 
-    # The answers
+    # Reported results
 
     def _check_acked(self, entry: Entry, ack_request: AckRequest, answer: AckedResult) -> None:
-        others = self._others(entry)
+        others = self._other_holders(entry)
         if (answer.index, answer.term) != (entry.index, entry.term):
             raise self._violation(entry, f"is reported as entry {answer.index} of term {answer.term}")
         if answer.acked > len(others):
             raise self._violation(entry, f"is reported on {answer.acked} members, but is on {sorted(others)}")
-        # Without the policy `acked` counts by the policy's stage, which may be the later one.
+        # If the policy is not met, `acked` still counts at the policy's stage, which may be APPLIED.
         got = answer.acked if answer.is_met else len(others)
         if answer.needed < ack_request.replicas or got < ack_request.replicas:
             raise self._violation(entry, f"needed {ack_request.replicas}, and got {got} of {answer.needed}")
@@ -106,7 +112,7 @@ class AckChecker:
             raise self._violation(entry, "is acknowledged as not met, but no committed policy allows that")
 
     def _check_unmet(self, entry: Entry, ack_request: AckRequest, answer: PolicyUnmet) -> None:
-        others = self._others(entry)
+        others = self._other_holders(entry)
         if answer.acked > len(others):
             raise self._violation(entry, f"is reported on {answer.acked} members, but is on {sorted(others)}")
         asks = ack_request.asks or any(policy.is_on for policy, _ in self._policies(entry))
@@ -115,10 +121,10 @@ class AckChecker:
 
     def _violation(self, entry: Entry, text: str) -> Violation:
         leader = self._world.cluster.leaders[entry.term]
-        at = sorted(self._holders(entry))
+        holders = sorted(self._holders(entry))
         policies = [(str(policy), state.value) for policy, state in self._policies(entry)]
         return Violation(
             "acknowledged_as_said",
-            f"entry {entry.index} of term {entry.term}, of leader {leader}, durable at {at}: {text};"
+            f"entry {entry.index} of term {entry.term}, of leader {leader}, durable at {holders}: {text};"
             f" policies from it on: {policies}",
         )

@@ -1,22 +1,23 @@
 """The checkers' global view of the cluster, from which all invariants are checked.
 
-Each node is seen from outside: what its core reports, which appends it asked for, what its disk has
-confirmed, what it sent, and what it applied. From this the checkers keep copies of their own: of each node's
-log (`log`), of its durable part (`durable`), and of the one committed log. They never rely on a node's report
+Each node is observed from outside: what its core reports, which appends it requested, what its disk
+confirmed, what it sent, and what it applied. From these events the checkers maintain their own copies of each
+node's log (`log`), its durable part (`durable`), and the committed log. They never rely on a node's report
 for anything that they can derive themselves.
 
-Every check costs in proportion to what changed, so that all of them can run after each step. For Log
-Matching, for example, no logs are compared. Instead, `entries` remembers for each (index, term) the entry and
-the term before it. If no log ever holds (index, term) with another content or another predecessor, any two
-logs that share an entry are equal up to it, by induction.
+The cost of each check is proportional to what changed, so all checks can run after each step. For Log
+Matching, for example, no logs are compared. Instead, `entries` records the entry and the preceding term for
+each (index, term). If no log ever holds (index, term) with different content or a different predecessor, any
+two logs that share an entry are identical up to that entry, by induction.
 
-Compacted logs. What a node has dropped from its log was committed, and its durable state covers it (two
-invariants make sure). So the copies here still begin at index 0, and take what a snapshot replaces from the
-committed log. A node holds an entry if its log has it durably, or was allowed to forget it. A lost state (a
-fault of its own, which no log repairs) does not change what the log has promised.
+Compacted logs. Entries that a node has dropped are committed and covered by its durable state (two invariants
+ensure this). The copies here therefore still start at index 0, and take the entries that a snapshot replaces
+from the committed log. A node holds an entry if the entry is durable in its log or was legitimately
+compacted. Losing the state (a separate fault, which no log repairs) does not change what the log has
+promised.
 
-Quorums. The MEMBERSHIP entries of every log are read here independently (configurations.py), from the
-configuration of the first start on. So it is known for each vote and each commit whose majority it needs.
+Quorums. The MEMBERSHIP entries of every log are parsed independently (configurations.py), starting from the
+initial configuration. This determines the required quorum for each vote and each commit.
 """
 
 from __future__ import annotations
@@ -69,80 +70,78 @@ from raft.testing.checkers.invariants import (
 )
 
 NO_ENTRY = Entry(0, 0, 0, b"")
-"""Stands at index 0 of every copy of a log, so that an index is also a list position."""
+"""A sentinel at index 0 of every log copy, so that an index is also a list position."""
 
 
 @dataclass(slots=True)
 class NodeRecord:
-    """What is known of one node."""
+    """The checkers' record of one node."""
 
     node_id: NodeId
     configurations: ConfigurationHistory
     """The configurations in `log`."""
     log: list[Entry] = field(default_factory=lambda: [NO_ENTRY])
-    """Everything that its core asked to append, durable or not."""
+    """All entries that the core requested to append, durable or not."""
     durable: list[Entry] = field(default_factory=lambda: [NO_ENTRY])
-    """The entries that a finished sync covers."""
+    """The entries that a completed sync covers."""
     hard_state: HardState = HardState()
-    """The state that a finished sync covers."""
+    """The hard state that a completed sync covers."""
     pending: list[StorageAppend] = field(default_factory=list)
-    """Appends that were asked for and not confirmed, in order. Any number of the first ones may survive a
-    crash."""
+    """Requested but unconfirmed appends, in order. Any prefix of them may survive a crash."""
     durable_match: LogIndex = 0
     """The index up to which `durable` equals the committed log."""
     first_index: LogIndex = 1
-    """Where its log begins, durably. It has dropped what `log` and `durable` have before this."""
+    """The durable first index. The node has dropped the earlier entries of `log` and `durable`."""
     compacting_through: LogIndex = 0
     """The index up to which a running compaction may drop entries."""
     state_index: LogIndex = 0
-    """The index of its durable state."""
+    """The index of the durable state."""
     is_state_lost: bool = False
-    """Whether its durable state is gone although the log begins after it."""
+    """Whether the durable state is lost even though the log is compacted."""
     is_state_unusable: bool = False
-    """Whether it is unknown which entries its state has. Such a state cannot be sent to others."""
+    """Whether it is unknown which entries the state includes. Such a state cannot be sent to peers."""
     offered_index: LogIndex = 0
-    """Index of the newest snapshot that arrived. It is committed, whoever says so."""
+    """Index of the newest snapshot received. It is committed, regardless of the sender."""
     up: bool = False
     term: Term = 0
     leader_in: Term = 0
-    """The term that it leads, as of its last step; 0 if it does not lead."""
+    """The term in which the node was leader at its last step; 0 if it was not."""
     commit_index: LogIndex = 0
-    """In this life."""
+    """The commit index in the current life."""
     applied_index: LogIndex = 0
-    """In this life."""
+    """The applied index in the current life."""
     last_index_before: LogIndex = 0
-    """Where its log ended after its last step."""
+    """The last log index as of the previous step."""
     changes: list[Entry] = field(default_factory=list)
-    """MEMBERSHIP entries that it asked to store in the current step."""
+    """MEMBERSHIP entries appended in the current step."""
     has_older_disk: bool = False
-    """Whether it has an older disk, and has not recovered the newer data."""
+    """Whether the disk was rolled back, and the newer data is not yet recovered."""
     is_recovering: bool = False
-    """Whether its disk has lost durable data, and it has not yet noted durably that it has everything
-    again."""
+    """Whether the disk lost durable data, and the node has not yet durably recorded a full recovery."""
     is_end_lost: bool = False
-    """Whether the end of its log was lost since its last start. The next one will find out."""
+    """Whether the log's tail was lost since the last start. The next start will detect the loss."""
     promised: list[Entry] = field(default_factory=list)
-    """What was durable before the loss. Until the node has recovered, it counts as one that has these entries
-    and no others. From then on it must have those of them that are committed."""
+    """The entries that were durable before the loss. Until it recovers, the node counts as having exactly
+    these entries. Afterwards it must have all of them that are committed."""
     promised_match: LogIndex = 0
     """The index up to which `promised` equals the committed log."""
     believed: tuple[object, ...] = (None, None, None)
-    """The view of the members that was checked last. The same one need not be checked again."""
+    """The last membership view that was checked, to avoid checking it again."""
 
     @property
     def last_index(self) -> LogIndex:
         return len(self.log) - 1
 
     def has(self, entry: Entry) -> bool:
-        """Whether its log has `entry`, durably or not."""
+        """Return whether the log has `entry`, durably or not."""
         return self.last_index >= entry.index and self.log[entry.index].term == entry.term
 
 
 class Cluster:
-    """Remembers what all nodes have done, and checks the invariants.
+    """Records the actions of all nodes, and checks the invariants.
 
-    `ignored` names invariants that are not checked. So a test can ask whether a planted bug is also found by
-    its consequences, and not only where it occurs.
+    `ignored` names invariants that are not checked, so that a test can verify that a planted bug is also
+    caught by its consequences.
     """
 
     def __init__(self, voters: Iterable[NodeId] | Membership, ignored: frozenset[str] = frozenset()) -> None:
@@ -154,31 +153,30 @@ class Cluster:
         self.ignored = ignored
         self.leaders: dict[Term, NodeId] = {}
         self.votes: dict[tuple[NodeId, Term], NodeId] = {}
-        """By voter and term: who got the vote, from all votes that were ever sent."""
+        """The candidate of every vote ever sent, by voter and term."""
         self.entries: dict[tuple[LogIndex, Term], tuple[Entry, Term]] = {}
-        """Each (index, term) ever seen in a log: the entry, and the term of the one before."""
+        """Each (index, term) ever seen in a log: the entry, and the preceding entry's term."""
         self.committed: list[Entry] = [NO_ENTRY]
         self.commit_terms: list[Term] = [0]
-        """By index: the term of the leader that first called the entry committed. It never falls along the
-        log."""
+        """For each index, the term of the leader that first committed it. These terms never decrease."""
         self.newly_committed: list[Entry] = []
-        """Entries committed since this was last taken, for AnswerChecker."""
+        """Entries committed since this list was last drained, for AnswerChecker."""
         self.configurations = ConfigurationHistory(self.initial)
         """The configurations in the committed log."""
         self.outgoing_index: LogIndex = 0
         """While the newest committed configuration is joint: the index up to which its outgoing half was
         needed. Entries after the leave need only the other half."""
         self.named: set[NodeId] = set(self.initial.voters)
-        """Everybody who was ever a member in any log."""
+        """Every node that was ever a member in any log."""
         self.members_recovered = 0
-        """How often a member recovered what its disk had lost."""
+        """The number of times that a member recovered lost data."""
         self.leaving: set[NodeId] = set()
-        """Nodes whose removal was requested, successfully or not. Their states may not be relied on."""
+        """Nodes whose removal was requested, successfully or not. Their states must not be relied on."""
 
-    # What the nodes report
+    # Events reported by nodes
 
     def join(self, node_id: NodeId) -> None:
-        """A node begins with an empty disk."""
+        """Add a node with an empty disk."""
         self.nodes[node_id] = NodeRecord(node_id, ConfigurationHistory(self.initial))
 
     def recovered(
@@ -190,11 +188,11 @@ class Cluster:
         previous_term: Term = 0,
         lost_batch: int = 0,
     ) -> None:
-        """A node starts again with what it found on its disk: a log that begins at `first_index`, and that
-        has lost its end if `lost_batch` is not 0."""
+        """Record a node's restart from disk. Its log starts at `first_index`, and has lost its tail if
+        `lost_batch` is not 0."""
         record = self.nodes[node_id]
         self._run(dropped_is_committed, self, record, first_index, previous_term)
-        found = [*self.committed[:first_index], *log]
+        full_log = [*self.committed[:first_index], *log]
         is_recovering = lost_batch > 0 or record.has_older_disk
         self._run(recovering_is_remembered, record, is_recovering)
         record.is_recovering = is_recovering
@@ -203,9 +201,9 @@ class Cluster:
                 self._run(promises_survive_loss, record, hard_state)
             record.is_end_lost = False
         else:
-            self._run(synced_state_survives, self, record, found, first_index, hard_state)
-        record.log = found
-        record.durable = list(found)
+            self._run(synced_state_survives, self, record, full_log, first_index, hard_state)
+        record.log = full_log
+        record.durable = list(full_log)
         record.hard_state = hard_state
         record.pending = []
         record.compacting_through = record.offered_index = 0
@@ -213,7 +211,7 @@ class Cluster:
         record.commit_index = record.applied_index = 0
         record.durable_match = 0
         record.first_index = first_index
-        record.configurations = ConfigurationHistory.of(self.initial, found)
+        record.configurations = ConfigurationHistory.of(self.initial, full_log)
         record.last_index_before = record.last_index
         record.changes.clear()
         self._remember_entries(record, first_index)
@@ -222,20 +220,20 @@ class Cluster:
         self._run(majority_keeps_committed, self)
 
     def restarted(self, node_id: NodeId, view: MembershipView) -> None:
-        """A core was made from what `recovered` reported, and says who the members are."""
+        """Check the membership of a core that was built from the data passed to `recovered`."""
         self._run(configuration_survives_restart, self.nodes[node_id], view.effective)
 
     def members_reported(self, node_id: NodeId, view: MembershipView) -> None:
-        """A core says at the end of a step who the members are."""
+        """Check the membership that a core reports at the end of a step."""
         record = self.nodes[node_id]
-        trace = record.configurations
-        seen = (view, trace.newest, trace.at(record.commit_index))
+        history = record.configurations
+        seen = (view, history.newest, history.at(record.commit_index))
         if any(new is not old for new, old in zip(seen, record.believed, strict=True)):
             self._run(newest_configuration_counts, record, view)
             record.believed = seen
 
     def acks_reported(self, node_id: NodeId, view: AckView) -> None:
-        """A core says at the end of a step how far the members have got."""
+        """Check the replication progress that a core reports at the end of a step."""
         self._run(acks_are_of_this_leader, self, self.nodes[node_id], view)
 
     def crashed(self, node_id: NodeId) -> None:
@@ -243,57 +241,56 @@ class Cluster:
         record.up, record.leader_in = False, 0
 
     def state_loaded(self, node_id: NodeId, applied_index: LogIndex) -> None:
-        """The state machine begins at `applied_index` in this life."""
+        """Record that the state machine starts at `applied_index` in this life."""
         record = self.nodes[node_id]
         self._run(flushed_state_survives, record, applied_index)
         record.applied_index = applied_index
         record.is_state_unusable = False
 
     def state_unusable(self, node_id: NodeId) -> None:
-        """The log has lost its end, so nobody knows which of its entries the state just loaded has. It must
-        be replaced by one that is not older."""
+        """Record that the log lost its tail, so it is unknown which entries the loaded state includes. The
+        state must be replaced by a state that is at least as recent."""
         self.nodes[node_id].applied_index -= 1
         self.nodes[node_id].is_state_unusable = True
 
     def state_flushed(self, node_id: NodeId, index: LogIndex, *, is_noted: bool = False) -> None:
-        """The state through `index` would survive a power cut, and no earlier one would come back.
-        `is_noted`: the next start knows of the state, and sets a mark in the log."""
+        """Record that the state through `index` is durable, and no earlier state can reappear. `is_noted`
+        means that the next start will detect the state and set a mark in the log."""
         record = self.nodes[node_id]
         if not is_noted and index != record.state_index:
             self._run(state_is_within_log, record, index)
         record.state_index, record.is_state_lost = index, False
 
     def state_lost(self, node_id: NodeId) -> None:
-        """The disk has lost the state, but not the log."""
+        """Record that the disk lost the state, but not the log."""
         record = self.nodes[node_id]
         record.state_index, record.is_state_lost = 0, record.first_index > 1
 
     def data_lost(self, node_id: NodeId) -> None:
-        """The disk of a node that is down has lost the end of its log."""
+        """Record that a stopped node lost the tail of its log."""
         record = self.nodes[node_id]
         record.is_recovering = record.is_end_lost = True
         record.promised, record.promised_match = list(record.durable), record.durable_match
 
     def disk_replaced(self, node_id: NodeId, state_index: LogIndex, *, is_state_lost: bool) -> None:
-        """A node that is down has an older disk, whose state is at `state_index`, or was lost already. Even
-        its term and its vote may be gone."""
+        """Record that a stopped node got an older disk, whose state is at `state_index` or already lost. Even
+        its term and vote may be lost."""
         self.data_lost(node_id)
         record = self.nodes[node_id]
         record.has_older_disk, record.is_state_lost = True, is_state_lost
         record.state_index = state_index
 
     def disk_restored(self, record: NodeRecord) -> None:
-        """A node that is down has its own disk back. `record` is what was known when that disk was
-        replaced."""
+        """Record that a stopped node got its original disk back. `record` dates from the replacement."""
         self.nodes[record.node_id] = record
         self._extend_durable_match(record)
 
     def is_recovering(self, node_id: NodeId) -> bool:
-        """Whether the node's disk has lost durable data that it has not recovered."""
+        """Return whether the node's disk lost durable data that it has not recovered."""
         return node_id in self.nodes and self.nodes[node_id].is_recovering
 
     def may_lose_data(self, node_id: NodeId) -> bool:
-        """Whether the disk of `node_id` can lose durable data so that the cluster can recover."""
+        """Return whether the cluster could recover if `node_id` lost durable data."""
         membership = self.configurations.newest
         return (
             node_id in membership.voters
@@ -303,16 +300,16 @@ class Cluster:
         )
 
     def may_lose_state(self, node_id: NodeId) -> bool:
-        """Whether `node_id` can lose its state so that the cluster can recover."""
+        """Return whether the cluster could recover if `node_id` lost its state."""
         return self._can_recover({node_id}, self.leaving)
 
     def may_remove(self, members: Iterable[NodeId]) -> bool:
-        """Whether the members that have lost their states can recover without these."""
+        """Return whether the members that lost their state can recover without `members`."""
         return self._can_recover(set(), self.leaving | set(members))
 
     def _can_recover(self, lost: set[NodeId], leaving: set[NodeId]) -> bool:
-        """Whether a staying member with its state can reach, by its own state and log, the place where the
-        logs of all members without a state begin."""
+        """Return whether a remaining member's intact state and log reach the first log index of every member
+        that lost its state."""
         membership = self.configurations.newest
         lost |= {
             record.node_id
@@ -328,25 +325,25 @@ class Cluster:
         return any(member in self.nodes and self.nodes[member].durable_match >= needed for member in staying)
 
     def state_restored(self, node_id: NodeId, index: LogIndex) -> None:
-        """A snapshot at `index` has become the state of a running machine."""
+        """Record that a running machine restored the snapshot at `index`."""
         record = self.nodes[node_id]
         self._run(restore_goes_forward, record, index)
         record.applied_index = index
         record.is_state_unusable = False
 
     def snapshot_offered(self, node_id: NodeId, meta: SnapshotMeta) -> None:
-        """A whole snapshot has arrived, and the core is about to be asked whether it wants it."""
+        """Check a fully received snapshot before it is offered to the core."""
         record = self.nodes[node_id]
         self._run(snapshot_is_committed, self, record, meta)
         self._run(snapshot_has_its_configuration, self, record, meta)
         record.offered_index = meta.index
 
     def compaction_asked(self, node_id: NodeId, through: LogIndex) -> None:
-        """A log is about to drop entries up to `through`, or some of them."""
+        """Record that a log is about to drop some or all entries up to `through`."""
         self.nodes[node_id].compacting_through = through
 
     def compaction_durable(self, node_id: NodeId, first_index: LogIndex) -> None:
-        """A log has dropped everything before `first_index`, and a power cut would not bring it back."""
+        """Record that a log durably dropped all entries before `first_index`."""
         record = self.nodes[node_id]
         record.compacting_through = 0
         record.first_index = first_index
@@ -354,7 +351,7 @@ class Cluster:
         self._run(dropped_is_flushed, record)
 
     def append_asked(self, node_id: NodeId, append: StorageAppend, still_leads: Term) -> None:
-        """A Ready asked for an append. `still_leads`: the term that the node leads now, or 0."""
+        """Record an append from a Ready. `still_leads` is the term that the node now leads, or 0."""
         record = self.nodes[node_id]
         record.pending.append(append)
         if append.snapshot is not None:
@@ -377,7 +374,7 @@ class Cluster:
             self._remember_entries(record, first)
 
     def append_durable(self, node_id: NodeId, appends: Sequence[StorageAppend]) -> None:
-        """A write and its sync have finished: all of `appends` survive a power cut from now on."""
+        """Record that `appends` were written and synced, and now survive a power cut."""
         record = self.nodes[node_id]
         del record.pending[: len(appends)]
         for append in appends:
@@ -403,7 +400,7 @@ class Cluster:
         self._run(majority_keeps_committed, self)
 
     def message_left(self, message: Message) -> None:
-        """A node sent `message`."""
+        """Check a message that a node sent."""
         if isinstance(message, RequestVoteReply):
             if message.granted:
                 record = self.nodes[message.sender]
@@ -416,7 +413,7 @@ class Cluster:
     def stepped(
         self, node_id: NodeId, term: Term, leads: bool, commit_index: LogIndex, last_index: LogIndex
     ) -> None:
-        """A node's core has taken its inputs, and its Ready was carried out."""
+        """Check a node after its core processed its inputs and its Ready was handled."""
         record = self.nodes[node_id]
         led = record.leader_in
         if term != record.term:
@@ -432,15 +429,15 @@ class Cluster:
         if commit_index != record.commit_index:
             self._commit(record, commit_index, last_index, led, still_leads=leads and led == term)
         for entry in record.changes:
-            # Only entries that the node appended as the leader: of those of others it may not know yet what
-            # is committed.
+            # Check only entries that the node appended as leader. For other leaders' entries, its commit
+            # index may be stale.
             if entry.term in (led, record.leader_in) and record.log[entry.index : entry.index + 1] == [entry]:
                 self._run(one_change_at_a_time, record, entry)
         record.changes.clear()
         record.last_index_before = record.last_index
 
     def applied(self, node_id: NodeId, entries: Sequence[Entry]) -> None:
-        """A node gave `entries` to its state machine."""
+        """Check the entries that a node passed to its state machine."""
         record = self.nodes[node_id]
         for entry in entries:
             self._run(applied_in_order_once, record, entry)
@@ -448,13 +445,13 @@ class Cluster:
             record.applied_index = entry.index
 
     def with_snapshot(self, log: list[Entry], meta: SnapshotMeta) -> list[Entry]:
-        """Return what `log` is once the snapshot replaces its beginning (known bug 45). The rest stays only
-        if the log has the snapshot's last entry."""
+        """Return `log` after the snapshot replaces its prefix (known bug 45). The suffix is kept only if the
+        log has the snapshot's last entry."""
         if meta.index < len(log) and log[meta.index].term == meta.term:
             return log
         return self.committed[: meta.index + 1]
 
-    # What is remembered
+    # Bookkeeping
 
     def _run(self, invariant: Callable[..., None], *arguments: object) -> None:
         if not self.ignored or invariant.__name__ not in self.ignored:
@@ -465,9 +462,9 @@ class Cluster:
         self.votes.setdefault((voter, term), candidate)
 
     def _void_forgotten_votes(self, record: NodeRecord) -> None:
-        """A node has recovered from an older disk. Its votes in later terms went to candidates that can no
-        longer win (raft/core/recovery.py), so it may vote again. `votes_only_from_voters` fails if one of
-        them wins by such a vote after all."""
+        """Discard the later-term votes of a node that recovered from an older disk. Those candidates can no
+        longer win (raft/core/recovery.py), so the node may vote again. `votes_only_from_voters` fails if such
+        a vote elects a candidate after all."""
         for voter, term in list(self.votes):
             if voter == record.node_id and term > record.hard_state.term:
                 del self.votes[voter, term]
@@ -476,9 +473,9 @@ class Cluster:
         log = record.log
         for index in range(first, len(log)):
             entry, before = log[index], log[index - 1].term
-            known = self.entries.setdefault((index, entry.term), (entry, before))
-            if known[0] is not entry or known[1] != before:
-                self._run(log_matching, record, entry, before, known)
+            first_seen = self.entries.setdefault((index, entry.term), (entry, before))
+            if first_seen[0] is not entry or first_seen[1] != before:
+                self._run(log_matching, record, entry, before, first_seen)
 
     def _commit(
         self, record: NodeRecord, commit_index: LogIndex, last: LogIndex, led: Term, *, still_leads: bool
@@ -489,45 +486,45 @@ class Cluster:
             self._run(leader_commits_own_term, record, commit_index, led)
             self._run(policy_is_met, self, record, commit_index)
         low, record.commit_index = record.commit_index, commit_index
-        known = len(self.committed)
+        old_length = len(self.committed)
         for index in range(low + 1, commit_index + 1):
             entry = record.log[index]
-            if index < known:
+            if index < old_length:
                 self._run(committed_logs_agree, self, record, entry)
                 continue
             self.committed.append(entry)
             self.commit_terms.append(max(led or record.term, self.commit_terms[-1]))
             self.newly_committed.append(entry)
-        if len(self.committed) > known:
+        if len(self.committed) > old_length:
             for other in self.nodes.values():
                 self._extend_durable_match(other)
                 if other.leader_in > self.commit_terms[-1]:
                     self._run(leader_completeness, self, other, other.leader_in)
-        self._commit_configurations(record, known, still_leads=still_leads)
-        if len(self.committed) > known:
+        self._commit_configurations(record, old_length, still_leads=still_leads)
+        if len(self.committed) > old_length:
             self._run(majority_keeps_committed, self)
 
-    def _commit_configurations(self, record: NodeRecord, known: LogIndex, *, still_leads: bool) -> None:
-        """The committed log has grown from `known` entries on, or a leader has found what others knew."""
-        for entry in self.configurations.extend(self.committed[known:]):
+    def _commit_configurations(self, record: NodeRecord, old_length: LogIndex, *, still_leads: bool) -> None:
+        """Check quorums after a commit. The committed log previously had `old_length` entries."""
+        for entry in self.configurations.extend(self.committed[old_length:]):
             membership, before = self.configurations.at(entry.index), self.configurations.at(entry.index - 1)
             if (membership.voters, membership.voters_outgoing) == (before.voters, before.voters_outgoing):
-                # It changes no quorum, so a later configuration may follow it at once, and commit it.
-                counting = [membership, *record.configurations.since(entry.index)]
-                self._run(commit_by_configuration, self, record, entry.index, counting)
+                # It changes no quorum, so a later configuration may follow it immediately and commit it.
+                candidates = [membership, *record.configurations.since(entry.index)]
+                self._run(commit_by_configuration, self, record, entry.index, candidates)
                 continue
-            # It counts since it was appended, and no other can follow it before it is committed.
+            # It took effect when it was appended, and no other can follow until it is committed.
             self.outgoing_index = entry.index
             self._run(commit_by_configuration, self, record, entry.index, [membership])
         if still_leads and record.commit_index != record.offered_index:
-            counting = record.configurations.since(record.last_index_before)
-            self._run(commit_by_configuration, self, record, record.commit_index, counting)
+            candidates = record.configurations.since(record.last_index_before)
+            self._run(commit_by_configuration, self, record, record.commit_index, candidates)
             if record.configurations.newest_index == self.configurations.newest_index:
                 self.outgoing_index = record.commit_index
 
     def has_durably(self, node_id: NodeId, entry: Entry) -> bool:
-        """Whether a node has `entry` durably. A recovering node counts as having what it lost, and not what
-        it gets meanwhile."""
+        """Return whether `entry` is durable on a node. A recovering node counts as having the entries that it
+        lost, but not those received since."""
         record = self.nodes.get(node_id)
         if record is None:
             return False

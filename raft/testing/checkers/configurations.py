@@ -1,7 +1,7 @@
-"""The configurations of a log, read from its entries, and the quorums in them.
+"""The configurations of a log, read from its entries, and their quorums.
 
-Apart from the encoding of MEMBERSHIP entries nothing here comes from the code under test: neither what a core
-reports as its members, nor how it counts them.
+Only the encoding of MEMBERSHIP entries is shared with the code under test. The core's reported membership and
+its quorum logic are not used.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _MEMBERSHIP = int(EntryKind.MEMBERSHIP)
 
 
 class ConfigurationHistory:
-    """Tells which configuration holds at each index of one log, which begins at index 0."""
+    """The configuration in effect at each index of a log that starts at index 0."""
 
     __slots__ = ("_indexes", "_memberships")
 
@@ -26,17 +26,17 @@ class ConfigurationHistory:
 
     @classmethod
     def of(cls, initial: Membership, log: Sequence[Entry]) -> ConfigurationHistory:
-        trace = cls(initial)
-        trace.extend(log)
-        return trace
+        history = cls(initial)
+        history.extend(log)
+        return history
 
     def extend(self, entries: Sequence[Entry]) -> list[Entry]:
-        """Add entries after all earlier ones. Returns the MEMBERSHIP entries among them."""
-        found = [entry for entry in entries if entry[2] == _MEMBERSHIP]
-        for entry in found:
+        """Append entries, and return the MEMBERSHIP entries among them."""
+        changes = [entry for entry in entries if entry[2] == _MEMBERSHIP]
+        for entry in changes:
             self._indexes.append(entry.index)
             self._memberships.append(decode_membership(entry.data))
-        return found
+        return changes
 
     def cut(self, first: LogIndex) -> None:
         """Remove the entries from `first` on."""
@@ -57,7 +57,7 @@ class ConfigurationHistory:
         return self._memberships[bisect_right(self._indexes, index) - 1]
 
     def index_at(self, index: LogIndex) -> LogIndex:
-        """Return the index of the entry whose configuration holds at `index`."""
+        """Return the index of the entry whose configuration is in effect at `index`."""
         return self._indexes[bisect_right(self._indexes, index) - 1]
 
     def since(self, index: LogIndex) -> list[Membership]:
@@ -73,10 +73,10 @@ def majority_value(voters: frozenset[NodeId], value: Callable[[NodeId], int]) ->
 def quorum_value(membership: Membership, value: Callable[[NodeId], int]) -> int:
     """Return the highest value that a quorum has reached: a majority of each half, if it is joint
     (dissertation 4.3)."""
-    found = majority_value(membership.voters, value)
+    reached = majority_value(membership.voters, value)
     if membership.voters_outgoing:
-        found = min(found, majority_value(membership.voters_outgoing, value))
-    return found
+        reached = min(reached, majority_value(membership.voters_outgoing, value))
+    return reached
 
 
 def described(membership: Membership) -> str:

@@ -1,7 +1,7 @@
-"""The invariants: what must hold after every step of every run, one function each. Cluster calls them, and
-remembers what they need.
+"""The invariants that must hold after every step of every run, one per function. Cluster calls them, and
+tracks the state that they need.
 
-Sections are those of the Raft paper (extended version) unless stated otherwise.
+Section numbers refer to the Raft paper (extended version) unless stated otherwise.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def leader_append_only(record: NodeRecord, first: LogIndex, still_leads: Term) -
 
 
 def log_has_no_holes(record: NodeRecord, entries: Sequence[Entry]) -> None:
-    """Entries continue the log without a gap, and their terms never fall (5.3)."""
+    """Entries continue the log without a gap, and their terms never decrease (5.3)."""
     first = entries[0].index
     if not record.first_index <= first <= record.last_index + 1:
         raise Violation(
@@ -64,19 +64,19 @@ def log_has_no_holes(record: NodeRecord, entries: Sequence[Entry]) -> None:
         before = entry
 
 
-def log_matching(record: NodeRecord, entry: Entry, before: Term, known: tuple[Entry, Term]) -> None:
+def log_matching(record: NodeRecord, entry: Entry, before: Term, first_seen: tuple[Entry, Term]) -> None:
     """Two logs that hold an entry of the same index and term are equal up to it (5.3, Figure 3)."""
-    if known[0] != entry or known[1] != before:
+    if first_seen[0] != entry or first_seen[1] != before:
         raise Violation(
             "log_matching",
             f"node {record.node_id} has {entry[:3]} after an entry of term {before};"
-            f" elsewhere it was {known[0][:3]} after one of term {known[1]}"
-            + (" with other data" if known[0].data != entry.data else ""),
+            f" elsewhere it was {first_seen[0][:3]} after one of term {first_seen[1]}"
+            + (" with other data" if first_seen[0].data != entry.data else ""),
         )
 
 
 def leader_completeness(cluster: Cluster, record: NodeRecord, term: Term) -> None:
-    """The logs of the leaders of all later terms have what was committed in a term (5.4, Figure 3).
+    """An entry committed in a term is in the log of every leader of a later term (5.4, Figure 3).
 
     By Log Matching it is enough to check the last such entry.
     """
@@ -92,7 +92,7 @@ def leader_completeness(cluster: Cluster, record: NodeRecord, term: Term) -> Non
 
 
 def state_machine_safety(cluster: Cluster, record: NodeRecord, entry: Entry) -> None:
-    """No two nodes ever apply different commands at one index, and none applies what is not committed (5.4.3,
+    """No two nodes ever apply different commands at one index, and none applies an uncommitted entry (5.4.3,
     Figure 3)."""
     if entry.index >= len(cluster.committed):
         raise Violation(
@@ -109,11 +109,11 @@ def state_machine_safety(cluster: Cluster, record: NodeRecord, entry: Entry) -> 
 
 def committed_logs_agree(cluster: Cluster, record: NodeRecord, entry: Entry) -> None:
     """Two nodes never commit different entries at one index (5.4.3)."""
-    known = cluster.committed[entry.index]
-    if known is not entry and known != entry:
+    committed = cluster.committed[entry.index]
+    if committed is not entry and committed != entry:
         raise Violation(
             "committed_logs_agree",
-            f"node {record.node_id} commits {entry[:2]} where {known[:2]} was committed",
+            f"node {record.node_id} commits {entry[:2]} where {committed[:2]} was committed",
         )
 
 
@@ -146,10 +146,10 @@ def leader_commits_own_term(record: NodeRecord, commit_index: LogIndex, term: Te
 
 
 def majority_keeps_committed(cluster: Cluster) -> None:
-    """A committed entry is durable on a majority from then on forever (5.3, 5.4; known bug 14).
+    """A committed entry stays durable on a majority forever (5.3, 5.4; known bug 14).
 
-    This is a majority of the newest committed configuration, since every later one overlaps with it. Nodes
-    that are down count with what is on their disks.
+    The majority is taken from the newest committed configuration, since every later quorum overlaps it.
+    Stopped nodes count with the contents of their disks.
     """
     membership, last = cluster.configurations.newest, len(cluster.committed) - 1
     match = cluster.durable_match_of
@@ -164,27 +164,27 @@ def majority_keeps_committed(cluster: Cluster) -> None:
 
 
 def commit_by_configuration(
-    cluster: Cluster, record: NodeRecord, index: LogIndex, counting: Sequence[Membership]
+    cluster: Cluster, record: NodeRecord, index: LogIndex, candidates: Sequence[Membership]
 ) -> None:
-    """What a leader commits is durable at a quorum of the newest configuration in its log, in both halves if
-    that is joint (dissertation 4.1 to 4.3; known bug 43).
+    """A committed entry is durable on a quorum of the newest configuration in the leader's log, in both
+    halves if it is joint (dissertation 4.1 to 4.3; known bug 43).
 
-    A leader takes several inputs in a step, so any of those in `counting` may have been the newest.
+    A leader processes several inputs per step, so any configuration in `counting` may have been the newest.
     """
     match = cluster.durable_match_of
-    if all(quorum_value(membership, match) < index for membership in counting):
-        where = {node_id: match(node_id) for node_id in sorted(counting[-1].members)}
+    if all(quorum_value(membership, match) < index for membership in candidates):
+        matches = {node_id: match(node_id) for node_id in sorted(candidates[-1].members)}
         raise Violation(
             "commit_by_configuration",
-            f"node {record.node_id} commits {index} in {' or '.join(map(described, counting))}; durable are"
-            f" {where}",
+            f"node {record.node_id} commits {index} in {' or '.join(map(described, candidates))}; durable are"
+            f" {matches}",
         )
 
 
 def policy_is_met(cluster: Cluster, record: NodeRecord, index: LogIndex) -> None:
-    """With `before_apply`, unless the state is DEGRADED, a leader commits a command only if the members that
-    the policy asks for have it durably, or if a new leader's first entry or a change of the members or the
-    policy follows it. (5.3 and 5.4 ask for less; ADR 0015.)"""
+    """With `before_apply`, unless the state is DEGRADED, a leader commits a command only if it is durable on
+    the members that the policy requires, or if it precedes a new leader's first entry or a membership or
+    policy change. (5.3 and 5.4 require less; ADR 0015.)"""
     at = record.configurations.at
     membership = at(index)
     policy = membership.ack.policy
@@ -199,35 +199,35 @@ def policy_is_met(cluster: Cluster, record: NodeRecord, index: LogIndex) -> None
     entry = record.log[index]
     if index <= record.commit_index or entry.kind != EntryKind.COMMAND:
         return
-    if at(index).ack.state is AckState.DEGRADED:  # the policy has begun to recover only after this command
+    if at(index).ack.state is AckState.DEGRADED:  # the policy started recovering only after this command
         return
     required = policy.requirement
-    counts = membership.voters
+    eligible = membership.voters
     if required.counts_learners:
-        counts |= membership.learners | membership.learners_next
-    having = {member for member in sorted(counts) if cluster.has_durably(member, entry)}
-    labels = [pair for member, pairs in membership.labels if member in having for pair in pairs]
-    fits = [
+        eligible |= membership.learners | membership.learners_next
+    holders = {member for member in sorted(eligible) if cluster.has_durably(member, entry)}
+    labels = [pair for member, pairs in membership.labels if member in holders for pair in pairs]
+    rules_met = [
         labels.count((rule.label, rule.value)) >= rule.count
         if rule.value
         else len({value for name, value in labels if name == rule.label}) >= rule.count
         for rule in required.rules
     ]
     has_replicas = not required.replicas or (
-        len(having - {record.node_id}) >= required.replicas
-        and having & {record.node_id} == counts & {record.node_id}
+        len(holders - {record.node_id}) >= required.replicas
+        and holders & {record.node_id} == eligible & {record.node_id}
     )
-    if not has_replicas or not all(fits):
+    if not has_replicas or not all(rules_met):
         raise Violation(
             "policy_is_met",
             f"node {record.node_id} commits {index} in {described(membership)} under {required};"
-            f" {sorted(having)} have it",
+            f" {sorted(holders)} have it",
         )
 
 
 def acks_are_of_this_leader(cluster: Cluster, record: NodeRecord, view: AckView) -> None:
-    """Members really have what a node believes them to have of its leader's log: it counts nothing that was
-    said in another term, and nothing that a member has lost (5.3, matchIndex; fault matrix A5, A10)."""
+    """A node's view of replication progress is accurate: it counts no acknowledgement from another term, and
+    no entry that a member has lost (5.3, matchIndex; fault matrix A5, A10)."""
     leader = cluster.nodes.get(view.leader)
     if view.term != record.term or leader is None or leader.leader_in != view.term:
         return
@@ -247,8 +247,8 @@ def acks_are_of_this_leader(cluster: Cluster, record: NodeRecord, view: AckView)
 
 
 def votes_only_from_voters(cluster: Cluster, record: NodeRecord, term: Term) -> None:
-    """A leader has the votes of a quorum of the newest configuration in its log, in both halves if that is
-    joint. Nobody else's vote counts (5.2; dissertation 4.1 to 4.3; known bug 27)."""
+    """A leader has the votes of a quorum of the newest configuration in its log, in both halves if it is
+    joint. No other votes count (5.2; dissertation 4.1 to 4.3; known bug 27)."""
     index = record.last_index
     while index and record.log[index].term >= term:
         index -= 1
@@ -267,16 +267,16 @@ def votes_only_from_voters(cluster: Cluster, record: NodeRecord, term: Term) -> 
 
 def one_change_at_a_time(record: NodeRecord, entry: Entry) -> None:
     """A leader changes the membership only when the previous change and an entry of its own term are
-    committed. Changes of voters go through a joint configuration, and a removed id never returns. Only a
-    state of the ack policy need not wait for the previous change, and no change need wait for
-    bookkeeping (dissertation 4.1, 4.3, and its errata on the single-server change; known bugs 41 and 47)."""
-    trace = record.configurations
-    index = trace.index_at(entry.index - 1)
-    before, after = trace.at(index), trace.at(entry.index)
+    committed. Changes of voters go through a joint configuration, and a removed id never returns. Only an ack
+    state change may skip the wait for the previous change, and no change has to wait for bookkeeping
+    (dissertation 4.1, 4.3, and its errata on the single-server change; known bugs 41 and 47)."""
+    history = record.configurations
+    index = history.index_at(entry.index - 1)
+    before, after = history.at(index), history.at(entry.index)
     problem = None
     is_state = after.ack.state is not before.ack.state and replace(after, ack=before.ack) == before
     need_not_wait = (is_state and after.ack.policy == before.ack.policy) or is_bookkeeping(
-        trace.at(record.commit_index), before
+        history.at(record.commit_index), before
     )
     if index > record.commit_index and not need_not_wait:
         problem = "is not committed"
@@ -311,34 +311,35 @@ def one_change_at_a_time(record: NodeRecord, entry: Entry) -> None:
 
 
 def newest_configuration_counts(record: NodeRecord, view: MembershipView) -> None:
-    """Each node uses the newest configuration in its log, committed or not, and returns to the previous one
-    if that entry is replaced (dissertation 4.1; known bug 42). What it calls committed is committed."""
-    trace = record.configurations
-    for found, expected in (
-        (view.effective, trace.newest),
-        (view.committed, trace.at(record.commit_index)),
+    """Each node uses the newest configuration in its log, committed or not, and reverts if that entry is
+    overwritten (dissertation 4.1; known bug 42). The configuration that it reports as committed is
+    committed."""
+    history = record.configurations
+    for actual, expected in (
+        (view.effective, history.newest),
+        (view.committed, history.at(record.commit_index)),
     ):
-        if found != expected:
+        if actual != expected:
             raise Violation(
                 "newest_configuration_counts",
-                f"node {record.node_id} is in {described(found)}; by its log through {record.last_index},"
+                f"node {record.node_id} is in {described(actual)}; by its log through {record.last_index},"
                 f" committed through {record.commit_index}, it is {described(expected)}",
             )
 
 
-def configuration_survives_restart(record: NodeRecord, found: Membership) -> None:
-    """A node starts in the newest configuration of its log, even if that is joint, or if the log has dropped
-    its entry (dissertation 4.1; section 7; known bug 21)."""
+def configuration_survives_restart(record: NodeRecord, actual: Membership) -> None:
+    """A node starts in the newest configuration of its log, even if it is joint or its entry was compacted
+    (dissertation 4.1; section 7; known bug 21)."""
     expected = record.configurations.newest
-    if found != expected:
+    if actual != expected:
         raise Violation(
             "configuration_survives_restart",
-            f"node {record.node_id} starts in {described(found)}; by its log it is {described(expected)}",
+            f"node {record.node_id} starts in {described(actual)}; by its log it is {described(expected)}",
         )
 
 
 def snapshot_has_its_configuration(cluster: Cluster, record: NodeRecord, meta: SnapshotMeta) -> None:
-    """A snapshot has the configuration that held at its last entry, and not a newer one (section 7;
+    """A snapshot has the configuration in effect at its last entry, not a newer one (section 7;
     dissertation 5.1; known bug 22)."""
     expected = cluster.configurations.at(meta.index)
     if meta.membership != expected:
@@ -350,8 +351,8 @@ def snapshot_has_its_configuration(cluster: Cluster, record: NodeRecord, meta: S
 
 
 def one_vote_a_term(cluster: Cluster, voter: NodeId, term: Term, candidate: NodeId) -> None:
-    """A node votes for at most one candidate in a term, whatever crashes lie in between (5.2; known bugs 11
-    and 12). A leader has voted for itself."""
+    """A node votes for at most one candidate in a term, even across crashes (5.2; known bugs 11 and 12). A
+    leader counts as having voted for itself."""
     before = cluster.votes.get((voter, term), candidate)
     if before != candidate:
         raise Violation(
@@ -374,7 +375,7 @@ def vote_is_durable(record: NodeRecord, reply: RequestVoteReply) -> None:
 def acknowledged_entries_are_durable(record: NodeRecord, reply: AppendEntriesReply) -> None:
     """A node stores entries before it acknowledges them (Figure 2; known bug 14).
 
-    Once a later term is stored here the reply is void: its receiver no longer leads, or will learn so.
+    Once a later term is stored, the reply is void: its receiver is deposed, or soon will be.
     """
     if record.hard_state.term > reply.term:
         return
@@ -395,7 +396,7 @@ def term_never_falls(record: NodeRecord, term: Term) -> None:
 
 
 def stored_term_never_falls(record: NodeRecord, hard_state: HardState) -> None:
-    """The stored term never falls, and a vote never changes within a term (Figure 2)."""
+    """The stored term never decreases, and a vote never changes within a term (Figure 2)."""
     before = record.hard_state
     if hard_state.term < before.term or (
         hard_state.term == before.term and before.voted_for not in (0, hard_state.voted_for)
@@ -406,27 +407,26 @@ def stored_term_never_falls(record: NodeRecord, hard_state: HardState) -> None:
 def synced_state_survives(
     cluster: Cluster,
     record: NodeRecord,
-    found: Sequence[Entry],
+    actual: Sequence[Entry],
     first_index: LogIndex,
     hard_state: HardState,
 ) -> None:
-    """Everything that was synced is there after a crash (Figure 2, persistent state; known bug 14).
+    """Everything that was synced survives a crash (Figure 2, persistent state; known bug 14).
 
-    Of the writes without a confirmed sync, any number of the first ones may be there, each completely and in
-    order. So a node must find exactly what was durable, with some of these added. A replaced tail may have
-    lower terms than before, because a leader's log may hold older entries at these indexes than the log of
-    one that lost. The log begins where it did, or where a compaction or a snapshot among these writes wanted
-    it.
+    Any prefix of the unconfirmed writes may also survive, each write in full. A node must therefore find
+    exactly the durable data plus such a prefix. An overwritten tail may have lower terms than before, because
+    a leader may hold older entries at those indexes than a deposed leader did. The log starts at its previous
+    first index, or where a compaction or snapshot among these writes moved it.
     """
     log, state = list(record.durable), record.hard_state
     first_low, first_high = record.first_index, max(record.first_index, record.compacting_through + 1)
     added = 0
-    while log != found or state[:2] != hard_state[:2] or not first_low <= first_index <= first_high:
+    while log != actual or state[:2] != hard_state[:2] or not first_low <= first_index <= first_high:
         if added == len(record.pending):
             raise Violation(
                 "synced_state_survives",
                 f"node {record.node_id} comes back with {hard_state} and a log from {first_index} to"
-                f" {found[-1][:2]}; synced were {record.hard_state} and {record.durable[-1][:2]}, from"
+                f" {actual[-1][:2]}; synced were {record.hard_state} and {record.durable[-1][:2]}, from"
                 f" {record.first_index} on, and none of the {added} unconfirmed writes explains it",
             )
         append = record.pending[added]
@@ -435,15 +435,15 @@ def synced_state_survives(
         if append.snapshot is not None:
             log = list(cluster.with_snapshot(log, append.snapshot))
             first_low = first_high = append.snapshot.index + 1
-            # The mark is a write of its own, before the entries that come with it.
-            if log == found and state[:2] == hard_state[:2] and first_index == first_low:
+            # The mark is a separate write that precedes the accompanying entries.
+            if log == actual and state[:2] == hard_state[:2] and first_index == first_low:
                 return
         if append.entries:
             log[append.entries[0].index :] = append.entries
 
 
 def promises_survive_loss(record: NodeRecord, hard_state: HardState) -> None:
-    """A node whose log lost its end still knows its term and its vote (Figure 2, persistent state; 5.2)."""
+    """A node whose log lost its tail still has its term and vote (Figure 2, persistent state; 5.2)."""
     before = record.hard_state
     if hard_state.term < before.term or (
         hard_state.term == before.term and before.voted_for not in (0, hard_state.voted_for)
@@ -455,10 +455,10 @@ def promises_survive_loss(record: NodeRecord, hard_state: HardState) -> None:
 
 
 def recovering_is_remembered(record: NodeRecord, is_recovering: bool) -> None:
-    """A node that lost durable data knows it at each start, until it has noted that it has everything again
+    """A node that lost durable data restarts in recovery until it has recorded a full recovery
     (Figure 2, persistent state)."""
-    may_be_over = any(append.ends_recovery for append in record.pending)
-    if record.is_recovering != is_recovering and not (record.is_recovering and may_be_over):
+    may_have_recovered = any(append.ends_recovery for append in record.pending)
+    if record.is_recovering != is_recovering and not (record.is_recovering and may_have_recovered):
         raise Violation(
             "recovering_is_remembered",
             f"node {record.node_id} starts as one that is {'' if is_recovering else 'not '}recovering",
@@ -466,7 +466,7 @@ def recovering_is_remembered(record: NodeRecord, is_recovering: bool) -> None:
 
 
 def recovering_grants_nothing(record: NodeRecord, reply: RequestVoteReply) -> None:
-    """A node that lost what it promised to keep gives nobody its vote, because it cannot compare logs
+    """A node that lost acknowledged entries grants no votes, because it cannot compare logs
     (5.4.1)."""
     if record.is_recovering:
         raise Violation(
@@ -476,8 +476,8 @@ def recovering_grants_nothing(record: NodeRecord, reply: RequestVoteReply) -> No
 
 
 def recovery_is_complete(cluster: Cluster, record: NodeRecord) -> None:
-    """A node that has recovered has every committed entry that it had before the loss, also one that is
-    committed only later: a leader may have counted its acknowledgement (5.4.1)."""
+    """A recovered node has every committed entry that it had before the loss, including entries committed
+    later: a leader may have counted its acknowledgement (5.4.1)."""
     if record.durable_match < record.promised_match:
         raise Violation(
             "recovery_is_complete",
@@ -489,7 +489,7 @@ def recovery_is_complete(cluster: Cluster, record: NodeRecord) -> None:
 def dropped_is_committed(
     cluster: Cluster, record: NodeRecord, first_index: LogIndex, previous_term: Term
 ) -> None:
-    """A log drops only committed entries from its beginning (section 7, Figure 12)."""
+    """A log drops only committed entries from its head (section 7, Figure 12)."""
     index = first_index - 1
     if index >= len(cluster.committed) or cluster.committed[index].term != previous_term:
         raise Violation(
@@ -500,8 +500,8 @@ def dropped_is_committed(
 
 
 def dropped_is_flushed(record: NodeRecord) -> None:
-    """A log drops only what the durable state has, since only both together are complete (section 7, Figure
-    12; known bugs 18 and 19)."""
+    """A log drops only entries that the durable state covers, so that the two together are complete (section
+    7, Figure 12; known bugs 18 and 19)."""
     if record.first_index - 1 > record.state_index and not record.is_state_lost:
         raise Violation(
             "dropped_is_flushed",
@@ -511,7 +511,7 @@ def dropped_is_flushed(record: NodeRecord) -> None:
 
 
 def flushed_state_survives(record: NodeRecord, index: LogIndex) -> None:
-    """What a flush reported as durable is there at the next start (section 7, Figure 12; known bug 18)."""
+    """State that a flush reported as durable survives a restart (section 7, Figure 12; known bug 18)."""
     if index < record.state_index:
         raise Violation(
             "flushed_state_survives",
@@ -520,8 +520,9 @@ def flushed_state_survives(record: NodeRecord, index: LogIndex) -> None:
 
 
 def state_is_within_log(record: NodeRecord, index: LogIndex) -> None:
-    """A durable state never goes beyond the durable log, nor has other entries: the next start would find no
-    log for it, or take an uncommitted entry for its last one (Figure 2, lastApplied; known bug 32)."""
+    """A durable state is never ahead of the durable log, and never diverges from it. Otherwise the next start
+    would find no log for the state, or mistake an uncommitted entry for its last applied entry (Figure 2,
+    lastApplied; known bug 32)."""
     if index > record.durable_match:
         raise Violation(
             "state_is_within_log",
@@ -531,7 +532,7 @@ def state_is_within_log(record: NodeRecord, index: LogIndex) -> None:
 
 
 def snapshot_is_committed(cluster: Cluster, record: NodeRecord, meta: SnapshotMeta) -> None:
-    """A snapshot ends with a committed entry, and has its term (section 7, Figure 13)."""
+    """A snapshot ends with a committed entry, and carries that entry's term (section 7, Figure 13)."""
     index, committed = meta.index, cluster.committed
     if not 1 <= index < len(committed) or committed[index].term != meta.term:
         raise Violation(
@@ -542,7 +543,7 @@ def snapshot_is_committed(cluster: Cluster, record: NodeRecord, meta: SnapshotMe
 
 
 def restore_goes_forward(record: NodeRecord, index: LogIndex) -> None:
-    """A snapshot never moves a running state back (Figure 13, 6 to 8; known bug 45)."""
+    """A snapshot never moves a running state machine backwards (Figure 13, 6 to 8; known bug 45)."""
     if index <= record.applied_index:
         raise Violation(
             "restore_goes_forward",
@@ -551,7 +552,7 @@ def restore_goes_forward(record: NodeRecord, index: LogIndex) -> None:
 
 
 def applied_in_order_once(record: NodeRecord, entry: Entry) -> None:
-    """A node applies each entry once in a life, in the order of the log (Figure 2, all servers)."""
+    """A node applies each entry once per life, in log order (Figure 2, all servers)."""
     if entry.index != record.applied_index + 1:
         raise Violation(
             "applied_in_order_once",

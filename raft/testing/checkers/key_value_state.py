@@ -12,8 +12,8 @@ from raft.testing.nodes.state_machine import DurableState, KeyValueMachine
 
 
 class KeyValueApplication:
-    """An Application (world/interface.py): a key-value machine on each node. AnswerChecker knows what they
-    must contain. `chunk_bytes` is the chunk size of snapshots, and `ignored` names invariants that are not
+    """An Application (world/interface.py): a key-value machine on each node. AnswerChecker provides their
+    expected contents. `chunk_bytes` is the snapshot chunk size, and `ignored` names invariants that are not
     checked."""
 
     is_durable = False
@@ -38,7 +38,7 @@ class KeyValueApplication:
         return self._durable_states.setdefault(node_id, DurableState())
 
     def put_durable_state(self, node_id: NodeId, durable_state: DurableState) -> None:
-        """Give a node that is down another disk."""
+        """Replace the disk of a stopped node's machine."""
         self._durable_states[node_id] = durable_state
 
     def open_machine(self, node_id: NodeId) -> StateMachine:
@@ -51,9 +51,10 @@ class KeyValueApplication:
         assert isinstance(machine, KeyValueMachine)
         expected = self._answers.state(machine.applied_index)
         if machine.state != expected and "state_follows_the_log" not in self._ignored:
-            found = f"{machine.state} at {machine.applied_index}"
+            actual = f"{machine.state} at {machine.applied_index}"
             raise Violation(
-                "state_follows_the_log", f"node {node_id}: {description} is {found}, the log gives {expected}"
+                "state_follows_the_log",
+                f"node {node_id}: {description} is {actual}, the log gives {expected}",
             )
 
     def crashed(self, node_id: NodeId) -> None:

@@ -1,19 +1,19 @@
-"""Checks the answers to clients against the one committed log: are they linearizable?
+"""Checks that client responses are linearizable with respect to the committed log.
 
 The log gives the order of all writes, so linearizability (Herlihy and Wing, 1990) needs no search here. A
-history is linearizable in the order of the log if and only if
+history is linearizable in log order if and only if
 
-* each acknowledged write is in the log exactly once, and its answer is what the log before it gives;
-* a write is never placed at or before the position of an operation that returned before it began;
-* each read returns the state at some position that is not before the position of any operation
-  that returned before it began, and that was committed when the read returned.
+* each acknowledged write is in the log exactly once, and its result follows from the preceding entries;
+* a write is never placed at or before the position of an operation that returned before it was invoked;
+* each read returns the state at a position that was committed when the read returned, and that is not before
+  the position of any operation that returned before the read was invoked.
 
-A read does not report its position. The checker takes the first one that fits, which constrains later
-operations least: if any choice is right, this one is. Each write puts a unique value, so the value that was
-read identifies the position. An operation without an answer (unknown) stays open forever: it may take effect
-at any later time or never, but not twice. One that was reported as failed must never take effect.
+A read does not report its position. The checker picks the earliest valid position, which constrains later
+operations least: if any choice works, the earliest does. Each write puts a unique value, so the value that
+was read identifies the position. An operation with an unknown outcome stays open forever: it may take effect
+at any later time or never, but not twice. An operation reported as failed must never take effect.
 
-This is stricter than a check key by key, because positions are those of the one log, over all keys.
+This is stricter than a per-key check, because positions refer to a single log across all keys.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Outcome(Enum):
     OPEN = "open"
     DONE = "done"
     FAILED = "failed"
-    """It certainly has no effect, and never will."""
+    """The operation had no effect, and never will."""
     UNKNOWN = "unknown"
 
 
@@ -46,10 +46,10 @@ class Operation:
     write: Write | None
     invoked_at: Time
     floor: LogIndex
-    """The highest position that was known to be past when the call began."""
+    """The highest position that was known to have taken effect when the call was invoked."""
     outcome: Outcome = Outcome.OPEN
     origin: Origin | None = None
-    """What the write's entry begins with, once the write has reached a node."""
+    """The header of the write's entry, set once the write has reached a node."""
 
 
 @dataclass(slots=True)
@@ -63,31 +63,31 @@ class KeyHistory:
 
 
 class AnswerChecker:
-    """Checks every answer that a client gets."""
+    """Checks every response that a client gets."""
 
     def __init__(self) -> None:
         self.operations: dict[int, Operation] = {}
         self.positions: dict[int, LogIndex] = {}
-        """By number of a committed write: its position in the log."""
+        """The log position of each committed write, by write number."""
         self.results: dict[int, WriteResult] = {}
         self.keys: dict[int, KeyHistory] = {}
         self.floor: LogIndex = 0
-        """Operations that begin now must come after this position."""
+        """Operations invoked from now on must be ordered after this position."""
 
     def invoke(self, number: int, key: int, write: Write | None, now: Time) -> Operation:
-        """A client begins a call."""
+        """Record the start of a client's call."""
         operation = Operation(number, key, write, now, self.floor)
         self.operations[number] = operation
         return operation
 
     def committed(self, entries: Iterable[Entry]) -> None:
-        """The committed log has grown by `entries`."""
+        """Check newly committed entries."""
         for entry in entries:
             if entry.kind == EntryKind.COMMAND:
                 self._committed_write(entry.index, decode_payload(entry.data)[1])
 
     def write_returned(self, operation: Operation, result: object) -> None:
-        """A write was acknowledged with `result`."""
+        """Check a write that was acknowledged with `result`."""
         number = operation.number
         index = self.positions.get(number)
         if index is None:
@@ -99,21 +99,21 @@ class AnswerChecker:
         self.floor = max(self.floor, index)
 
     def write_failed(self, operation: Operation) -> None:
-        """A write was refused, with the promise that it has no effect and never will."""
+        """Record a refused write, which must never take effect."""
         operation.outcome = Outcome.FAILED
         if operation.number in self.positions:
             detail = f"it was reported as failed, but is at {self.positions[operation.number]}"
             raise self._violation("failed_write_has_no_effect", operation, detail)
 
     def write_unknown(self, operation: Operation) -> None:
-        """A write got no answer, or the answer that its outcome is unknown."""
+        """Record a write that got no response, or whose outcome was reported as unknown."""
         operation.outcome = Outcome.UNKNOWN
 
     def read_failed(self, operation: Operation) -> None:
         operation.outcome = Outcome.FAILED
 
     def read_returned(self, operation: Operation, value: int) -> None:
-        """A linearizable read answered `value`."""
+        """Check a linearizable read that returned `value`."""
         history = self.keys.setdefault(operation.key, KeyHistory())
         offset = history.offsets.get(value)
         if offset is None:
@@ -156,11 +156,11 @@ class AnswerChecker:
     def state(self, index: LogIndex | None = None) -> dict[int, int]:
         """Return the state that every machine must have after applying everything committed, or everything
         through `index`."""
-        found = {}
+        values = {}
         for key, history in sorted(self.keys.items()):
             offsets = len(history.positions) if index is None else bisect_right(history.positions, index)
-            found[key] = history.values[offsets - 1]
-        return {key: value for key, value in found.items() if value != ABSENT}
+            values[key] = history.values[offsets - 1]
+        return {key: value for key, value in values.items() if value != ABSENT}
 
     @staticmethod
     def _violation(rule: str, operation: Operation, detail: str) -> Violation:

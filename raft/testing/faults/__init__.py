@@ -1,1 +1,1 @@
-"""Fault injection. Each seed draws a fault profile (profile.py), which injector.py carries out."""
+"""Fault injection. Each seed draws a fault profile (profile.py), which injector.py executes."""

@@ -1,7 +1,7 @@
-"""Injects most faults: crashes, stops, partitions, pauses, hanging and slow disks, as the profile says.
+"""Injects most of a profile's faults: crashes, stops, partitions, pauses, and stalled or slow disks.
 
-Most bugs of consensus code live in the few steps after an election, a vote or a commit, where a fault at a
-random time seldom strikes. The simulation calls `at_critical_moment` and `at_vote` at those steps.
+Most consensus bugs surface in the few steps after an election, a vote or a commit, which a randomly timed
+fault seldom hits. The simulation calls `at_critical_moment` and `at_vote` at those steps.
 """
 
 from __future__ import annotations
@@ -17,28 +17,27 @@ from raft.testing.world.clock import TICK, Time
 from raft.testing.world.interface import World
 
 INPUT_DELAY_TICKS = (0.3, 1.0, 3.0)
-"""How long a slow node may take before it looks at its input."""
+"""The choices for a slow node's maximum input delay."""
 
 
 def repeat(world: World, random: Random, mean_ticks: float, action: Callable[[], None]) -> None:
-    """Run `action` at exponentially distributed intervals, until the faults stop. Never if `mean_ticks` is
-    0."""
+    """Run `action` at exponentially distributed intervals until the faults stop. A mean of 0 disables it."""
     if not mean_ticks:
         return
 
     def act() -> None:
         if not world.faults_stopped:
             action()
-            again()
+            schedule()
 
-    def again() -> None:
+    def schedule() -> None:
         world.clock.call_later(int(random.expovariate(1 / (mean_ticks * TICK))), act)
 
-    again()
+    schedule()
 
 
 class FaultInjector:
-    """Schedules all faults of a run except those of single messages."""
+    """Schedules all faults of a run except per-message faults."""
 
     def __init__(self, world: World, cut: Callable[[list[Link]], None], heal: Callable[[], None]) -> None:
         self._world = world
@@ -46,7 +45,7 @@ class FaultInjector:
         self._cut = cut
         self._heal = heal
         self._partition = 0
-        """Number of the newest partition, which only its own end heals."""
+        """The newest partition's number, so that an older partition's timer does not heal it."""
 
     def start(self) -> None:
         profile = self._world.profile
@@ -70,27 +69,27 @@ class FaultInjector:
 
     def _crash(self) -> None:
         world, random = self._world, self._random
-        everybody = [node for node in self._all() if node.up]
-        if not everybody:
+        running = [node for node in self._all() if node.up]
+        if not running:
             return
         if random.random() < world.profile.crash_all:
             world.counts["crashes_of_all"] += 1
             power_cut = random.random() < 0.7
-            for node in everybody:
+            for node in running:
                 self._end(node, power_cut=power_cut)
         else:
-            self._crash_one(self._victim(everybody))
+            self._crash_one(self._victim(running))
 
     def _crash_one(self, node: SimNode) -> None:
         world, random = self._world, self._random
         if random.random() < world.profile.crash_in_write:
             node.power.arm(random.randrange(4))
-            # A node that does not write in the meantime crashes all the same.
-            world.clock.call_later(5 * TICK, self._end_if_still, node, node.life)
+            # A node that does not write in the meantime crashes anyway.
+            world.clock.call_later(5 * TICK, self._end_if_same_life, node, node.life)
         else:
             self._end(node, power_cut=random.random() < 0.7)
 
-    def _end_if_still(self, node: SimNode, life: int) -> None:
+    def _end_if_same_life(self, node: SimNode, life: int) -> None:
         if node.life == life:
             self._end(node, power_cut=True)
 
@@ -102,19 +101,18 @@ class FaultInjector:
         self._random.choice(self._all()).stop()
 
     def at_vote(self, node: SimNode) -> None:
-        """Perhaps crash a node shortly after it gave its vote."""
+        """Maybe crash a node shortly after it grants a vote."""
         world = self._world
         if not world.faults_stopped and self._random.random() < world.profile.crash_at_moment:
-            world.clock.call_later(self._soon(), self._end_if_still, node, node.life)
+            world.clock.call_later(self._soon(), self._end_if_same_life, node, node.life)
 
     def at_critical_moment(self, node: SimNode) -> None:
-        """Perhaps crash a node, or cut it off, shortly after it was elected or was the first to commit
-        an entry."""
+        """Maybe crash or isolate a node shortly after it is elected or is the first to commit an entry."""
         world, random = self._world, self._random
         if world.faults_stopped:
             return
         if random.random() < world.profile.crash_at_moment:
-            world.clock.call_later(self._soon(), self._end_if_still, node, node.life)
+            world.clock.call_later(self._soon(), self._end_if_same_life, node, node.life)
         elif random.random() < world.profile.cut_at_moment:
             world.clock.call_later(self._soon(), self._cut_off, node)
 
@@ -137,13 +135,13 @@ class FaultInjector:
             self._replace_partition(name, shape(ids))
 
     def _make_shape(self) -> None:
-        """Begin a partition of one of the profile's shapes."""
+        """Start a partition with one of the profile's shapes."""
         ids, random = sorted(self._world.nodes), self._random
         if len(ids) < 2:
             return
         name = random.choice(self._world.profile.environment.shapes)
         if name in PLANS:
-            self._follow(name, PLANS[name](ids, random))
+            self._start_plan(name, PLANS[name](ids, random))
         else:
             self._replace_partition(name, SHAPES[name](ids, random))
 
@@ -152,9 +150,9 @@ class FaultInjector:
         if self._world.faults_stopped or len(ids) < 2 or node.node_id not in ids:
             return
         if not self._world.profile.membership.is_fixed and self._random.random() < 0.6:
-            # Then it matters whose quorums overlap.
-            known = self._by_knowledge(node, ids)
-            self._replace_partition("by_knowledge" if known else "halves", known or self._halves(ids))
+            # With membership changes, it matters which quorums overlap.
+            links = self._by_newest_entry(node, ids)
+            self._replace_partition("by_knowledge" if links else "halves", links or self._halves(ids))
             return
         if self._random.random() < 0.8:
             self._replace_partition("isolated", both_ways(node.node_id, ids))
@@ -163,19 +161,19 @@ class FaultInjector:
 
     def _replace_partition(self, name: str, links: list[Link]) -> None:
         """Heal the current partition, cut `links`, and heal them after a while."""
-        self._follow(name, [(1.0, links)])
+        self._start_plan(name, [(1.0, links)])
 
-    def _follow(self, name: str, plan: Plan) -> None:
-        """Heal the current partition, and begin with `plan`."""
+    def _start_plan(self, name: str, plan: Plan) -> None:
+        """Heal the current partition, and start `plan`."""
         world = self._world
         self._partition += 1
         world.counts["partitions"] += 1
         world.counts[f"partitions_{name}"] += 1
         world.note(0, "begins a partition of the shape: {}", name)
         length = self._random.random() * world.profile.partition_length_ticks * TICK
-        self._go_on(self._partition, plan, length)
+        self._advance_plan(self._partition, plan, length)
 
-    def _go_on(self, number: int, plan: Plan, length: float) -> None:
+    def _advance_plan(self, number: int, plan: Plan, length: float) -> None:
         world = self._world
         if number != self._partition or world.faults_stopped:
             return
@@ -189,29 +187,27 @@ class FaultInjector:
         world.counts["one_way_cuts"] += sum((b, a) not in both for a, b in links)
         if world.trace is not None:
             world.note(0, "cut: {}", ", ".join(f"{a}->{b}" for a, b in sorted(links)) or "nothing")
-        world.clock.call_later(int(share * length), self._go_on, number, plan[1:], length)
+        world.clock.call_later(int(share * length), self._advance_plan, number, plan[1:], length)
 
     def _end_partition(self) -> None:
         self._heal()
         self._world.note(0, "all links are healed")
         if self._world.profile.snapshots.unasked_ticks:
-            self._send_to_the_deposed()
+            self._send_to_stale_nodes()
 
     def _halves(self, ids: list[NodeId]) -> list[Link]:
-        """Split the nodes into two groups that do not hear each other. Sometimes one node hears both (a
-        bridge)."""
+        """Split the nodes into two disconnected groups. Sometimes one node bridges them."""
         random = self._random
         group = set(random.sample(ids, random.randrange(1, len(ids))))
         bridge = random.choice(ids) if random.random() < 0.3 else 0
         return [(a, b) for a in ids for b in ids if (a in group) != (b in group) and bridge not in (a, b)]
 
-    def _by_knowledge(self, node: SimNode, ids: list[NodeId]) -> list[Link]:
-        """Separate the nodes that have the newest entry of `node` from those that lack it, if there are
-        any."""
+    def _by_newest_entry(self, node: SimNode, ids: list[NodeId]) -> list[Link]:
+        """Separate the nodes that have `node`'s newest entry from any that do not."""
         nodes = self._world.cluster.nodes
         newest = nodes[node.node_id].log[-1]
-        known = {node_id for node_id in ids if nodes[node_id].has(newest)}
-        return [(a, b) for a in ids for b in ids if (a in known) != (b in known)]
+        holders = {node_id for node_id in ids if nodes[node_id].has(newest)}
+        return [(a, b) for a in ids for b in ids if (a in holders) != (b in holders)]
 
     def _isolate(self, ids: list[NodeId]) -> list[Link]:
         """Isolate one node: the leader, or any other."""
@@ -221,10 +217,10 @@ class FaultInjector:
         """Cut one node's links in one direction."""
         return self._one_way_of(self._victim().node_id, ids)
 
-    def _one_way_of(self, one: NodeId, ids: list[NodeId]) -> list[Link]:
+    def _one_way_of(self, node_id: NodeId, ids: list[NodeId]) -> list[Link]:
         if self._random.random() < 0.5:
-            return [(one, other) for other in ids if other != one]
-        return [(other, one) for other in ids if other != one]
+            return [(node_id, other) for other in ids if other != node_id]
+        return [(other, node_id) for other in ids if other != node_id]
 
     def _any_links(self, ids: list[NodeId]) -> list[Link]:
         """Cut each direction of each link at random."""
@@ -245,7 +241,7 @@ class FaultInjector:
         world.clock.call_later(length, self._end_pause, node)
 
     def _end_pause(self, node: SimNode) -> None:
-        # In the liveness phase every node goes on, except those chosen to stay paused.
+        # In the liveness phase every node resumes, except those chosen to stay paused.
         if not self._world.faults_stopped:
             node.resume()
 
@@ -265,8 +261,8 @@ class FaultInjector:
         if sender is not receiver and sender.up and not sender.paused:
             sender.send_snapshot(receiver.node_id)
 
-    def _send_to_the_deposed(self) -> None:
-        """Send snapshots to nodes that do not know yet that their logs have diverged."""
+    def _send_to_stale_nodes(self) -> None:
+        """Send snapshots to nodes that have not yet discovered that their logs diverged."""
         nodes = [node for node in self._all() if node.up and not node.paused]
         term = max((node.core.term for node in nodes), default=0)
         newest = [node for node in nodes if node.core.term == term]
@@ -278,17 +274,17 @@ class FaultInjector:
         return [self._world.nodes[node_id] for node_id in sorted(self._world.nodes)]
 
     def _victim(self, nodes: Sequence[SimNode] = ()) -> SimNode:
-        """Draw a node: half the time a leader, if there is one, because faults of others seldom matter."""
+        """Draw a node: half the time a leader, if there is one, because follower faults seldom matter."""
         nodes = nodes or self._all()
         leaders = [n for n in nodes if self._world.cluster.nodes[n.node_id].leader_in]
         return self._random.choice(leaders if leaders and self._random.random() < 0.5 else nodes)
 
 
 class NodeSlowdowns:
-    """Makes disks hang, nodes slow and clocks wrong until the faults stop.
+    """Injects disk stalls, node slowdowns and clock drift until the faults stop.
 
-    None of this loses anything. It moves what a node does to another time: a write returns when its leader
-    has long been replaced, a leader learns late that it was deposed, a follower suspects a healthy leader.
+    These faults lose no data, and only shift timing: a write returns long after its leader was replaced, a
+    leader learns late that it was deposed, or a follower suspects a healthy leader.
 
     `victim` draws a node, and prefers leaders.
     """
@@ -306,8 +302,7 @@ class NodeSlowdowns:
             self._world.counts["clocks_off"] += len(self._world.nodes)
 
     def _stall(self) -> None:
-        """Delay all pending and future operations of the disk for a while (known
-        bug 31)."""
+        """Delay all pending and future disk operations for a while (known bug 31)."""
         world, node = self._world, self._victim()
         longest = world.profile.environment.stall_ticks_max
         ticks = STALL_TICKS_MIN * (longest / STALL_TICKS_MIN) ** self._random.random()

@@ -1,21 +1,21 @@
-"""Permanent faults: what stays broken in the liveness phase.
+"""Permanent faults, which persist through the liveness phase.
 
-Raft promises progress while a majority is up and connected, and no more. A liveness phase in which everything
-is repaired would test less than that: a cluster that needs its last member would pass. So in some seeds
-faults stop for a quorum only, as in TigerBeetle's simulator. The other nodes stay like this:
+Raft guarantees progress as long as a majority is up and connected. Repairing everything for the liveness
+phase would be a weaker test, which a cluster that needs every member would pass. In some seeds faults
+therefore stop only for a quorum, as in TigerBeetle's simulator. The other nodes stay in one of these states:
 
-    down, paused        forever, or as a process that hangs.
+    down, paused        stopped for good, or hung.
     cut_off             isolated from all other nodes.
     mute                receives messages, but none that it sends arrive.
-    deaf                sends messages, but receives none: it keeps asking for votes (known bug 24, 25 c).
+    deaf                sends messages, but receives none: it keeps requesting votes (known bug 24, 25 c).
     few_links           connected to too few nodes to form a majority (known bug 25 a).
-    slow                has a disk fifty times as slow; but it is connected, and must catch up too.
-    stalled             has a disk that never answers, and so must not lead (known bug 31).
+    slow                has a disk fifty times slower, but is connected and must still catch up.
+    stalled             has a disk that never responds, and so must not lead (known bug 31).
 
-Nodes that can still ask for votes are harmless only with pre-vote and with leaders that check their quorum.
-Without these Raft promises nothing (dissertation 6.4.2 and 9.6), and they are cut off instead.
+Nodes that can still request votes are harmless only with pre-vote and check-quorum. Without both, Raft
+guarantees nothing (dissertation 6.4.2 and 9.6), so such nodes are cut off instead.
 
-Nothing stays broken where the members may change: a change requested earlier could still take effect, and
+No fault persists if the membership may change: a change requested earlier could still take effect, and
 give the quorum to the broken nodes.
 """
 
@@ -47,7 +47,7 @@ class LastingFaults:
 
     @property
     def still_broken(self) -> frozenset[NodeId]:
-        """The nodes that need not work."""
+        """The nodes that are exempt from the liveness checks."""
         return frozenset(node_id for node_id, kind in self.kinds.items() if kind != "slow")
 
 
@@ -65,7 +65,7 @@ def draw_lasting_faults(world: World, random: Random) -> LastingFaults:
     minority = (len(voters) - 1) // 2
     victims = random.sample(voters, random.randrange(1, minority + 1)) if minority else []
     if not victims or not world.cluster.may_remove(victims):
-        # Only these may still have what all others have lost.
+        # The victims may hold the only copy of a state that the others lost.
         return lasting
     resists_disruption = profile.core.pre_vote and profile.core.check_quorum
     for node_id in victims:
@@ -90,7 +90,7 @@ def _links(
     if kind == "deaf":
         return [(other, node_id) for other in others]
     if kind == "few_links":
-        # With the members it is linked to, it is one short of a majority.
+        # The node and its remaining neighbours fall short of a majority.
         healthy = [other for other in others if other not in broken]
         kept = random.sample(healthy, random.randrange(len(ids) // 2))
         return [link for link in both_ways(node_id, ids) if not set(link) & set(kept)]
@@ -98,7 +98,7 @@ def _links(
 
 
 def break_node(node: SimNode, kind: str) -> None:
-    """Give `node` a fault that lasts. Its links are cut in the network."""
+    """Give `node` a permanent fault. The network cuts its links separately."""
     if kind == "down" or (kind == "paused" and not node.up):
         node.crash(power_cut=False)
     elif kind == "paused":

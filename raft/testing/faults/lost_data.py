@@ -1,14 +1,15 @@
-"""Disks that lose synced data: while a node is down, the end of its log vanishes, or a bit of its last record
-flips. The high-water file stays intact, or this would be another fault (raft/storage/recovery.py).
+"""Disks that lose synced data: while a node is down, the tail of its log vanishes, or a bit of its last
+record flips. The high-water file stays intact, since losing it is a different fault
+(raft/storage/recovery.py).
 
 Raft survives this at one member at a time, and at the same member again once it has recovered (as in the
-fault atlas of TigerBeetle's simulator): every committed entry is then on the disks of a quorum without that
-member. So the checkers continue to count the member for what it had promised, and for nothing that it gets
-before it has recovered.
+fault atlas of TigerBeetle's simulator): every committed entry is then durable on a quorum without that
+member. The checkers therefore keep crediting the member with the entries that it had acknowledged, but not
+with any that it receives before it recovers.
 
-Data is not lost where the members change: a cluster that shrinks to two, one of them recovering, would be
-stuck forever. Nor does a node lose what it would refuse to start without: a whole file, or the record that
-says where the log begins.
+Data is not lost if the membership changes: a cluster that shrinks to two, one of them recovering, would be
+stuck forever. A node also never loses data that it needs in order to start: a whole file, or the record of
+the log's first index.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from raft.testing.nodes.node import SimNode
 
 BATCHES_LOST = (0, 0, 1, 3, 10)
-"""Batches below the last one in the high-water file. 0 flips a bit in that one."""
+"""The number of batches to drop, counted back from the high-water mark. 0 flips a bit in the marked batch."""
 
 
 def maybe_lose_data(node: SimNode, directory: str, identity: Identity) -> None:
@@ -49,33 +50,33 @@ def maybe_lose_data(node: SimNode, directory: str, identity: Identity) -> None:
 
 
 def _damage(disk: MemoryDisk, directory: str, identity: Identity, batches: int) -> bool:
-    """Remove the last batches. Return False, with nothing changed, if no start could go on from that."""
-    water = HighWater.open(disk, directory)
-    water.close()
-    mark = water.mark
+    """Remove the last batches. Return False, with nothing changed, if the node could not start afterwards."""
+    high_water = HighWater.open(disk, directory)
+    high_water.close()
+    mark = high_water.mark
     if mark.batch <= batches:
         return False
     paths = [segment_path(directory, generation) for generation in list_segments(disk, directory)]
-    before = {path: disk.content(path) for path in paths}
+    originals = {path: disk.content(path) for path in paths}
     with contextlib.suppress(StorageError):
-        if _lose(disk, directory, identity, batches, mark, water.path):
+        if _lose(disk, directory, identity, batches, mark, high_water.path):
             return True
     for path in paths:
-        disk.replace_content(path, before[path])
+        disk.replace_content(path, originals[path])
     return False
 
 
 def _lose(
-    disk: MemoryDisk, directory: str, identity: Identity, batches: int, mark: Mark, water_path: str
+    disk: MemoryDisk, directory: str, identity: Identity, batches: int, mark: Mark, high_water_path: str
 ) -> bool:
     """Return whether a start will find a loss. Raises StorageError if the log would refuse to open."""
     scan = _scan(disk, directory, identity)
     while scan.batch > mark.batch - batches:
-        _put(disk, directory, scan, scan.batch_start, bytes(scan.end_offset - scan.batch_start))
+        _overwrite(disk, directory, scan, scan.batch_start, bytes(scan.end_offset - scan.batch_start))
         scan = _scan(disk, directory, identity)
     if not batches and scan.batch == mark.batch:
         path = segment_path(directory, scan.end_generation)
-        _put(
+        _overwrite(
             disk,
             directory,
             scan,
@@ -83,7 +84,7 @@ def _lose(
             bytes([disk.content(path)[scan.end_offset - 1] ^ 0x10]),
         )
         scan = _scan(disk, directory, identity)
-    return bool(check_complete(scan, mark, directory, water_path))
+    return bool(check_complete(scan, mark, directory, high_water_path))
 
 
 def _scan(disk: MemoryDisk, directory: str, identity: Identity) -> LogScan:
@@ -92,7 +93,7 @@ def _scan(disk: MemoryDisk, directory: str, identity: Identity) -> LogScan:
     return scan
 
 
-def _put(disk: MemoryDisk, directory: str, scan: LogScan, offset: int, data: bytes) -> None:
+def _overwrite(disk: MemoryDisk, directory: str, scan: LogScan, offset: int, data: bytes) -> None:
     path = segment_path(directory, scan.end_generation)
     content = disk.content(path)
     disk.replace_content(path, content[:offset] + data + content[offset + len(data) :])

@@ -1,12 +1,13 @@
-"""Partition topologies ("shapes"): which nodes cannot reach which.
+"""Partition topologies ("shapes"): the patterns of links to cut.
 
 A complete partition into two halves is the easy case: each member reaches all of its half, and one half has
-no majority. Real outages came from partitions that every member sees differently: a partial partition, in
+no majority. Real outages come from partitions that every member sees differently: a partial partition, in
 which a member reaches only some nodes that all reach each other (Cloudflare, 2020-11-02: 6 h 33 min, from one
-switch; known bug 25), an asymmetric link, or a flapping one.
+switch; known bug 25), an asymmetric link, or a flapping link.
 
-A shape is a list of cut links, each of them one-way. A plan is a shape that changes with time: FoundationDB's
-"swizzle-clog" (clog some members one by one, unclog them in another order) finds what no single cut does.
+A shape is a list of cut links, each one-way. A plan is a shape that changes over time: FoundationDB's
+"swizzle-clog" (clog some members one by one, unclog them in another order) finds bugs that no single cut
+does.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ Link = tuple[NodeId, NodeId]
 """A one-way link: (source, target)."""
 
 type Plan = list[tuple[float, list[Link]]]
-"""What is cut, and for what share of the plan's whole length."""
+"""A sequence of phases: the share of the plan's duration, and the links to cut."""
 
 
 def both_ways(one: NodeId, ids: Sequence[NodeId]) -> list[Link]:
@@ -30,44 +31,44 @@ def both_ways(one: NodeId, ids: Sequence[NodeId]) -> list[Link]:
 
 
 def all_but(kept: set[frozenset[NodeId]], ids: Sequence[NodeId]) -> list[Link]:
-    """Return every link but those between the pairs in `kept`."""
+    """Return every link except those between the pairs in `kept`."""
     return [(a, b) for a in ids for b in ids if a != b and frozenset((a, b)) not in kept]
 
 
 def chain(ids: Sequence[NodeId], random: Random) -> list[Link]:
-    """A chain: each member is linked only to its two neighbours, in random order (known bug 25 b)."""
+    """Link each member only to its two neighbours, in random order (known bug 25 b)."""
     order = random.sample(ids, len(ids))
     return all_but({frozenset(pair) for pair in pairwise(order)}, ids)
 
 
 def ring(ids: Sequence[NodeId], random: Random) -> list[Link]:
-    """A chain whose ends are linked too."""
+    """Link the members in a ring, in random order."""
     order = random.sample(ids, len(ids))
     return all_but({frozenset(pair) for pair in zip(order, order[1:] + order[:1], strict=True)}, ids)
 
 
 def bridge(ids: Sequence[NodeId], random: Random) -> list[Link]:
-    """Two groups that do not hear each other, and one member that hears both."""
+    """Form two disconnected groups, with one member linked to both."""
     order = random.sample(ids, len(ids))
-    middle, rest = order[0], order[1:]
-    group = set(rest[: len(rest) // 2])
+    middle, others = order[0], order[1:]
+    group = set(others[: len(others) // 2])
     return [(a, b) for a in ids for b in ids if middle not in (a, b) and (a in group) != (b in group)]
 
 
 def partial(ids: Sequence[NodeId], random: Random) -> list[Link]:
-    """A majority whose members are linked to each other. Every other member is linked to one of them, and to
-    nobody else (known bug 25 a)."""
+    """Form a fully connected majority, and link every other member to just one member of that majority (known
+    bug 25 a)."""
     order = random.sample(ids, len(ids))
     majority = order[: len(order) // 2 + 1]
     kept = {frozenset(pair) for pair in combinations(majority, 2)}
     for number, other in enumerate(order[len(majority) :]):
-        # Each to another one, as long as there are enough of them.
+        # Use a different majority member each time, while there are enough.
         kept.add(frozenset((other, majority[-1 - number % len(majority)])))
     return all_but(kept, ids)
 
 
 def asymmetric(ids: Sequence[NodeId], random: Random) -> list[Link]:
-    """In some pairs one member hears the other, but not the other way round."""
+    """Cut one direction of the link between some pairs of members."""
     share = random.uniform(0.3, 1.0)
     return [random.choice((pair, pair[::-1])) for pair in combinations(ids, 2) if random.random() < share]
 
@@ -79,13 +80,13 @@ SHAPES: dict[str, Callable[[Sequence[NodeId], Random], list[Link]]] = {
     "partial": partial,
     "asymmetric": asymmetric,
 }
-"""Shapes that do not depend on who leads. The others are in injector.py."""
+"""Shapes that do not depend on the leader. The others are in injector.py."""
 
 FLAPS_MAX = 12
 
 
 def flapping(ids: Sequence[NodeId], random: Random) -> Plan:
-    """The same cut comes and goes, sometimes faster than an election."""
+    """Repeatedly cut and heal the same links, sometimes faster than an election."""
     shape = random.choice(sorted(SHAPES))
     links = SHAPES[shape](ids, random)
     if random.random() < 0.5:
@@ -95,7 +96,7 @@ def flapping(ids: Sequence[NodeId], random: Random) -> Plan:
 
 
 def swizzle(ids: Sequence[NodeId], random: Random) -> Plan:
-    """Some members are cut off one by one, and reconnected in another order."""
+    """Isolate some members one by one, and reconnect them in a different order."""
     group = random.sample(ids, random.randrange(1, len(ids) + 1))
     plan: Plan = []
     clogged: list[NodeId] = []

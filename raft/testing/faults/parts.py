@@ -1,8 +1,8 @@
-"""The parts of a seed's profile, each of which can be switched off: to shrink a failing run
+"""The parts of a seed's profile. Each can be disabled to shrink a failing run
 (tests/raft_simulator/minimise.py), or to see whether a part matters (`--without`).
 
-Without a part the rest is drawn as before. The run still differs, because the nodes react to different
-events. So a smaller run that fails can only be found by trying.
+Disabling a part does not change how the rest is drawn. The run still differs, because the nodes react to
+different events, so a smaller failing run can only be found by trial and error.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ def _fields(**values: Any) -> Callable[[Profile], Profile]:
 
 
 def _within(name: str, **values: Any) -> Callable[[Profile], Profile]:
-    """Return a function that sets `values` in the settings that a profile has under `name`."""
+    """Return a function that sets `values` in the profile's nested settings `name`."""
     return lambda profile: replace(profile, **{name: replace(getattr(profile, name), **values)})
 
 
@@ -74,7 +74,7 @@ PARTS: dict[str, Callable[[Profile], Profile]] = {
     "clients": _fields(clients=1),
     "lasting-faults": _within("environment", lasting=()),
 }
-"""By name. Those that remove most come first."""
+"""Functions that disable each part, by name, in order of decreasing impact."""
 
 
 def parts_of(profile: Profile) -> list[str]:

@@ -1,10 +1,10 @@
 """The fault profile of one seed, drawn by swarm testing.
 
 Groce et al., "Swarm Testing" (ISSTA 2012): a run with every fault at a medium rate hides bugs, because faults
-mask each other. A cluster that is partitioned all the time never commits what a crash could then lose. So
-each seed draws a random subset of the faults, and an intensity for each.
+mask each other. A cluster that is partitioned all the time never commits what a crash could then lose. Each
+seed therefore draws a random subset of the faults, and an intensity for each.
 
-Rates are given as the mean interval between two faults, in ticks; 0 switches the fault off.
+Rates are given as the mean interval between two faults, in ticks; 0 disables the fault.
 """
 
 from __future__ import annotations
@@ -16,31 +16,30 @@ from raft.testing.faults.environment import NO_FAULTS, EnvironmentFaults, draw_e
 from raft.testing.world.clock import TICK, Time
 
 ENVIRONMENT_SHARE = 0.4
-"""Share of the seeds that have faults of environment.py."""
+"""Share of the seeds that have environment faults (environment.py)."""
 
 LOST_DATA_SHARE = 0.3
 OLDER_DISKS_SHARE = 0.3
-"""Shares of the seeds with fixed members in which disks lose synced data (lost_data.py), or are replaced by
-older ones."""
+"""Shares of the fixed-membership seeds in which disks lose synced data (lost_data.py) or are rolled back."""
 
 GROWN_SHARE = 0.4
-"""Share of the seeds with replaced disks whose clusters begin with one member."""
+"""Share of the seeds with replaced disks whose clusters start with one member."""
 
 RESUMED_SHARE = 0.3
-"""Share of the seeds in which snapshots often break off, and are resumed."""
+"""Share of the seeds in which snapshot transfers are often interrupted and resumed."""
 
 ACKS_SHARE = 0.25
 """Share of the seeds that have ack policies (actors/ack_operator.py)."""
 
 THIN_LINKS_SHARE = 0.15
 PRIORITIES_SHARE = 0.2
-"""Shares of the seeds whose links have a limited bandwidth, and in which members get priorities."""
+"""Shares of the seeds whose links have limited bandwidth, and in which members get priorities."""
 
 FOLLOWER_COMMIT_SHARE = 0.85
 """Share of the seeds that leave follower commit on."""
 
 OVERLOAD_SHARE = 0.1
-"""Share of the seeds with fixed members whose main fault is an overloaded disk or link."""
+"""Share of the fixed-membership seeds whose main fault is an overloaded disk or link."""
 
 LASTING_SHARE = 0.6
 """Share of the seeds in which faults stop for a quorum only (lasting.py)."""
@@ -48,19 +47,19 @@ LASTING_SHARE = 0.6
 
 @dataclass(frozen=True, slots=True)
 class NetworkFaults:
-    """How links behave. Probabilities are per message."""
+    """Link behaviour. Probabilities are per message."""
 
     drop: float = 0.0
     duplicate: float = 0.0
     delay_min: Time = 10
     delay_max: Time = 100
     slow: float = 0.0
-    """Probability of a message that takes up to `slow_max` instead, and so may arrive in another term."""
+    """Probability that a message takes up to `slow_max` instead, and so may arrive in another term."""
     slow_max: Time = 0
     in_order: bool = True
-    """Whether a link delivers in the order of sending, as a TCP stream does, or may reorder."""
+    """Whether a link preserves message order, like a TCP stream."""
     cut_in_flight: bool = True
-    """Whether a partition also loses the messages on their way."""
+    """Whether a partition also drops in-flight messages."""
     bytes_per_tick: int = 0
     """The bandwidth of each link for entries and proposals; 0 for no limit. Heartbeats overtake them."""
 
@@ -86,7 +85,7 @@ class CoreSettings:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotSettings:
-    """How long logs are kept, and what happens to snapshots on their way."""
+    """Log retention settings and snapshot transfer faults."""
 
     segment_bytes: int = 8 * 1024
     flush_share: float = 0.1
@@ -94,45 +93,45 @@ class SnapshotSettings:
     compacts: bool = False
     log_bytes_max: int = 0
     crash_at_step: float = 0.0
-    """Probability of a crash after each step of installing a snapshot. A tenth of it after a flush, a
-    compaction, or a chunk that arrived."""
+    """Probability of a crash after each step of installing a snapshot. It is a tenth of this after a flush, a
+    compaction, or a received chunk."""
     lose_state: float = 0.0
-    """Probability that a restarted node finds no state although its log begins late."""
+    """Probability that a restarted node finds no state even though its log is compacted."""
     chunk_bytes: int = 8
-    """Chunk size of the simulator's own machine: 8 makes many chunks of a state with a few keys, 100 makes
+    """Chunk size of the simulator's own machine: 8 splits a small state into many chunks, and 100 yields
     one."""
     piece_delay_max: Time = 0
-    """How long a chunk may take besides the delay of its links: something newer can overtake a snapshot."""
+    """Maximum extra delay of a chunk on top of the link delay, so that newer data can overtake a snapshot."""
     break_piece: float = 0.0
     """Probability that the connection breaks at a chunk."""
     keep_ticks_max: float = 0.0
-    """How long both sides keep what was transferred after a break."""
+    """Maximum time that both sides keep a partial transfer after an interruption."""
     unasked_ticks: float = 0.0
-    """Mean interval between snapshots that a random node sends to another, wanted or not: a core must judge
-    any snapshot from any sender."""
+    """Mean interval between snapshots that a random node sends to another, solicited or not: a core must
+    handle any snapshot from any sender."""
 
 
 @dataclass(frozen=True, slots=True)
 class MembershipSettings:
-    """What the operator of the membership does."""
+    """Settings for the membership operator."""
 
     spares: int = 0
-    """Machines that may become members, besides the first voters. None returns after its removal."""
+    """The number of nodes that may join besides the initial voters. A removed node never rejoins."""
     change_ticks: float = 0.0
     """Mean interval between requests to change the membership."""
     transfer_ticks: float = 0.0
-    """Mean interval between requests to transfer the leadership."""
+    """Mean interval between requests to transfer leadership."""
     learners_max: int = 1
     explicit: float = 0.0
     """Probability that a joint configuration must be left by an explicit request."""
     lax: float = 0.0
     """Probability that a change is requested even if it may lose the quorum."""
     join_ticks_max: float = 0.0
-    """How long after it was added a member starts."""
+    """Maximum delay between adding a member and starting it."""
     linger_ticks_max: float = 0.0
-    """How long a removed member goes on."""
+    """Maximum time that a removed member keeps running."""
     only_grows: bool = False
-    """All spares are added as voters, one after the other. Then the members stay (GrowthOperator)."""
+    """Whether the only changes are adding all spares as voters, one by one (GrowthOperator)."""
 
     @property
     def is_fixed(self) -> bool:
@@ -141,19 +140,19 @@ class MembershipSettings:
 
 @dataclass(frozen=True, slots=True)
 class AckFaults:
-    """What the operator of the ack policy does (actors/ack_operator.py)."""
+    """Settings for the ack policy operator (actors/ack_operator.py)."""
 
     change_ticks: float = 0.0
-    """Mean interval between requests for another policy or other labels."""
+    """Mean interval between requests to change the policy or labels."""
     for_good: bool = False
-    """The first policy that is set stays, with before_apply."""
+    """Whether the first policy is permanent and uses before_apply."""
     replicas: int = 0
-    """How many other members that policy asks for; 0 for all."""
+    """The number of other members that the permanent policy requires; 0 for all."""
 
 
 @dataclass(frozen=True, slots=True)
 class Profile:
-    """Everything that a seed decides before its first step."""
+    """All parameters that a seed determines before its first step."""
 
     voters: int
     core: CoreSettings
@@ -168,11 +167,11 @@ class Profile:
     apply_delay_max: Time
     crash_ticks: float
     crash_all: float
-    """Probability that a crash takes every node at once."""
+    """Probability that a crash hits all nodes simultaneously."""
     crash_in_write: float
-    """Probability that a crash strikes in the middle of the node's next disk operations."""
+    """Probability that a crash occurs during the node's next disk operations."""
     crash_at_moment: float
-    """Probability of a crash shortly after a vote, an election or a commit, where most bugs live."""
+    """Probability of a crash shortly after a vote, an election or a commit, where most bugs surface."""
     cut_at_moment: float
     """Probability that a node is cut off shortly after such a moment."""
     down_ticks_max: float
@@ -184,9 +183,9 @@ class Profile:
     pause_length_ticks: float
     slow_disk_ticks: float
     disk_error_ticks: float
-    """Mean interval between writes or syncs that fail, which ends the node's process."""
+    """Mean interval between writes or syncs that fail, which terminates the node's process."""
     campaign_ticks: float
-    """Mean interval between campaigns that are started by request."""
+    """Mean interval between forced campaigns."""
     clients: int
     keys: int
     think_ticks_max: float
@@ -198,9 +197,9 @@ class Profile:
     membership: MembershipSettings = MembershipSettings()
     environment: EnvironmentFaults = NO_FAULTS
     refusals: bool = True
-    """Whether members may be told that a connection was refused (refused_connections.py)."""
+    """Whether members may get reports of refused connections (refused_connections.py)."""
     lose_data: float = 0.0
-    """Probability that a starting node has lost the end of its log (lost_data.py)."""
+    """Probability that a starting node has lost the tail of its log (lost_data.py)."""
     older_disks: float = 0.0
     """Probability that a node starts with an older copy of its disk, or an empty one (replaced_disks.py). If
     it is above 0, some nodes also start for the first time long after the others."""
@@ -210,20 +209,20 @@ class Profile:
     stop_ticks: float = 0.0
     """Mean interval between graceful stops of a node."""
     notices_cuts: float = 0.5
-    """Probability that a sender knows it when a message cannot reach the other end."""
+    """Probability that a sender detects that a message cannot reach its destination."""
     follower_commit: bool = True
     orders_proposals: bool = True
-    """The options of raft.NodeConfig. The store turns the second one off."""
+    """Two raft.NodeConfig options. The store disables `orders_proposals`."""
 
     @property
     def has_ack_operator(self) -> bool:
-        """Whether somebody sets policies or labels."""
+        """Whether an operator sets policies or labels."""
         return bool(self.acks.change_ticks or self.priority_ticks)
 
 
 def draw_profile(random: Random) -> Profile:
-    """Draw a profile. It always uses `random` in the same way, so that on one commit a seed always means the
-    same run."""
+    """Draw a profile. It always uses `random` in the same way, so that a seed is reproducible on a given
+    commit."""
 
     def rarely(probability: float, low: float, high: float) -> float:
         """Draw the rate of a fault that only some seeds have. The rates differ by orders of magnitude."""
@@ -268,7 +267,7 @@ def draw_profile(random: Random) -> Profile:
     elif kind < 0.36:
         profile = _old_leaders_linger(profile, random)
     elif kind < 0.46:
-        profile = _voters_come_back(profile, random)
+        profile = _voters_restart(profile, random)
     profile = replace(profile, snapshots=_draw_snapshots(random))
     if kind >= 0.80:
         profile = draw_short_logs(profile, random)
@@ -280,13 +279,13 @@ def draw_profile(random: Random) -> Profile:
 
 
 def _draw_optional_faults(profile: Profile, random: Random) -> Profile:
-    """Add the faults that only some seeds have. Append new ones: then seeds without them keep their runs."""
+    """Add the faults that only some seeds have. Append new faults, to keep other seeds' runs stable."""
     if random.random() < 0.5:
         profile = replace(profile, membership=_draw_membership(random))
-        environment = random.random()
-        if environment < 0.25:
+        kind = random.random()
+        if kind < 0.25:
             profile = concurrent_changes(profile, random)
-        elif environment < 0.75:
+        elif kind < 0.75:
             profile = _changes_succeed(profile, random)
     if random.random() < ENVIRONMENT_SHARE:
         profile = replace(profile, environment=draw_environment(random))
@@ -311,13 +310,12 @@ def _draw_optional_faults(profile: Profile, random: Random) -> Profile:
         notices_cuts=random.choice((0.0, 0.5, 0.5, 0.5)),
     )
     if profile.membership.is_fixed and random.random() < OVERLOAD_SHARE:
-        profile = random.choice((_disks_are_overloaded, _links_are_overloaded))(_leaders_last(profile))
+        profile = random.choice((_disks_are_overloaded, _links_are_overloaded))(_with_stable_leaders(profile))
     return profile
 
 
-def _leaders_last(profile: Profile) -> Profile:
-    """Remove the faults that replace leaders. A node reacts to overload only after several election
-    timeouts."""
+def _with_stable_leaders(profile: Profile) -> Profile:
+    """Disable leader faults, since a node reacts to overload only after several election timeouts."""
     return replace(
         profile,
         voters=3,
@@ -338,7 +336,7 @@ def _leaders_last(profile: Profile) -> Profile:
 
 
 def _disks_are_overloaded(profile: Profile) -> Profile:
-    """Slow the disks down, so that leaders hand over."""
+    """Slow the disks down, so that leaders transfer leadership."""
     return replace(profile, slow_disk_ticks=20.0, clients=3)
 
 
@@ -351,13 +349,13 @@ def _links_are_overloaded(profile: Profile) -> Profile:
 
 
 def links_are_thin(profile: Profile, random: Random) -> Profile:
-    """Let large writes queue up in front of the links."""
+    """Let large writes queue up on low-bandwidth links."""
     network = replace(profile.network, bytes_per_tick=random.choice((30, 100, 500)))
     return replace(profile, network=network, padding_bytes_max=400)
 
 
 def _snapshots_are_resumed(profile: Profile, random: Random) -> Profile:
-    """Snapshots have many chunks and break off, and neither side forgets them soon."""
+    """Provoke resumed snapshots: many chunks, frequent interruptions, and long-lived partial transfers."""
     snapshots = replace(
         profile.snapshots, chunk_bytes=8, break_piece=random.choice((0.03, 0.1)), keep_ticks_max=40.0
     )
@@ -372,10 +370,10 @@ def draw_acks(random: Random) -> AckFaults:
 
 
 def disks_lose_data(profile: Profile, random: Random) -> Profile:
-    """Let disks lose synced data. This shows when other nodes are down too, or cut off, or come back."""
+    """Let disks lose synced data. The loss surfaces when other nodes are down, cut off, or rejoining."""
     lose_data, crash_ticks = random.choice((0.2, 0.5, 0.9)), random.choice((15.0, 40.0))
-    # The end of a log may take the state with it. If every log were cut under each snapshot on its way, a
-    # member that also needs the log after the snapshot would need new ones forever.
+    # Losing a log's tail may invalidate the state. If logs were compacted past each in-flight snapshot, a
+    # member that also needs the later entries would need new snapshots forever.
     snapshots = replace(profile.snapshots, log_bytes_max=max(profile.snapshots.log_bytes_max, 2000))
     return replace(
         profile, lose_data=lose_data, crash_ticks=profile.crash_ticks or crash_ticks, snapshots=snapshots
@@ -383,27 +381,29 @@ def disks_lose_data(profile: Profile, random: Random) -> Profile:
 
 
 def _draw_older_disks(profile: Profile, random: Random) -> Profile:
-    may_be = profile.membership.is_fixed and not profile.lose_data
+    is_eligible = profile.membership.is_fixed and not profile.lose_data
     return (
-        disks_are_rolled_back(profile, random) if may_be and random.random() < OLDER_DISKS_SHARE else profile
+        disks_are_rolled_back(profile, random)
+        if is_eligible and random.random() < OLDER_DISKS_SHARE
+        else profile
     )
 
 
 def disks_are_rolled_back(profile: Profile, random: Random) -> Profile:
-    """Replace disks by older copies. This too shows when other nodes are down."""
+    """Replace disks with older copies. A rollback also surfaces when other nodes are down."""
     return replace(
         disks_lose_data(profile, random), lose_data=0.0, older_disks=random.choice((0.2, 0.5, 0.9))
     )
 
 
 def grows_from_one(profile: Profile, random: Random) -> Profile:
-    """Clusters that begin with one member and grow; then only the first member's disk is replaced, by an
-    empty one or by a copy from when it was alone. A node that starts with it founds the same cluster anew.
+    """Grow a cluster from one member, then replace that member's disk with an empty disk or a copy from when
+    it was alone. A node that starts from either disk bootstraps the same cluster again.
 
-     The cluster is soon complete, and its clients soon turn to another member.
+    The cluster grows quickly, and its clients fail over quickly.
     """
     profile = disks_are_rolled_back(profile, random)
-    # Nobody could give its state back to a member that knows no other.
+    # A lone member could never recover a lost state.
     snapshots = replace(profile.snapshots, lose_state=0.0)
     return replace(
         profile,
@@ -431,8 +431,8 @@ def grows_from_one(profile: Profile, random: Random) -> Profile:
 
 
 def leaders_die_young(profile: Profile, random: Random) -> Profile:
-    """Provoke the paper's Figure 8: leaders are struck right after they are elected or have committed, and
-    entries travel one by one, so that logs with tails of many terms meet."""
+    """Provoke the paper's Figure 8: leaders fail right after an election or a commit, and entries are
+    replicated one by one, so that log tails from many terms conflict."""
     core = replace(
         profile.core,
         election_timeout_ticks=6,
@@ -459,7 +459,8 @@ def leaders_die_young(profile: Profile, random: Random) -> Profile:
 
 
 def _old_leaders_linger(profile: Profile, random: Random) -> Profile:
-    """Provoke stale reads: leaders are cut off for long without noticing, and clients stay with them."""
+    """Provoke stale reads: leaders are cut off for a long time without noticing, and clients stay with
+    them."""
     core = replace(profile.core, check_quorum=random.random() < 0.2, election_timeout_ticks=6)
     return replace(
         profile,
@@ -478,9 +479,9 @@ def _old_leaders_linger(profile: Profile, random: Random) -> Profile:
     )
 
 
-def _voters_come_back(profile: Profile, random: Random) -> Profile:
-    """Provoke double votes: many candidates in one term, and voters that crash after the vote and return
-    before the election is over."""
+def _voters_restart(profile: Profile, random: Random) -> Profile:
+    """Provoke double votes: many candidates in one term, and voters that crash after the vote and restart
+    before the election ends."""
     core = replace(profile.core, pre_vote=False, check_quorum=False, election_timeout_ticks=10)
     return replace(
         profile,
@@ -496,14 +497,14 @@ def _voters_come_back(profile: Profile, random: Random) -> Profile:
 
 
 def draw_short_logs(profile: Profile, random: Random) -> Profile:
-    """Provoke snapshots: logs of a few entries, and nodes that miss many more than these."""
+    """Provoke snapshots: logs of a few entries, and nodes that fall much further behind."""
     core = replace(
         profile.core,
         election_timeout_ticks=random.choice((6, 10)),
-        # Without check_quorum a leader that is cut off goes on, and its log diverges.
+        # Without check_quorum, an isolated leader keeps appending, and its log diverges.
         check_quorum=random.random() < 0.5,
     )
-    # Messages are late or lost while snapshots, in streams of their own, are not.
+    # Messages are delayed or lost, but snapshots use separate streams and are not.
     network = replace(
         profile.network,
         delay_min=10,
@@ -545,7 +546,7 @@ def draw_short_logs(profile: Profile, random: Random) -> Profile:
 
 
 def logs_grow_apart(profile: Profile, random: Random) -> Profile:
-    """Provoke log conflicts: a leader that is cut off appends on and on, and first hears of its successor by
+    """Provoke log conflicts: an isolated leader keeps appending, and first learns of its successor from
     a snapshot that ends in the middle of its log."""
     core = replace(profile.core, election_timeout_ticks=6, check_quorum=False)
     network = replace(
@@ -576,7 +577,7 @@ def logs_grow_apart(profile: Profile, random: Random) -> Profile:
 
 
 def _states_are_lost(profile: Profile, random: Random) -> Profile:
-    """Provoke lost states: disks are so slow that a state arrives before the entries of its log are
+    """Provoke lost states: disks are so slow that a state arrives before the log entries that it covers are
     durable."""
     profile = draw_short_logs(profile, random)
     snapshots = replace(
@@ -592,7 +593,7 @@ def _states_are_lost(profile: Profile, random: Random) -> Profile:
 
 def concurrent_changes(profile: Profile, random: Random) -> Profile:
     """Provoke the errata on membership changes (known bug 41): with an even number of voters, a leader that
-    has just appended a change is cut off with it, and the next leader is asked for another."""
+    has just appended a change is cut off, and the next leader receives a different change."""
     core = replace(profile.core, election_timeout_ticks=6, heartbeat_ticks=1)
     network = replace(
         profile.network,
@@ -613,7 +614,7 @@ def concurrent_changes(profile: Profile, random: Random) -> Profile:
         crash_ticks=0.0,
         crash_at_moment=0.0,
         cut_at_moment=random.choice((0.2, 0.4)),
-        # One cut follows the other, with no repair between them.
+        # Partitions follow each other without healing in between.
         partition_ticks=random.choice((10.0, 20.0)),
         partition_length_ticks=40.0,
         pause_ticks=0.0,
@@ -627,8 +628,8 @@ def concurrent_changes(profile: Profile, random: Random) -> Profile:
 
 
 def _changes_succeed(profile: Profile, random: Random) -> Profile:
-    """Let membership changes succeed: clients leave time for them, and joining members soon have their
-    snapshots."""
+    """Let membership changes succeed: clients leave time for them, and joining members get their snapshots
+    quickly."""
     snapshots = replace(
         profile.snapshots,
         chunk_bytes=100,
@@ -681,8 +682,8 @@ def _draw_core(random: Random) -> CoreSettings:
     return CoreSettings(
         election_timeout_ticks=random.choice((6, 10, 10, 16)),
         heartbeat_ticks=random.choice((1, 1, 2)),
-        # One entry a message: otherwise a new leader's first append carries the old entries together with its
-        # own no-op, and Figure 8 can never happen.
+        # One entry per message: otherwise a new leader's first append carries the old entries together with
+        # its own no-op, and Figure 8 can never happen.
         append_bytes_max=random.choice((1, 1, 120, 600)) if small_appends else 1 << 20,
         inflight_messages_max=random.choice((1, 2, 4, 64)),
         uncommitted_bytes_max=random.choice((400, 2000, 64 << 20, 64 << 20)),

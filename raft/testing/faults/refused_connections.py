@@ -1,9 +1,8 @@
-"""Simulated reports of refused connections, both for dead processes and as false positives (ADR
-0013).
+"""Simulated reports of refused connections, both for dead processes and as false positives (ADR 0013).
 
-When a process ends, each member linked to it may find its port refused: at once, late, or never, as when the
-whole machine is gone. A process that has restarted by then is not reported. Sometimes a live process, usually
-the leader, is falsely reported to one member, or to several at the same moment.
+When a process exits, each connected member may have a connection refused: immediately, late, or never, as
+when the whole machine is gone. A process that has restarted by then is not reported. Sometimes a live
+process, usually the leader, is falsely reported to one member, or to several at the same moment.
 
 These faults are drawn separately from the rest of a seed's profile, so they do not affect seeds without them.
 """
@@ -35,16 +34,16 @@ class Refusals:
         self._random = random = Random(f"refusals of {seed}")
         is_on = random.random() < SHARE and world.profile.refusals
         self._report_probability = random.choice((0.5, 1.0)) if is_on else 0.0
-        """Probability that a linked member notices the end of a process."""
+        """Probability that a linked member notices a process exit."""
         self._wrong_ticks = random.choice((0.0, 20.0, 60.0)) if is_on else 0.0
         self._suspicions: dict[NodeId, tuple[Term, NodeId, int]] = {}
-        """Members that suspect their leader: the term, the leader, and which of its lives."""
+        """Members that suspect their leader: the term, the leader, and the leader's `life`."""
 
     def start(self) -> None:
-        repeat(self._world, self._random, self._wrong_ticks, self._guess_wrong)
+        repeat(self._world, self._random, self._wrong_ticks, self._report_false_positive)
 
     def process_ended(self, node_id: NodeId) -> None:
-        """Schedule the reports by which other members notice that a process has ended."""
+        """Schedule the reports by which other members notice that a process exited."""
         world, random = self._world, self._random
         if not self._report_probability:
             return
@@ -55,20 +54,20 @@ class Refusals:
                 world.clock.call_later(delay, self._notify_of_exit, node, node.life, node_id)
 
     def _notify_of_exit(self, node: SimNode, life: int, node_id: NodeId) -> None:
-        ended = self._world.nodes.get(node_id)
-        if node.life == life and (ended is None or not ended.up):
+        exited = self._world.nodes.get(node_id)
+        if node.life == life and (exited is None or not exited.up):
             self._notify(node, node_id)
 
-    def _guess_wrong(self) -> None:
+    def _report_false_positive(self) -> None:
         world, random = self._world, self._random
-        of = random.choice(sorted(world.nodes))
+        suspect = random.choice(sorted(world.nodes))
         leaders = [node_id for node_id in sorted(world.nodes) if world.cluster.nodes[node_id].leader_in]
         if leaders and random.random() < 0.8:
-            of = random.choice(leaders)
-        others = self._others(of)
+            suspect = random.choice(leaders)
+        others = self._others(suspect)
         for node in random.sample(others, min(len(others), random.choice((1, 1, 2, 4)))):
-            is_false_positive = world.nodes[of].up
-            world.counts["refusals_wrong"] += self._notify(node, of) and is_false_positive
+            is_false_positive = world.nodes[suspect].up
+            world.counts["refusals_wrong"] += self._notify(node, suspect) and is_false_positive
 
     def _notify(self, node: SimNode, node_id: NodeId) -> bool:
         world = self._world
@@ -90,13 +89,13 @@ class Refusals:
         return True
 
     def leads(self, node_id: NodeId, term: Term) -> None:
-        """Count an election that may have come from a suspected leader."""
+        """Count an election that may have been triggered by a suspected leader failure."""
         suspicion = self._suspicions.pop(node_id, None)
         if suspicion is None or term != suspicion[0] + 1:
             return
         leader = self._world.nodes.get(suspicion[1])
-        lives = leader is not None and leader.up and leader.life == suspicion[2]
-        self._world.counts["failovers_wrong" if lives else "failovers_by_refusal"] += 1
+        is_alive = leader is not None and leader.up and leader.life == suspicion[2]
+        self._world.counts["failovers_wrong" if is_alive else "failovers_by_refusal"] += 1
 
     def _others(self, node_id: NodeId) -> list[SimNode]:
         nodes = self._world.nodes

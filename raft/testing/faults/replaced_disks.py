@@ -1,15 +1,15 @@
 """Replaced disks: a node that is down gets an older copy of its disk, or an empty one.
 
-An older copy is complete, so the node itself cannot notice. But all others have seen a later start of the
-node, and can tell it. Otherwise the rollback would be undetectable, and Raft would legitimately lose
-acknowledged data. An empty disk lasts for one run of the process, as when a file system is not mounted; then
-the node has its own disk again. Members that start for the first time in between may take the empty one for
-the right one.
+An older copy is self-consistent, so the node cannot detect the rollback. But all other members have seen a
+later start of the node, and can report it. Otherwise the rollback would be undetectable, and Raft would
+legitimately lose acknowledged data. An empty disk lasts for one run of the process, as when a file system is
+not mounted; then the original disk is restored. Members that first start in between may mistake the empty
+disk for the original.
 
-As with lost data (lost_data.py) only one member at a time has another disk, and only where the members do not
-change. In a cluster that has grown from one member (grows_from_one in profile.py) it is the first member, and
-the copies are from when it was alone. With such a copy, or an empty disk, it may lead again by its own vote:
-that is a second history (second_history.py). When that has ended, the node has its own disk again.
+As with lost data (lost_data.py), only one member at a time has a replaced disk, and only while the membership
+is fixed. In a cluster that grew from one member (grows_from_one in profile.py), the first member is affected,
+and the copies date from when it was alone. With such a copy or an empty disk, it may elect itself and start a
+second history (second_history.py). When that history ends, the original disk is restored.
 """
 
 from __future__ import annotations
@@ -37,18 +37,18 @@ if TYPE_CHECKING:
 COPIES_KEPT_MAX = 3
 
 EARLY_CUT_TICKS = 100
-"""How long the members that know an emptied disk are cut off if others have not started yet."""
+"""The time to isolate the members that can recognize an emptied disk, if others have not started yet."""
 
 
 def is_grown(world: World) -> bool:
-    """Whether all members have joined."""
+    """Return whether all members have joined."""
     size = len(world.cluster.initial.voters) + world.profile.membership.spares
     members = world.cluster.configurations.newest
     return len(members.voters) == len(world.nodes) == size and not members.is_joint
 
 
 def cut_off(world: World, node_id: NodeId, ticks: float) -> None:
-    """Cut a node off from everybody for a while."""
+    """Isolate a node for a while."""
 
     def heal() -> None:
         # In the liveness phase some links may be cut for good.
@@ -65,41 +65,41 @@ class _DiskImage(NamedTuple):
     disk: MemoryDisk
     durable_state: DurableState
     is_state_lost: bool = False
-    """Whether the state must come from another member."""
+    """Whether the state must be fetched from another member."""
 
 
 class _Original(NamedTuple):
-    """What a node had before its disk was replaced."""
+    """A node's data and record from before its disk was replaced."""
 
     data: _DiskImage
     record: NodeRecord
 
 
 class ReplacedDisks:
-    """The copies of one node's disk, and the replacement that it has now."""
+    """The copies of one node's disk, and its current replacement."""
 
     def __init__(self, node: SimNode) -> None:
         self._node = node
         self._world = node.world
         self._copies: list[tuple[int, _DiskImage]] = []
-        """Each with the id of the last start before it was made."""
+        """The copies, each with the id of the last start that it includes."""
         self._original: _Original | None = None
         """Set while the disk is replaced."""
         self.is_empty = False
-        """Whether this life began with an empty disk instead of the node's own."""
+        """Whether this life started with an empty disk instead of the node's own."""
         self._should_restore = False
         """Whether the node gets its own disk back at the next start."""
         self.history: SecondHistory | None = None
         """The history that the node writes alone."""
         self.place = 1
-        """Stands for the inode numbers of the disk, which differ in a copy."""
+        """A stand-in for the disk's inode numbers, which differ in a copy."""
 
     @property
     def has_copy(self) -> bool:
         return bool(self._copies)
 
     def starts(self) -> None:
-        """Perhaps replace the disk of a node that has run before and is about to start."""
+        """Maybe replace the disk of a node that has run before and is about to start."""
         node, world = self._node, self._world
         if self._should_restore or self.is_empty:
             self._restore_disk()
@@ -109,7 +109,7 @@ class ReplacedDisks:
             return
         if node.random.random() >= share or not self.may_change():
             if not world.profile.membership.only_grows or self._is_alone():
-                self._copies = [*self._copies, (node.last_start, deepcopy(self._data()))][-COPIES_KEPT_MAX:]
+                self._copies = [*self._copies, (node.last_start, deepcopy(self._image()))][-COPIES_KEPT_MAX:]
         elif (older := self._older_copies()) and node.is_remembered() and node.random.random() < 0.5:
             self._change("disks_rolled_back", deepcopy(node.random.choice(older)))
             if world.profile.membership.is_fixed:
@@ -120,14 +120,14 @@ class ReplacedDisks:
             if world.profile.membership.only_grows:
                 self._begin_history(1)
             elif not node.is_remembered():
-                self._cut_off_the_others()
+                self._isolate_started_members()
 
     def _older_copies(self) -> list[_DiskImage]:
-        """Return the copies that lack the node's last start. The others have lost nothing."""
+        """Return the copies that predate the node's last start. Newer copies have lost nothing."""
         return [data for start, data in self._copies if start != self._node.last_start]
 
-    def _cut_off_the_others(self) -> None:
-        """Let members that have not started yet meet the empty disk first."""
+    def _isolate_started_members(self) -> None:
+        """Let members that have not started yet contact the node with the empty disk first."""
         for node_id, record in self._world.cluster.nodes.items():
             if node_id != self._node.node_id and record.term:
                 cut_off(self._world, node_id, EARLY_CUT_TICKS)
@@ -136,24 +136,24 @@ class ReplacedDisks:
         return self._world.cluster.configurations.newest.members == {self._node.node_id}
 
     def may_change(self) -> bool:
-        """Whether the node can get another disk so that the cluster can recover."""
+        """Return whether the cluster could recover if the node's disk were replaced."""
         node, world = self._node, self._world
         membership = world.profile.membership
         is_first = node.node_id in world.cluster.initial.voters
         is_settled = membership.is_fixed or (membership.only_grows and is_first and is_grown(world))
         # Members that have not started yet cannot recognize an emptied disk. The others can.
-        is_met = node.is_remembered(by_all=not membership.is_fixed)
-        has_begun = len(world.cluster.committed) > 1
-        return has_begun and is_settled and world.cluster.may_lose_data(node.node_id) and is_met
+        is_remembered = node.is_remembered(by_all=not membership.is_fixed)
+        has_commits = len(world.cluster.committed) > 1
+        return has_commits and is_settled and world.cluster.may_lose_data(node.node_id) and is_remembered
 
-    def _data(self) -> _DiskImage:
+    def _image(self) -> _DiskImage:
         application = self._world.application
         assert isinstance(application, KeyValueApplication)
         node_id = self._node.node_id
         is_state_lost = self._world.cluster.nodes[node_id].is_state_lost
         return _DiskImage(self._node.disk, application.durable_state(node_id), is_state_lost)
 
-    def _take(self, data: _DiskImage) -> None:
+    def _install(self, data: _DiskImage) -> None:
         application = self._world.application
         assert isinstance(application, KeyValueApplication)
         self._node.disk.become(data.disk)
@@ -161,8 +161,8 @@ class ReplacedDisks:
 
     def _change(self, counter: str, data: _DiskImage) -> None:
         node, world = self._node, self._world
-        self._original = _Original(deepcopy(self._data()), copy(world.cluster.nodes[node.node_id]))
-        self._take(data)
+        self._original = _Original(deepcopy(self._image()), copy(world.cluster.nodes[node.node_id]))
+        self._install(data)
         self.place += 1
         world.counts[counter] += 1
         world.note(node.node_id, "has another disk: {}", counter)
@@ -171,7 +171,7 @@ class ReplacedDisks:
     def _restore_disk(self) -> None:
         node, world, original = self._node, self._world, self._original
         assert original is not None
-        self._take(original.data)
+        self._install(original.data)
         world.cluster.disk_restored(original.record)
         world.note(node.node_id, "has its own disk again")
         node.world = world
@@ -189,12 +189,11 @@ class ReplacedDisks:
         return history
 
     def check_leadership(self, core: Raft) -> None:
-        """Begin a second history if the core has become a leader because of an older disk."""
+        """Start a second history if the core became leader because of an older disk."""
         node, cluster = self._node, self._world.cluster
         record = cluster.nodes[node.node_id]
         if self.is_empty and self.history is None and core.last_index and core.role is Role.FOLLOWER:
-            # It follows a leader that started later, and would acknowledge entries that its own disk does not
-            # have.
+            # The node follows a leader that started later, and would ack entries that its own disk lacks.
             node.end_now(power_cut=False)
         is_alone = core.membership.effective.voters == {node.node_id}
         if self.history is None and record.has_older_disk and core.role is Role.LEADER and is_alone:
@@ -202,14 +201,14 @@ class ReplacedDisks:
             cluster.crashed(node.node_id)
 
     def must_restart(self) -> bool:
-        """Whether the second history ended before anything was written in it. The node would then go on as
-        one of the others; for the checkers it rejoins them by a restart with its own disk."""
+        """Return whether the second history ended without any writes. The node would then rejoin the cluster,
+        which the checkers model as a restart with its original disk."""
         if self.history is not None and not self.is_empty and self.history.is_void:
             self._should_restore = True
         return self._should_restore
 
     def ends_by(self, error: RaftError) -> bool:
-        """Whether `error` is the expected exit of a process that runs with a replaced disk."""
+        """Return whether `error` is the expected exit of a process that runs with a replaced disk."""
         is_refused = self.is_empty and isinstance(error, IdentityRefused)
         has_diverged = self.history is not None and isinstance(error, LogsDiverged)
         if self.history is not None and (is_refused or has_diverged):
@@ -217,8 +216,8 @@ class ReplacedDisks:
         return is_refused or has_diverged
 
     def takes_state(self) -> None:
-        """Another member has sent a state. A node that has written nothing alone may take it and rejoin the
-        others; for the checkers it does so by a restart with its own disk."""
+        """Handle a snapshot from another member. A node with no writes in its second history may accept it
+        and rejoin, which the checkers model as a restart with its original disk."""
         if self.history is not None and not self.history.has_writes:
             self._end_history()
             self._node.end_now(power_cut=False)

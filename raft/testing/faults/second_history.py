@@ -1,10 +1,9 @@
-"""A divergent ("second") history of a cluster that has grown: what its first member writes alone, from a disk
-that lists no other member.
+"""A divergent ("second") history in a grown cluster: the log that the first member writes alone after
+starting from a disk that lists no other member.
 
-This cannot be prevented as long as the member has no contact with the others. So its responses are
-disregarded, and only one thing is required: on contact it must stop, and say why. A second history has its
-own checkers with all invariants. They find a member that joins the others and silently drops what it had
-committed.
+This cannot be prevented as long as the member has no contact with the others. Its responses are therefore
+ignored, and the only requirement is that it stops with an explanation on contact. A second history has its
+own checkers with all invariants, which catch a member that rejoins and silently drops committed entries.
 """
 
 from __future__ import annotations
@@ -25,15 +24,15 @@ if TYPE_CHECKING:
 
 
 class SecondHistory:
-    """The World of a node that is alone in its history. The network, the clock and the faults are those of
-    `world`. `committed` are the entries that the node has committed when this history begins."""
+    """The World of a node that is alone in its history. It shares the network, clock and faults with `world`.
+    `committed` holds the entries that the node had committed when this history started."""
 
     def __init__(self, world: World, node_id: NodeId, committed: Sequence[Entry]) -> None:
         assert isinstance(world.application, KeyValueApplication)
         self.application = world.application.unchecked()
         self.cluster = _cluster_of(world.cluster, node_id, committed)
         self._world = world
-        self._begins_at = len(committed)
+        self._first_index = len(committed)
         self._has_led = False
 
     def __getattr__(self, name: str) -> Any:
@@ -56,8 +55,8 @@ class SecondHistory:
 
     @property
     def has_writes(self) -> bool:
-        """Whether a write was committed here, which a client may have been told."""
-        entries = self.cluster.committed[self._begins_at :]
+        """Whether a write was committed here, and so may have been acknowledged to a client."""
+        entries = self.cluster.committed[self._first_index :]
         return any(entry.kind == EntryKind.COMMAND for entry in entries)
 
     @property
@@ -68,7 +67,7 @@ class SecondHistory:
 
 
 def _cluster_of(main: Cluster, node_id: NodeId, committed: Sequence[Entry]) -> Cluster:
-    """Return checkers of a node that goes on from where `main` sees it."""
+    """Return checkers for a single node that continues from its position in `main`."""
     cluster = Cluster({node_id}, main.ignored)
     cluster.initial = main.initial
     cluster.committed = list(committed)
@@ -79,7 +78,7 @@ def _cluster_of(main: Cluster, node_id: NodeId, committed: Sequence[Entry]) -> C
 
 
 def carry_over(record: NodeRecord, cluster: Cluster) -> None:
-    """Copy what is known of a running node from another cluster's checkers into `cluster`."""
+    """Copy a running node's record from another cluster's checkers into `cluster`."""
     cluster.nodes[record.node_id] = replace(
         record,
         configurations=ConfigurationHistory.of(cluster.initial, record.log),

@@ -1,1 +1,1 @@
-"""The simulated nodes: raft.Node on a virtual event loop, network and disk. Begin with node.py."""
+"""The simulated nodes: raft.Node on a virtual event loop, network and disk. Start with node.py."""

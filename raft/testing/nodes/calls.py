@@ -24,11 +24,11 @@ if TYPE_CHECKING:
     from raft.testing.nodes.node import SimNode
 
 ACK_REQUESTS_SHARE = 0.4
-"""Share of the writes that ask for acknowledgements themselves, while policies are set."""
+"""Share of the writes that request their own acknowledgements while policies are set."""
 
 
 def draw_ack_request(world: World, random: Random) -> AckRequest | None:
-    """Draw the acknowledgements that one write asks for; None for none."""
+    """Draw the acknowledgements that one write requests, if any."""
     if not world.profile.acks.change_ticks or random.random() >= ACK_REQUESTS_SHARE:
         return None
     return AckRequest(
@@ -43,12 +43,12 @@ class _Call:
     operation: Operation
     client: Client
     future: asyncio.Future[Any] | None = None
-    """None until the node was called."""
+    """None until the call reaches the node."""
     ack_request: AckRequest | None = None
 
 
 class ClientCalls:
-    """All calls that wait at one node, in one of its lives."""
+    """The pending calls at one node during one life."""
 
     def __init__(self, node: SimNode) -> None:
         self._node = node
@@ -57,20 +57,20 @@ class ClientCalls:
 
     def begin(self, operation: Operation, client: Client, command: bytes) -> None:
         call = self._open[operation.number] = _Call(operation, client)
-        self._node.loop.post(self._ask, call, command)
+        self._node.loop.post(self._submit, call, command)
 
     def all_calls(self) -> list[tuple[Client, Operation]]:
         return [(call.client, call.operation) for call in self._open.values()]
 
     def give_up(self, operation: Operation) -> bool:
-        """Forget a call whose client has timed out. Returns whether it certainly had no effect."""
+        """Forget a call whose client has timed out. Return whether it definitely had no effect."""
         call = self._open.pop(operation.number, None)
         if call is not None and call.future is not None:
             call.future.cancel()
             return operation.write is None
         return operation.write is None or call is not None
 
-    def _ask(self, call: _Call, command: bytes) -> None:
+    def _submit(self, call: _Call, command: bytes) -> None:
         if call.operation.number not in self._open:
             return
         node, profile = self._node, self._node.world.profile

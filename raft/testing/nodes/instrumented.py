@@ -1,9 +1,9 @@
 """Instrumented versions of a node's core, log and state machine, which report to the checkers.
 
-Each class here is the real one, and tells checkers/cluster.py what it is asked for and what results.
-Whatever the runtime does in between shows in what reaches these classes, and when.
+Each class wraps the real implementation, and reports its requests and results to checkers/cluster.py. The
+runtime's behaviour is visible only through the calls that reach these classes, and their timing.
 
-They also end the process between two steps, or in the middle of a write.
+These classes also kill the process between steps or during a write.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def watched(make: type[RawNode], node: SimNode) -> type[RawNode]:
 
 
 class _ReadyObserver:
-    """Tells the checkers what the core of one life wants done after it has taken its inputs."""
+    """Reports each Ready of one life's core to the checkers."""
 
     def __init__(self, node: SimNode) -> None:
         self._node = node
@@ -111,34 +111,34 @@ class _ReadyObserver:
             world.counts["changes_rolled_back"] += is_replaced
         world.cluster.append_asked(node.node_id, append, leads)
 
-    def _report_members(self, now: MembershipView) -> None:
+    def _report_members(self, view: MembershipView) -> None:
         node, world = self._node, self._node.world
-        before, node.view = node.view, now
+        before, node.view = node.view, view
         if world.trace is not None:
-            is_open = now.effective_index > now.committed_index
-            position = f"at {now.effective_index}" + (", not committed" if is_open else "")
-            world.note(node.node_id, "has the members {}, {}", described(now.effective), position)
-        if node.core.role is Role.LEADER and now.effective_index != before.effective_index:
+            is_uncommitted = view.effective_index > view.committed_index
+            position = f"at {view.effective_index}" + (", not committed" if is_uncommitted else "")
+            world.note(node.node_id, "has the members {}, {}", described(view.effective), position)
+        if node.core.role is Role.LEADER and view.effective_index != before.effective_index:
             world.counts["changes_appended"] += 1
             node.world.critical_moment(node)
 
-    def _report_role(self, now: SoftState) -> None:
+    def _report_role(self, state: SoftState) -> None:
         node, counts = self._node, self._node.world.counts
-        before, self._role = self._role, now.role
-        if now.role is Role.LEADER and before is not Role.LEADER:
+        before, self._role = self._role, state.role
+        if state.role is Role.LEADER and before is not Role.LEADER:
             counts["leaders_elected"] += 1
             node.world.critical_moment(node)
-        elif before is Role.LEADER and now.role is not Role.LEADER:
+        elif before is Role.LEADER and state.role is not Role.LEADER:
             counts["leaders_deposed"] += 1
-        if now.role in (Role.PRE_CANDIDATE, Role.CANDIDATE) and before is Role.FOLLOWER:
+        if state.role in (Role.PRE_CANDIDATE, Role.CANDIDATE) and before is Role.FOLLOWER:
             counts["elections_started"] += 1
         if node.world.trace is not None:
-            leader = f", leader {now.leader}" if now.leader not in (0, node.node_id) else ""
-            node.world.note(node.node_id, "is {} in term {}{}", now.role.value, now.term, leader)
+            leader = f", leader {state.leader}" if state.leader not in (0, node.node_id) else ""
+            node.world.note(node.node_id, "is {} in term {}{}", state.role.value, state.term, leader)
 
 
 class WatchedLog(LogStore):
-    """A LogStore that reports to the checkers. `node` is set right after `open_log` has created it."""
+    """A LogStore that reports to the checkers. `node` is set right after `open_log` creates it."""
 
     node: SimNode
 
@@ -201,40 +201,38 @@ class WatchedLog(LogStore):
         node.maybe_end("reset")
 
     def _written_as_asked(self, appends: Sequence[StorageAppend]) -> None:
-        """Check that the writer leaves nothing out and keeps the order."""
+        """Check that the writer neither skips nor reorders appends."""
         pending = self.node.world.cluster.nodes[self.node.node_id].pending
-        for append, asked in zip(appends, pending, strict=False):
-            if append.done != asked.done or append.entries != asked.entries:
+        for append, queued in zip(appends, pending, strict=False):
+            if append.done != queued.done or append.entries != queued.entries:
                 raise Violation(
                     "written_as_asked",
-                    f"node {self.node.node_id} writes {append.done}, the next one asked for is {asked.done}",
+                    f"node {self.node.node_id} writes {append.done}, the next one asked for is {queued.done}",
                 )
 
     def _check_durable(self, append: StorageAppend) -> None:
-        """Check that everything published is durable: it was written, or there was nothing to write or wait
-        for."""
+        """Check that a published append is durable, or had nothing to write or wait for."""
         cluster, node_id = self.node.world.cluster, self.node.node_id
         pending = cluster.nodes[node_id].pending
         if pending and pending[0].done is append.done:
             if append.entries or append.hard_state is not None or append.snapshot is not None:
                 raise Violation("published_is_durable", f"node {node_id} publishes {append.done}")
             cluster.append_durable(node_id, [append])
-        elif any(asked.done is append.done for asked in pending):
+        elif any(queued.done is append.done for queued in pending):
             raise Violation("published_is_durable", f"node {node_id} publishes {append.done} out of turn")
 
 
 class Boxed(NamedTuple):
-    """A command's result on its way through raft.Node. An exception that the machine has returned would
-    otherwise be raised, like an error of the node."""
+    """A wrapper for a command's result inside raft.Node. Without it, an exception that the machine returns
+    would be raised like a node error."""
 
     result: object
 
 
 def watched_machine(node: SimNode) -> StateMachine:
-    """Return what raft.Node gets in place of the application's machine, which is opened later, with the
-    log."""
+    """Return a proxy for the application's machine, which is opened later along with the log."""
     make = _WatchedSnapshotMachine if node.world.application.can_snapshot else _WatchedMachine
-    return cast(StateMachine, make(node))  # `apply_sliced` stands for `apply`
+    return cast(StateMachine, make(node))  # `apply_sliced` replaces `apply`
 
 
 class _WatchedMachine:
@@ -255,7 +253,7 @@ class _WatchedMachine:
         node, machine = self._node, self._node.machine
         if node.world.profile.apply_delay_max > TICK // 20:
             yield self._draw_pause()
-        entries = node.check(self._check_given, commands, applied_index)
+        entries = node.check(self._check_input, commands, applied_index)
         # Every command counts as awaited, so that the results of all nodes can be compared.
         awaited = [Command(*command) for command in commands]
         try:
@@ -282,13 +280,14 @@ class _WatchedMachine:
                 yield self._draw_pause()
 
     def _draw_pause(self) -> float | None:
-        """Draw the seconds for which the machine's disk is behind, or None if it is not."""
+        """Draw how many seconds the machine's disk lags, or None if it does not."""
         node = self._node
         delay = node.delay(node.world.profile.apply_delay_max)
         return delay * TICK_S / TICK if node.random.random() < 0.7 else None
 
     def flush_wanted(self) -> bool:
-        """Flush at random, whatever the machine wants: a node may flush at any time, to compact its log."""
+        """Flush at random, ignoring the machine's preference: a node may flush at any time, to compact its
+        log."""
         node = self._node
         node.check(node.machine.flush_wanted)
         return node.random.random() < node.world.profile.snapshots.flush_share
@@ -302,7 +301,7 @@ class _WatchedMachine:
         index = node.check(node.machine.flush)
         node.world.counts["flushes"] += 1
         if not is_lost:
-            # A regular stop also flushes while a mark is on its way to the log's disk.
+            # A graceful stop may flush while a mark is still being written to the log.
             noted = node.directory.installing()
             is_noted = noted is not None and noted[0] == index
             node.check(cluster.state_flushed, node.node_id, index, is_noted=is_noted)
@@ -313,9 +312,9 @@ class _WatchedMachine:
         if self._node.has_machine:  # a start may fail before that
             self._node.check(self._node.machine.close)
 
-    def _check_given(self, commands: Sequence[Command], applied_index: LogIndex) -> Sequence[Entry]:
-        """Check that the machine gets the committed log from where it stands, with nothing left out. Returns
-        that part of the log."""
+    def _check_input(self, commands: Sequence[Command], applied_index: LogIndex) -> Sequence[Entry]:
+        """Check that the machine receives the next committed entries without gaps, and return those
+        entries."""
         node, cluster = self._node, self._node.world.cluster
         record = cluster.nodes[node.node_id]
         low = node.machine.applied_index
@@ -374,12 +373,12 @@ class _WatchedSource:
         self.index = inner.index
         self._inner = inner
         self._node = node
-        self._is_begun = False
+        self._is_started = False
 
     def chunks(self, after: bytes | None) -> Iterator[SnapshotChunk]:
         node = self._node
-        node.world.counts["snapshots_restarted"] += self._is_begun and after is None
-        self._is_begun = True
+        node.world.counts["snapshots_restarted"] += self._is_started and after is None
+        self._is_started = True
         chunks = node.check(self._inner.chunks, after)
         while (chunk := node.check(next, chunks, None)) is not None:
             yield chunk

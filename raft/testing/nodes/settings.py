@@ -1,5 +1,5 @@
-"""The settings of a simulated node: those that the library ships, with smaller limits and other timing, so
-that a short run reaches them. Options that are not named here keep their defaults."""
+"""Simulated node settings: the library's defaults, with smaller limits and shorter timeouts that a short run
+can reach. Options not listed here are unchanged."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CLUSTER_ID = 1
 DATA_DIR = "/node"
 
 LOG_BYTES_NEVER = 1 << 40
-"""The limit of a log that is never cut."""
+"""The size limit for a log that is never compacted."""
 
 
 def peer_url(node_id: NodeId) -> str:
@@ -33,7 +33,7 @@ def initial_members(voters: frozenset[NodeId]) -> dict[NodeId, InitialMember]:
 def draw_node_config(
     node_id: NodeId, voters: frozenset[NodeId], tick_s: float, profile: Profile, random: Random
 ) -> NodeConfig:
-    """Draw the settings for one start of a node. `voters`: the founding members."""
+    """Draw the settings for one start of a node. `voters` are the founding members."""
     snapshots = profile.snapshots
     return NodeConfig(
         data_dir=DATA_DIR,
@@ -62,26 +62,26 @@ def draw_node_config(
     )
 
 
-def core_config(own: Config, drawn: CoreSettings) -> Config:
-    """Return the Config that a node has made for its core, with the limits that NodeConfig cannot set.
+def core_config(base: Config, drawn: CoreSettings) -> Config:
+    """Return a node's core Config, plus the limits that NodeConfig cannot set.
 
     A seed may also disable pre-vote or the quorum check. Both only make elections rarer, and so hide bugs.
     """
     return replace(
-        own,
+        base,
         append_bytes_max=drawn.append_bytes_max,
         inflight_messages_max=drawn.inflight_messages_max,
-        inflight_bytes_max=max(own.inflight_bytes_max, drawn.append_bytes_max),
+        inflight_bytes_max=max(base.inflight_bytes_max, drawn.append_bytes_max),
         uncommitted_bytes_max=drawn.uncommitted_bytes_max,
         apply_bytes_max=drawn.apply_bytes_max,
         apply_inflight_bytes_max=drawn.apply_inflight_bytes_max,
-        recent_bytes_max=2 * 1024,  # so that a run of some hundred entries reads old ones from disk
-        pre_vote=own.pre_vote and drawn.pre_vote,
-        check_quorum=own.check_quorum and drawn.check_quorum,
+        recent_bytes_max=2 * 1024,  # so that a run of a few hundred entries reads the log from disk
+        pre_vote=base.pre_vote and drawn.pre_vote,
+        check_quorum=base.check_quorum and drawn.check_quorum,
     )
 
 
-def log_options(own: LogOptions, segment_bytes: int) -> LogOptions:
-    """Return the options that a node has made for its log, with sizes so small that a run of some hundred
-    entries meets rotation, cold reads and many records."""
-    return replace(own, segment_bytes=segment_bytes, record_bytes_target=1024, prepare_bytes=2 * 1024)
+def log_options(base: LogOptions, segment_bytes: int) -> LogOptions:
+    """Return a node's log options, with sizes so small that a few hundred entries cause rotation, cold reads
+    and many records."""
+    return replace(base, segment_bytes=segment_bytes, record_bytes_target=1024, prepare_bytes=2 * 1024)

@@ -1,7 +1,7 @@
 """The replicated state machine of the simulator: a few keys with integer values.
 
-Every write has a unique number, which is also the value that it puts. So a value identifies the write that
-made it, and a read can be compared with the log without guessing.
+Every write has a unique number, which is also the value that it puts. A value therefore identifies its write,
+and a read can be compared with the log without guessing.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ ABSENT = 0
 
 
 class Origin(NamedTuple):
-    """Identifies who proposed a command: the runtime's header before the command's own bytes."""
+    """The runtime's header that precedes a command and identifies its proposer."""
 
     run_id: int
     sequence: int
@@ -39,7 +39,7 @@ class WriteKind(IntEnum):
 
 
 class Write(NamedTuple):
-    """One write as it is in the log. `number` is the value that it puts, and is never used twice."""
+    """One write as stored in the log. `number` is the value that it puts, and is never used twice."""
 
     number: int
     kind: int
@@ -72,7 +72,7 @@ def decode_write(data: bytes, offset: int = 0) -> Write:
 
 
 class DurableState:
-    """What a machine has on its disk, which survives the process. A flush replaces all of it."""
+    """A machine's on-disk state, which survives the process. A flush replaces all of it."""
 
     __slots__ = ("index", "state")
 
@@ -85,7 +85,7 @@ class DurableState:
 
 
 class KeyValueMachine:
-    """A SnapshotMachine in memory that flushes to a DurableState."""
+    """An in-memory SnapshotMachine that flushes to a DurableState."""
 
     def __init__(self, durable_state: DurableState, chunk_bytes: int = CHUNK_BYTES) -> None:
         self._durable_state = durable_state
@@ -136,7 +136,7 @@ class KeyValueMachine:
 
 
 class KeyValueSource:
-    """A state that is being sent, in chunks so small that even two keys take many of them."""
+    """An outgoing snapshot, in chunks so small that even two keys need many."""
 
     def __init__(self, state: dict[int, int], index: LogIndex, chunk_bytes: int = CHUNK_BYTES) -> None:
         self.index = index
@@ -155,7 +155,7 @@ class KeyValueSource:
 
 
 class KeyValueSink:
-    """A state that is being received. It is lost with the process until it is committed."""
+    """An incoming snapshot. It does not survive a crash until it is committed."""
 
     def __init__(self, durable_state: DurableState) -> None:
         self._durable_state = durable_state

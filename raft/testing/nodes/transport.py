@@ -1,14 +1,13 @@
-"""A Transport between simulated processes: messages travel through the virtual network, pipes have links of
-their own.
+"""A Transport between simulated processes. Messages use the virtual network, and pipes use separate links.
 
 Everything that the contract allows (raft/transport/interface.py) happens: messages are lost, with or without
-a report, and a node that is gone or a link that is cut is sometimes noticed before anything has left. Some
+a report, and a dead node or a cut link is sometimes detected before anything is sent. Some
 seeds go beyond the contract, and duplicate or reorder messages, which Raft must tolerate.
 
-A pipe connects two processes, and survives the restart of neither. Its frames travel one by one and in order,
-each with its own delay, and at most INBOX_FRAMES_MAX may wait to be read. A pipe breaks when one end dies,
-when either direction is cut, or by chance at a frame. Each end learns of it some time later, and whatever had
-not arrived by then is lost.
+A pipe connects two processes, and does not survive a restart of either. Its frames travel one by one and in
+order, each with its own delay, and at most INBOX_FRAMES_MAX may wait to be read. A pipe breaks when one end
+dies, when either direction is cut, or at a random frame. Each end notices after a delay, and frames still in
+flight are lost.
 """
 
 from __future__ import annotations
@@ -43,11 +42,11 @@ if TYPE_CHECKING:
     from raft.testing.faults.replaced_disks import ReplacedDisks
 
 REPORTED = 0.5
-"""Share of losses that are reported to a sender that could not know before."""
+"""Share of losses that are reported to the sender after the fact."""
 
 
 class Process(Protocol):
-    """One life of a node, as the transports of others see it."""
+    """One life of a node, as seen by other nodes' transports."""
 
     node_id: NodeId
     world: World
@@ -60,7 +59,7 @@ class Process(Protocol):
 
 
 class VirtualTransport:
-    """One member's transport, in one of its lives. `find` returns the transport of another member, if it is
+    """One member's transport during one life. `find` returns another member's transport, if it is
     on the network."""
 
     def __init__(self, process: Process, find: Callable[[NodeId], VirtualTransport | None]) -> None:
@@ -72,10 +71,10 @@ class VirtualTransport:
         self._stats = TransportStats()
         self._peers: frozenset[NodeId] = frozenset()
         self.waiting: list[Message] = []
-        """Messages that have arrived and have not been taken yet."""
+        """Messages that were received but not yet handled."""
         self._greeted: dict[NodeId, int] = {}
-        self._heard: dict[NodeId, int] = {}
-        """By member: the start at which it said what it remembers of this one."""
+        self._peer_starts: dict[NodeId, int] = {}
+        """For each peer, the start id under which it last reported this member's recorded start."""
         self._is_refused = False
 
     @property
@@ -97,12 +96,12 @@ class VirtualTransport:
         process = self.process
         if self.handler is None or process.loop.is_dead:
             return
-        notices = process.world.profile.notices_cuts
+        notice_probability = process.world.profile.notices_cuts
         unsent: list[Message] = []
         lost: dict[NodeId, None] = {}
         for message in messages:
             to = message.to
-            if self._is_dialled(to) and (self._reaches(to) or process.random.random() >= notices):
+            if self._is_dialled(to) and (self._reaches(to) or process.random.random() >= notice_probability):
                 self._stats.messages_sent += 1
                 process.world.send(message)
                 continue
@@ -114,7 +113,7 @@ class VirtualTransport:
             process.loop.post(self._report, unsent, list(lost))
 
     def deliver(self, message: Message) -> None:
-        """Take a message from the network."""
+        """Receive a message from the network."""
         if message.sender in self.removed:
             self._refuse(message.sender)
             return
@@ -125,13 +124,12 @@ class VirtualTransport:
         self.waiting.append(message)
 
     def lost(self, node_id: NodeId) -> None:
-        """Note that the network did not find `node_id`. The sender may be told, or not."""
+        """Record that a message did not reach `node_id`. The sender may or may not be notified."""
         if self.process.random.random() < REPORTED:
             self.process.loop.post(self._report, [], [node_id])
 
     def missed(self, node_id: NodeId) -> None:
-        """Note that `node_id` refused a connection. The report follows all messages that have arrived from
-        it."""
+        """Report that `node_id` refused a connection, after any messages already received from it."""
         self.process.loop.post(self._report_missed, node_id)
 
     def _report_missed(self, node_id: NodeId) -> None:
@@ -140,17 +138,17 @@ class VirtualTransport:
             self.handler.on_refused(node_id)
 
     def _is_dialled(self, to: NodeId) -> bool:
-        """Whether there is a stream to `to` when nothing is wrong: `to` is a peer, or an unlisted member that
-        has dialled."""
+        """Return whether a stream to `to` exists in the absence of faults: `to` is a peer, or an unlisted
+        member that dialled in."""
         other = self.find(to)
         return to in self._peers or (other is not None and self.process.node_id in other._peers)
 
     def _reaches(self, to: NodeId) -> bool:
         network = self.process.world.network
         own_id = self.process.node_id
-        is_whole = not (network.is_cut(own_id, to) or network.is_cut(to, own_id))
+        is_connected = not (network.is_cut(own_id, to) or network.is_cut(to, own_id))
         other = self.find(to)
-        return is_whole and other is not None and other.handler is not None
+        return is_connected and other is not None and other.handler is not None
 
     def _take(self) -> None:
         arrived, self.waiting = self.waiting, []
@@ -171,14 +169,14 @@ class VirtualTransport:
         self._exchange_starts(other)
 
     def _refuses_other_disk(self, node_id: NodeId) -> bool:
-        """Whether either member knows the other by a different incarnation. The refused one then exits."""
+        """Return whether either member recorded a different incarnation of the other, which then exits."""
         other = self.find(node_id)
         if other is None or other.handler is None or self.handler is None:
             return False
-        for asked, knows in ((self, other), (other, self)):
-            known = knows.process.directory.incarnations.get(asked.process.node_id)
-            if known not in (None, asked.process.incarnation):
-                asked.process.loop.post(asked._end_refused, knows.process.node_id)
+        for subject, observer in ((self, other), (other, self)):
+            recorded = observer.process.directory.incarnations.get(subject.process.node_id)
+            if recorded not in (None, subject.process.incarnation):
+                subject.process.loop.post(subject._end_refused, observer.process.node_id)
                 return True
         return False
 
@@ -188,26 +186,25 @@ class VirtualTransport:
 
     def _exchange_starts(self, other: VirtualTransport) -> None:
         """Exchange start ids as a handshake does (raft/transport/handshake.py). A member's start id is
-        recorded only after it has learned which one was recorded before."""
+        recorded only after the member has learned its previously recorded id."""
         if self.handler is None or other.handler is None:
             return
         if self.process.replaced_disks.is_empty or other.process.replaced_disks.is_empty:
-            # A member that starts only now would take the empty disk for the right one, and refuse the right
-            # one later.
+            # A newly started member would accept the empty disk, and later refuse the original.
             return
-        own, its = cast("Driver", self.handler).first_vote, cast("Driver", other.handler).first_vote
-        own_id, its_id = self.process.node_id, other.process.node_id
+        local, remote = cast("Driver", self.handler).first_vote, cast("Driver", other.handler).first_vote
+        local_id, remote_id = self.process.node_id, other.process.node_id
         try:
-            self.process.directory.remember_incarnation(its_id, other.process.incarnation)
-            if self._heard.get(its_id) != its.own:
-                self._heard[its_id] = its.own
-                own.peer_remembers(its.last_start_of(own_id))
-            if other._heard.get(own_id) == own.own and own.last_start_of(its_id) != its.own:
-                own.remember(its_id, its.own)
+            self.process.directory.remember_incarnation(remote_id, other.process.incarnation)
+            if self._peer_starts.get(remote_id) != remote.own:
+                self._peer_starts[remote_id] = remote.own
+                local.peer_remembers(remote.last_start_of(local_id))
+            if other._peer_starts.get(local_id) == local.own and local.last_start_of(remote_id) != remote.own:
+                local.remember(remote_id, remote.own)
         except StorageError as error:
             self.handler.on_fatal(error)
         except IncarnationMismatch:
-            # The message is from an earlier life. The member is refused when it speaks again.
+            # The message is from an earlier life. The member is refused when it next connects.
             return
 
     def _report(self, unsent: list[Message], lost: list[NodeId]) -> None:
@@ -231,7 +228,7 @@ class VirtualTransport:
                 link.break_("it is no longer a member of this cluster", self)
 
     def _refuse(self, sender: NodeId) -> None:
-        """Tell `sender` that it was removed from the cluster."""
+        """Notify `sender` that it was removed from the cluster."""
         other = self.find(sender)
         if other is not None:
             delay = self.process.world.network.hop_delay()
@@ -263,7 +260,7 @@ class VirtualTransport:
             await asyncio.wait(tasks)
 
     def died(self) -> None:
-        """Break all connections of a process that is gone."""
+        """Break all connections of a dead process."""
         for link in list(self.links):
             link.break_("the other end is gone", self)
 
@@ -277,9 +274,9 @@ class VirtualPipe:
         self.other = self
         self.has_ended = False
         self.arrives_at: Time = 0
-        """When the last thing sent from here arrives at the other end."""
+        """The arrival time of the last item sent from this end."""
         self._link = link
-        self._room = INBOX_FRAMES_MAX
+        self._window = INBOX_FRAMES_MAX
         self._unread = 0
         self._changed = asyncio.Event()
         self._sending = asyncio.Lock()
@@ -288,17 +285,17 @@ class VirtualPipe:
         check_frame(frame)
         async with self._sending:
             try:
-                await self._wait_room()
+                await self._wait_for_window()
             except asyncio.CancelledError:
                 self._link.break_("a send was cancelled halfway", self.transport)
                 raise
             if self.inbox.check_may_send():
-                self._room -= 1
+                self._window -= 1
                 self._link.carry(self, self.other.arrive, frame)
 
-    async def _wait_room(self) -> None:
+    async def _wait_for_window(self) -> None:
         await asyncio.sleep(0)
-        while self.inbox.check_may_send() and not self._room:
+        while self.inbox.check_may_send() and not self._window:
             self._changed.clear()
             await self._changed.wait()
 
@@ -310,14 +307,14 @@ class VirtualPipe:
         return frame
 
     def end(self) -> None:
-        """Close this end in the regular way."""
+        """Close this end gracefully."""
         self.has_ended = True
         self.inbox.discard()
         self._changed.set()
         self._link.carry(self, self.other.give_room, self._unread)
         self._link.carry(self, self.other.ended)
 
-    # Called when something from the other end arrives here
+    # Events from the other end
 
     def arrive(self, frame: bytes) -> None:
         if self.has_ended:
@@ -327,7 +324,7 @@ class VirtualPipe:
             self.inbox.put(frame)
 
     def give_room(self, count: int) -> None:
-        self._room += count
+        self._window += count
         self._changed.set()
 
     def ended(self) -> None:
@@ -342,7 +339,7 @@ class VirtualPipe:
 
 
 class VirtualLink:
-    """A pipe with both its ends. `near` has dialled."""
+    """A pipe with both its ends. `near` is the dialling side."""
 
     def __init__(self, near: VirtualTransport, far: VirtualTransport) -> None:
         self.ids = (near.process.node_id, far.process.node_id)
@@ -356,7 +353,7 @@ class VirtualLink:
         near.links[self] = far.links[self] = None
 
     def carry(self, source: VirtualPipe, action: Callable[..., None], *arguments: object) -> None:
-        """Run `action` at the other end of `source`, when it arrives there."""
+        """Run `action` at the end opposite `source`, after the link delay."""
         world = self._world
         pause = 0 if world.faults_stopped else world.profile.snapshots.piece_delay_max
         delay = world.network.hop_delay() + (self._random.randrange(pause) if pause else 0)
@@ -381,7 +378,7 @@ class VirtualLink:
         target.transport.process.loop.post(action, *arguments)
 
     def break_(self, cause: str, by: VirtualTransport | None = None) -> None:
-        """Break the link. Each end learns of it after a while; `by`, which broke it, at once."""
+        """Break the link. The initiator `by` notices immediately, and any other end after a delay."""
         if self.is_closed:
             return
         self.close()
@@ -392,7 +389,7 @@ class VirtualLink:
             else:
                 delay = self._world.network.hop_delay()
                 if not self._world.faults_stopped and self._random.random() < 0.3:
-                    # No word of it arrives: this end notices only that nothing more comes.
+                    # No notification arrives, so this end only notices the silence.
                     delay += self._random.randrange(20 * TICK)
                 loop = pipe.transport.process.loop
                 self._world.clock.call_later(delay, loop.post, self._notify, pipe, cause)
@@ -403,7 +400,7 @@ class VirtualLink:
             self.task.cancel()
 
     def close(self) -> None:
-        """Carry nothing from now on."""
+        """Stop delivering on this link."""
         self.is_closed = True
         for pipe in (self.near, self.far):
             pipe.transport.links.pop(self, None)
@@ -440,8 +437,7 @@ class VirtualLink:
 
 
 class Dial:
-    """The context manager of an open pipe. It is a class because the garbage collector would run the cleanup
-    of an abandoned generator."""
+    """A pipe's context manager. It is a class because the GC would run an abandoned generator's cleanup."""
 
     def __init__(self, transport: VirtualTransport, node_id: NodeId) -> None:
         self._transport = transport
@@ -457,34 +453,34 @@ class Dial:
         return self._link.near
 
     def _reach(self, answer: asyncio.Future[VirtualLink]) -> None:
-        """At the other end: accept the pipe, or say why not."""
-        own, to = self._transport, self._node_id
-        world = own.process.world
+        """Accept or refuse the pipe at the remote end."""
+        near, to = self._transport, self._node_id
+        world = near.process.world
         link, cause = None, ""
-        far = own.find(to)
-        if to not in own._peers:
+        far = near.find(to)
+        if to not in near._peers:
             cause = "no such member is known"
-        elif far is None or far.handler is None or not own._reaches(to):
+        elif far is None or far.handler is None or not near._reaches(to):
             cause = "it is not running"
-        elif own.process.node_id in far.removed:
+        elif near.process.node_id in far.removed:
             cause = "it says that this member was removed"
-            far._refuse(own.process.node_id)
-        elif sum(link.ids == (own.process.node_id, to) for link in far.links) >= PIPES_PER_MEMBER_MAX:
+            far._refuse(near.process.node_id)
+        elif sum(link.ids == (near.process.node_id, to) for link in far.links) >= PIPES_PER_MEMBER_MAX:
             cause = f"{PIPES_PER_MEMBER_MAX} pipes are open already"
-        elif own.handler is not None and not own.process.loop.is_dead:
-            link = VirtualLink(own, far)
+        elif near.handler is not None and not near.process.loop.is_dead:
+            link = VirtualLink(near, far)
             far.process.loop.post(link.serve)
 
         def event() -> None:
             if answer.done():
                 if link is not None:
-                    link.break_("nobody waits for it any more", own)
+                    link.break_("nobody waits for it any more", near)
             elif link is not None:
                 answer.set_result(link)
             else:
                 answer.set_exception(PipeBroken(f"no pipe to {to:x}: {cause}"))
 
-        world.clock.call_later(world.network.hop_delay(), own.process.loop.post, event)
+        world.clock.call_later(world.network.hop_delay(), near.process.loop.post, event)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None

@@ -14,9 +14,9 @@ TICK: Time = 1000
 
 
 class VirtualClock:
-    """Runs actions in the order of their times, and equal times in the order in which they were scheduled.
+    """Runs actions in time order, and breaks ties by scheduling order.
 
-    The second rule makes a run deterministic: actions are never compared with each other.
+    The tie-break makes a run deterministic: actions are never compared with each other.
     """
 
     __slots__ = ("_heap", "_sequence", "now")
@@ -31,15 +31,15 @@ class VirtualClock:
         return len(self._heap)
 
     def call_later(self, delay: Time, action: Callable[..., None], *args: Any) -> None:
-        """Run `action(*args)` after `delay` microticks. An action cannot be cancelled: one that may have
-        become pointless checks for that itself (a node compares its `life`)."""
+        """Run `action(*args)` after `delay` microticks. Actions cannot be cancelled, so an action that may be
+        stale must check for that itself (a node compares its `life`)."""
         if delay < 0:
             raise ValueError(f"negative delay {delay}")
         self._sequence += 1
         heappush(self._heap, (self.now + delay, self._sequence, action, args))
 
     def step(self) -> bool:
-        """Run the next action. Returns False if there is none."""
+        """Run the next action. Return False if there is none."""
         if not self._heap:
             return False
         self.now, _, action, args = heappop(self._heap)

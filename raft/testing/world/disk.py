@@ -6,39 +6,38 @@ from raft.storage.disk import Disk, File
 
 
 class PowerCut(BaseException):
-    """The machine is off: nothing happens after this point. It is not an Exception, since no handler of the
-    code under test may catch it, as none sees a real power cut."""
+    """A simulated power cut. It is not an Exception, so that the code under test cannot catch it."""
 
 
 class PowerCutDisk:
-    """Passes everything to another Disk, until the power is cut.
+    """Delegates to another Disk until the power is cut.
 
-    `arm(n)` lets n more operations pass. The next one that would change the disk raises PowerCut instead, and
-    so does every later one. What becomes of unsynced writes is up to the disk below (MemoryDisk.crash).
+    `arm(n)` allows n more operations. After that, every operation that would modify the disk raises PowerCut.
+    The fate of unsynced writes is up to the underlying disk (MemoryDisk.crash).
     """
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
-        self._left: int | None = None
+        self._remaining: int | None = None
         self.unsynced_bytes = 0
-        """Bytes written to files and not synced since the power last came back."""
+        """Bytes written to files and not synced since the power was last restored."""
 
     def arm(self, operations: int) -> None:
         """Cut the power after `operations` more operations."""
-        self._left = operations
+        self._remaining = operations
 
     def disarm(self) -> None:
-        """Bring the power back, or do not cut it after all."""
-        self._left = None
+        """Restore the power, or cancel a pending cut."""
+        self._remaining = None
         self.unsynced_bytes = 0
 
     def count_operation(self) -> None:
         """Count an operation that is about to change the disk."""
-        if self._left is None:
+        if self._remaining is None:
             return
-        if self._left == 0:
+        if self._remaining == 0:
             raise PowerCut
-        self._left -= 1
+        self._remaining -= 1
 
     def open(self, path: str, *, create: bool = False) -> File:
         if create:

@@ -1,17 +1,17 @@
-"""An asyncio event loop and workers on a virtual clock: one process of a simulated node runs on them.
+"""An asyncio event loop and workers on a virtual clock, which run one process of a simulated node.
 
-Callbacks run in rounds, as in asyncio's own loop: a round runs what was ready when it began, and what becomes
-ready meanwhile waits for the next one. A round is one action of the clock. Its delay is drawn at random, so
-that inputs are sometimes batched and sometimes not. Within a round, and among timers of the same time,
-callbacks run in the order in which they were scheduled. So the loop adds nothing to a run that is not in its
-seed.
+Callbacks run in rounds, as in asyncio's own loop: a round runs the callbacks that were ready when it started,
+and any others wait for the next round. A round is one clock action. Its delay is random, so that inputs are
+sometimes batched and sometimes not. Within a round, and among timers with the same deadline, callbacks run in
+scheduling order. The loop therefore adds no nondeterminism.
 
-A process ends (`kill`) between two rounds or jobs, or in the middle of one. In the middle, the caller of
-`kill` raises PowerCut, and the rest of that callback has no effect. Its tasks are kept as they are, so that
-none of their `finally` blocks runs after the process has died; `release` lets go of them when the run is
-over. A process that is paused (SIGSTOP) resumes later with what has become ready.
+A process can be killed (`kill`) between rounds or jobs, or during one. In the latter case the caller of
+`kill` raises PowerCut, and the rest of that callback has no effect. The process's tasks stay suspended, so
+that no `finally` block runs after its death; `release` frees them at the end of the run. A paused process
+(SIGSTOP) runs its ready callbacks when it resumes.
 
-Whatever reaches the loop's exception handler fails the run: the clock action in which it happened raises it.
+Any error that reaches the loop's exception handler is raised from the current clock action, and fails the
+run.
 """
 
 from __future__ import annotations
@@ -35,13 +35,12 @@ from raft.testing.world.clock import TICK, Time, VirtualClock
 from raft.testing.world.disk import PowerCut
 
 TICK_S = 0.5
-"""Seconds in a tick of the clock. With this, the runtime's fixed limits in seconds are a few ticks long."""
+"""Seconds per tick, chosen so that the runtime's fixed timeouts are a few ticks long."""
 
 
 @contextlib.contextmanager
 def outside_of_current_task() -> Iterator[None]:
-    """Let virtual loops run although the caller is a task of a real loop. A thread has one
-    current task, whatever its loop."""
+    """Let virtual loops run inside a task of a real loop. A thread has one current task across all loops."""
     loop = events._get_running_loop()
     task = asyncio.current_task(loop) if loop is not None else None
     with contextlib.ExitStack() as stack:
@@ -55,7 +54,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     """The minimal event loop that asyncio's tasks, futures, timeouts and locks need.
 
     `round_delay` draws how long ready callbacks wait for their round. Each reading of the clock advances it
-    by `clock_read_s`, so that work takes time. `died` is called when the callback or job is over in which the
+    by `clock_read_s`, so that work takes time. `died` is called after the callback or job during which the
     process was killed.
     """
 
@@ -84,10 +83,10 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._futures: WeakSet[asyncio.Future[Any]] = WeakSet()
         self._finding: BaseException | None = None
         self.never_retrieved: list[str] = []
-        """Errors that nobody has retrieved. The garbage collector reports them, when it runs."""
+        """Errors that were never retrieved. They are reported during garbage collection."""
 
     def set_speed(self, speed: float) -> None:
-        """Let the process's clock run `speed` times as fast as the virtual one from now on."""
+        """Run the process's clock at `speed` times virtual time from now on."""
         if speed != self._speed:
             self._set_at_s = self._clock_s()
             self._set_at, self._speed = self._clock.now, speed
@@ -98,7 +97,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     # The process
 
     def kill(self) -> None:
-        """End the process: nothing of it ever runs again."""
+        """Kill the process, so that none of its code runs again."""
         self.is_dead = True
         self._ready.clear()
         self._held.clear()
@@ -109,7 +108,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._is_held = True
 
     def resume(self) -> None:
-        """Continue with what has become ready."""
+        """Resume the process, and run the actions that were held."""
         if not self._is_held:
             return
         self._is_held = False
@@ -120,7 +119,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._plan_round()
 
     def unless_held(self, action: Callable[[], None]) -> None:
-        """Do `action` in this process: now, or when it is no longer held; never if it is dead."""
+        """Run `action` now, or on resume if the process is held. Drop it if the process is dead."""
         if self.is_dead:
             return
         if self._is_held:
@@ -136,12 +135,12 @@ class VirtualLoop(asyncio.AbstractEventLoop):
             raise self._finding
 
     def add_finding(self, error: BaseException) -> None:
-        """Record an error that fails the run. Only the first one is kept."""
+        """Record an error that fails the run. Only the first error is kept."""
         if self._finding is None:
             self._finding = error
 
     def collect_garbage(self) -> None:
-        """Complete `never_retrieved`. A collection is slow, so there is none unless it may find something."""
+        """Update `never_retrieved`. Garbage collection is slow, so skip it unless it may find an error."""
         if any(future._log_traceback for future in self._futures):
             gc.collect()
 
@@ -196,11 +195,11 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         return handle
 
     def _until(self, when: float) -> Time:
-        away = ceil((when - self._set_at_s) * TICK / TICK_S / self._speed)
-        return max(self._set_at + away - self._clock.now, 0)
+        offset = ceil((when - self._set_at_s) * TICK / TICK_S / self._speed)
+        return max(self._set_at + offset - self._clock.now, 0)
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """Do nothing: a cancelled timer is skipped when its time comes."""
+        """Do nothing: a cancelled timer is skipped when it expires."""
 
     def create_future(self) -> asyncio.Future[Any]:
         future: asyncio.Future[Any] = asyncio.Future(loop=self)
@@ -278,8 +277,8 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
 
 class VirtualWorker:
-    """A Worker without a thread. A job happens at one moment, some time after it could have begun, and the
-    loop learns of it some time later. `delays` draws the time before and after a job."""
+    """A Worker without a thread. Each job runs instantaneously after one delay, and its completion reaches
+    the loop after another. `delays` draws the time before and after a job."""
 
     def __init__(
         self, loop: VirtualLoop, clock: VirtualClock, delays: Callable[[], tuple[Time, Time]]
@@ -330,8 +329,8 @@ class VirtualWorker:
 
 
 class VirtualStagingWorker(StagingWorker):
-    """Writes the log as a Linux server does, through `LogStore.stage` and `finish`. A job of a simulated
-    worker makes the system calls, in place of the compiled thread."""
+    """Writes the log as a Linux server does, through `LogStore.stage` and `finish`. A simulated worker's job
+    makes the system calls in place of the compiled thread."""
 
     def __init__(self, jobs: Worker) -> None:
         super().__init__(jobs, self._submit_write)

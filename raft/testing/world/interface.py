@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Trace(Protocol):
-    """Receives the events of a run, for people to read."""
+    """Receives a run's events for a human-readable trace."""
 
     def event(self, now: Time, node_id: NodeId, text: str) -> None: ...
 
@@ -30,30 +30,30 @@ class Trace(Protocol):
 
 
 class Application(Protocol):
-    """What is replicated in a run: the state machines of all nodes, and what they must contain."""
+    """The replicated application: all nodes' state machines, and their expected contents."""
 
     is_durable: bool
-    """Whether a flushed state is always found again. If not, it may vanish where the log has all of it."""
+    """Whether a flushed state always survives. If not, it may be lost whenever the log can rebuild it."""
     can_snapshot: bool
     """Whether the machines are SnapshotMachines."""
 
     def open_machine(self, node_id: NodeId) -> StateMachine:
-        """Open the node's machine with what is on its disk."""
+        """Open the node's machine from its disk."""
 
     def lose_state(self, node_id: NodeId) -> None:
         """Wipe the disk of the node's machine, while the node is down."""
 
     def check_state(self, node_id: NodeId, machine: StateMachine, description: str) -> None:
-        """Raise Violation unless the machine has the state that the log gives at its applied index.
-        `description` says how the machine came to its state."""
+        """Raise Violation unless the machine has the expected state for its applied index. `description`
+        explains how the machine reached that state."""
 
     def crashed(self, node_id: NodeId) -> None:
-        """The node's process has ended, between two calls of its machine."""
+        """Handle a crash of the node's process between two calls to its machine."""
 
     def check_applied(
         self, node_id: NodeId, machine: StateMachine, entries: Sequence[Entry], results: Sequence[object]
     ) -> None:
-        """Raise Violation unless `results` are the right ones for the commands among `entries`."""
+        """Raise Violation unless `results` are correct for the commands among `entries`."""
 
     def open_snapshot(self, node_id: NodeId, machine: SnapshotMachine) -> SnapshotSource: ...
 
@@ -79,10 +79,11 @@ class World(Protocol):
 
     @property
     def still_broken(self) -> frozenset[NodeId]:
-        """Nodes that stay broken in the liveness phase (faults/lasting.py), and need not work."""
+        """Nodes that stay broken in the liveness phase (faults/lasting.py), and are exempt from its
+        checks."""
 
     def split_random(self) -> Random:
-        """Return a new random generator, so that its user does not disturb the others."""
+        """Return a new random generator, so that components do not affect each other's draws."""
 
     def send(self, message: Message) -> None:
         """Hand a message to the network."""
@@ -93,10 +94,10 @@ class World(Protocol):
         """Check everything that may have changed in a node's step."""
 
     def critical_moment(self, node: SimNode) -> None:
-        """Record a moment at which a crash of `node` is likely to show bugs."""
+        """Record a moment at which a crash of `node` is likely to expose bugs."""
 
     def process_ended(self, node: SimNode) -> None:
-        """Record that the process of `node` has ended. Others may notice."""
+        """Record that `node`'s process exited. Other nodes may notice."""
 
     def restart_later(self, node: SimNode) -> None: ...
 

@@ -1,5 +1,5 @@
 """A network of one-way links between nodes. Each link may lose, delay, duplicate and reorder messages, and
-may have a limited bandwidth."""
+may have limited bandwidth."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Codec = Callable[[Message], Message]
 """Encodes and decodes a message, so that the receiver gets what the wire format preserves."""
 
 QUEUED_TICKS_MAX = 60
-"""A link whose queue takes longer than this drops messages, like a full queue of the transport."""
+"""A link whose queue takes longer than this drops messages, like a full transport queue."""
 
 _HEARTBEATS = (Heartbeat, HeartbeatReply)
 
@@ -24,9 +24,9 @@ _HEARTBEATS = (Heartbeat, HeartbeatReply)
 class VirtualNetwork:
     """Carries messages from `send` to `deliver` through virtual time.
 
-    The link (a, b) is separate from (b, a), and a partition may cut either. A message on its way survives
-    crashes of both ends and may reach the next life of its receiver, as one in a socket buffer or a retried
-    stream may.
+    The link (a, b) is separate from (b, a), and a partition may cut either. An in-flight message survives
+    crashes at both ends and may reach the receiver's next life, like a message in a socket buffer or on a
+    retried stream.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class VirtualNetwork:
         self._busy_until: dict[tuple[NodeId, NodeId], Time] = {}
 
     def cut(self, links: Iterable[tuple[NodeId, NodeId]]) -> None:
-        """Cut each link (from, to); the other direction stays."""
+        """Cut each link (from, to); the reverse direction is unaffected."""
         self._cut.update(links)
 
     def heal(self) -> None:
@@ -61,7 +61,7 @@ class VirtualNetwork:
         return (source, target) in self._cut
 
     def send(self, message: Message) -> None:
-        """Take `message` and deliver it later: never, once or more than once."""
+        """Schedule `message` for delivery zero, one or two times."""
         faults, random, counts = self.faults, self._random, self._counts
         counts["messages_sent"] += 1
         if (message.sender, message.to) in self._cut:
@@ -82,15 +82,15 @@ class VirtualNetwork:
 
     @property
     def drained_at(self) -> Time:
-        """When the links will have carried all data that is queued now."""
+        """The time at which all currently queued data will have been sent."""
         return max([self._clock.now, *self._busy_until.values()])
 
     def hop_delay(self) -> Time:
-        """Draw the delay of something that is not a message and has a stream of its own."""
+        """Draw the delay for non-message traffic, which uses a separate stream."""
         return self._random.randrange(self.faults.delay_min, self.faults.delay_max + 1)
 
     def _queued(self, message: Message) -> Time:
-        """Return for how long the link of `message` is busy with earlier data."""
+        """Return how long `message`'s link stays busy with earlier data."""
         return max(self._busy_until.get((message.sender, message.to), 0) - self._clock.now, 0)
 
     def _delay(self, message: Message) -> Time:
