@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -185,7 +186,9 @@ async def test_a_port_in_use_by_another_program_is_skipped(etcd: str, key: str, 
                 await client.put(key.encode())
 
 
-async def test_unreachable_endpoints_are_reported_at_once_with_reasons() -> None:
+async def test_unreachable_endpoints_are_reported_at_once_with_reasons(monkeypatch) -> None:
+    numeric_only = partial(socket.getaddrinfo, flags=socket.AI_NUMERICHOST)  # asks no name server
+    monkeypatch.setattr(socket, "getaddrinfo", numeric_only)
     with refusing_endpoint() as dead:
         async with Client([dead, "no-such-host.invalid:1"]) as client:
             with pytest.raises(Unavailable) as caught:
