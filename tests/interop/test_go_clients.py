@@ -21,6 +21,8 @@ pytestmark = pytest.mark.slow
 MODULE = Path(__file__).with_name("go")
 GO = find("go")
 RUN_S_MAX = 800
+FOR_WATCH_CACHE = re.compile(r"TestKubernetes/WatchResync/\S+sendInitialEvents=true,_RV=beforeResync")
+"""The three cases that Kubernetes itself skips on a store without its watch cache."""
 
 
 @pytest.fixture(scope="module")
@@ -49,7 +51,8 @@ def kind(request, monkeypatch):
 async def must_pass(go_tests, name, *flags):
     status, out, err = await run(go_tests, f"-test.run=^{name}$", "-test.v", *flags, timeout_s=RUN_S_MAX)
     print(out, err)
-    assert not re.findall(r"--- (?:FAIL|SKIP): (\S+)", out)
+    assert not re.findall(r"--- FAIL: (\S+)", out)
+    assert not [each for each in re.findall(r"--- SKIP: (\S+)", out) if not FOR_WATCH_CACHE.fullmatch(each)]
     assert status == 0
     assert f"--- PASS: {name} " in out
 

@@ -44,6 +44,8 @@ type podStore struct {
 	codec       *breakableCodec
 	prefixer    *storagetesting.PrefixTransformer
 	transformer atomic.Pointer[value.Transformer]
+	reverseKey  storage.ReverseKeyFunc
+	compactions int64
 }
 
 // newPodStore deletes all keys of the cluster, and returns a store that uses all members.
@@ -57,6 +59,7 @@ func newPodStore(t *testing.T) *podStore {
 	s := &podStore{client: client, codec: &breakableCodec{Codec: podCodec(t)}}
 	s.prefixer = storagetesting.NewPrefixTransformer([]byte(valuePrefix), false)
 	s.transformer.Store(new(value.Transformer(s.prefixer)))
+	s.reverseKey = storagetesting.PodReverseKeyFunc("/pods", true)
 	s.lists = storagetesting.NewKubernetesRecorder(client.Kubernetes)
 	s.reads = storagetesting.NewKVRecorder(client.KV, s.lists)
 
@@ -74,6 +77,7 @@ func newPodStore(t *testing.T) *podStore {
 		client, compactor, s.codec,
 		func() runtime.Object { return &example.Pod{} },
 		func() runtime.Object { return &example.PodList{} },
+		func(key string) (string, string, error) { return s.reverseKey(key) },
 		"", podPrefix, pods, s, leases, etcd3.NewDefaultDecoder(s.codec, versioner), versioner,
 	)
 	require.NoError(t, err)
@@ -88,6 +92,8 @@ func podCodec(t *testing.T) runtime.Codec {
 	require.NoError(t, errors.Join(example.AddToScheme(scheme), examplev1.AddToScheme(scheme)))
 	return apitesting.TestCodec(serializer.NewCodecFactory(scheme), examplev1.SchemeGroupVersion)
 }
+
+func (s *podStore) UnderlyingStorage() storage.Interface { return s.Interface }
 
 // The etcd3 store cannot be given another transformer, so podStore is its transformer, and delegates.
 
@@ -151,7 +157,7 @@ func (s *podStore) increaseRevision(ctx context.Context, t *testing.T) int64 {
 func (s *podStore) compact(ctx context.Context, t *testing.T, resourceVersion string) {
 	revision, err := strconv.ParseInt(resourceVersion, 10, 64)
 	require.NoError(t, err)
-	_, _, _, err = etcd3.Compact(ctx, s.client.Client, 0, revision)
+	s.compactions, _, _, err = etcd3.Compact(ctx, s.client.Client, s.compactions, revision)
 	require.NoError(t, err)
 	await(t, "the store sees the compaction", func() bool { return s.CompactRevision() == revision })
 }

@@ -52,7 +52,6 @@ var storageTests = []struct {
 }{
 	{"CreateWithTTL", plain(k8s.RunTestCreateWithTTL)},
 	{"CreateWithKeyExist", plain(k8s.RunTestCreateWithKeyExist)},
-	{"Get", plain(k8s.RunTestGet)},
 	{"UnconditionalDelete", plain(k8s.RunTestUnconditionalDelete)},
 	{"ConditionalDelete", plain(k8s.RunTestConditionalDelete)},
 	{"DeleteWithSuggestion", plain(k8s.RunTestDeleteWithSuggestion)},
@@ -78,7 +77,6 @@ var storageTests = []struct {
 	{"DelayedWatchDelivery", plain(k8s.RunTestDelayedWatchDelivery)},
 	{"WatchContextCancel", plain(k8s.RunTestWatchContextCancel)},
 	{"WatcherTimeout", plain(k8s.RunTestWatcherTimeout)},
-	{"WatchDeleteEventObjectHaveLatestRV", plain(k8s.RunTestWatchDeleteEventObjectHaveLatestRV)},
 	{"WatchInitializationSignal", plain(k8s.RunTestWatchInitializationSignal)},
 	{"ClusterScopedWatch", plain(k8s.RunTestClusterScopedWatch)},
 	{"NamespaceScopedWatch", plain(k8s.RunTestNamespaceScopedWatch)},
@@ -96,6 +94,18 @@ var storageTests = []struct {
 	}},
 	{"GuaranteedUpdate", func(ctx context.Context, t *testing.T, s *podStore) {
 		k8s.RunTestGuaranteedUpdate(ctx, t, s, s.checkStored)
+	}},
+	{"Get", func(ctx context.Context, t *testing.T, s *podStore) {
+		k8s.RunTestGet(ctx, t, s, s.increaseRevision)
+	}},
+	{"OptimisticConcurrency", func(ctx context.Context, t *testing.T, s *podStore) {
+		k8s.RunTestOptimisticConcurrency(ctx, t, s, false, s.lists)
+	}},
+	{"UpdateOnce", func(ctx context.Context, t *testing.T, s *podStore) {
+		k8s.RunTestUpdateOnce(ctx, t, s, "", s.codec)
+	}},
+	{"DeleteOnce", func(ctx context.Context, t *testing.T, s *podStore) {
+		k8s.RunTestDeleteOnce(ctx, t, s, "", s.codec)
 	}},
 	{"DeleteWithConflictAndMissingExpectedError", func(ctx context.Context, t *testing.T, s *podStore) {
 		setBroken := s.codec.isBroken.Store
@@ -136,6 +146,19 @@ var storageTests = []struct {
 		require.NoError(t, s.EnableResourceSizeEstimation(s.keys))
 		k8s.RunTestStats(ctx, t, s, s.codec, s, true)
 	}},
+	{"WatchDeleteEventObjectHaveLatestRV", func(ctx context.Context, t *testing.T, s *podStore) {
+		k8s.RunTestWatchDeleteEventObjectHaveLatestRV(ctx, t, s, true, false, nil)
+	}},
+	{"WatchWithoutPrevKV", func(ctx context.Context, t *testing.T, s *podStore) {
+		k8s.RunTestWatchDeleteEventObjectHaveLatestRV(ctx, t, s, true, true, nil)
+	}},
+	{"WatchWithoutPrevKVReverseError", func(ctx context.Context, t *testing.T, s *podStore) {
+		s.reverseKey = func(string) (string, string, error) { return "", "", errDamaged }
+		k8s.RunTestWatchWithoutPrevKVReverseError(ctx, t, s, errDamaged)
+	}},
+	{"WatchMultiKeyTransaction", func(ctx context.Context, t *testing.T, s *podStore) {
+		k8s.RunTestWatchMultiKeyTransaction(ctx, t, s, s.client.Client)
+	}},
 	{"WatchWithUnsafeDelete", func(ctx context.Context, t *testing.T, s *podStore) {
 		k8s.RunTestWatchWithUnsafeDelete(ctx, t, s, corruptObjectError())
 	}},
@@ -162,5 +185,8 @@ var storageTests = []struct {
 	}},
 	{"WatchFromZero", func(ctx context.Context, t *testing.T, s *podStore) {
 		k8s.RunTestWatchFromZero(ctx, t, s, s.compact)
+	}},
+	{"WatchResync", func(ctx context.Context, t *testing.T, s *podStore) {
+		k8s.RunTestWatchResync(ctx, t, s, false, false, s.compact, nil, nil)
 	}},
 }
