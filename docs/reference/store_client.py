@@ -92,9 +92,7 @@ def property_item(owner: str, node: Function) -> str:
 def variables(body: Sequence[ast.stmt], owner: str = "") -> Iterator[tuple[str, str]]:
     """Yield the name and description of each field, constant and type alias, or attribute of `owner`."""
     for node, following in zip(body, [*body[1:], None], strict=True):
-        if isinstance(node, ast.TypeAlias):
-            yield node.name.id, f"`{unparse(node)}`"
-        elif isinstance(node, ast.Assign | ast.AnnAssign):
+        if isinstance(node, ast.Assign | ast.AnnAssign):
             target = node.target if isinstance(node, ast.AnnAssign) else node.targets[0]
             prefix, _, name = ast.unparse(target).rpartition(".")
             if prefix != owner or is_forwarded_method(node):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Final, Literal, TypeAlias
 
 from kvstore import key_ranges
 from kvstore.client.arguments import StrOrBytes, build, to_bytes
@@ -210,7 +210,7 @@ class Txn:
         )
 
 
-type Operation = Put | Range | Delete | Txn
+Operation: TypeAlias = "Put | Range | Delete | Txn"  # noqa: UP040 - the manual shows it
 
 
 def _is_write(operation: Operation) -> bool:

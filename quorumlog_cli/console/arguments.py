@@ -35,6 +35,11 @@ INPUT_BYTES_MAX: Final = 64 * 1024 * 1024
 /dev/zero` from exhausting memory."""
 
 
+class _NoColors:
+    def __getattr__(self, name: str) -> str:
+        return ""
+
+
 class _Formatter(argparse.RawDescriptionHelpFormatter):
     """A formatter that finds the terminal's width without `shutil`, which imports three compression
     libraries. argparse creates a formatter for each option, even if it prints no help."""
@@ -45,6 +50,12 @@ class _Formatter(argparse.RawDescriptionHelpFormatter):
         except OSError, ValueError:
             columns = 0
         super().__init__(prog, width=(columns if columns > 0 else 80) - 2)
+
+    if sys.version_info < (3, 15):
+
+        def _set_color(self, color: bool) -> None:
+            """Print plain text. Python 3.14 would import its themes, which takes a tenth of a `get`."""
+            self._theme, self._decolor = _NoColors(), str
 
 
 class Parser(argparse.ArgumentParser):

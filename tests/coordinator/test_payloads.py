@@ -10,7 +10,7 @@ from coordinator import payloads
 from coordinator.payloads import MissingResult, check, fill_in_results, is_referenced
 from coordinator.transaction import Branch, Options, Status, Transaction
 
-DEEP = "[" * 30_000 + "]" * 30_000
+DEEP = "[" * 200_000 + "]" * 200_000
 
 
 def refer(*references):

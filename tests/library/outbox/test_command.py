@@ -154,12 +154,12 @@ def test_what_became_of_messages(producer: Producer, capsys: pytest.CaptureFixtu
 
 
 def test_an_id_that_begins_with_a_hyphen(producer: Producer, capsys: pytest.CaptureFixture[str]) -> None:
-    producer.store(["http://a"], id="-1St@account")
+    producer.store(["http://a"], id="-St1@account")
     for command in ("show", "retry", "drop"):
         with pytest.raises(SystemExit, match="2"):
-            run(command, "a_service:connect", "-1St@account")
+            run(command, "a_service:connect", "-St1@account")
         assert "Put -- before an id" in capsys.readouterr().err
-        assert run(command, "a_service:connect", "--", "-1St@account") == 0
+        assert run(command, "a_service:connect", "--", "-St1@account") == 0
 
 
 def test_unreadable_records_hide_no_stuck_key_and_are_dropped_at_once(

@@ -251,7 +251,7 @@ class Prefetched:
 def _spill(body: bytes) -> IO[bytes] | None:
     """Write a body to a temporary file. Return None on failure, in which case the body stays in memory."""
     with suppress(OSError), ExitStack() as on_failure:
-        file = on_failure.enter_context(TemporaryFile())
+        file = on_failure.enter_context(TemporaryFile(buffering=4096))  # by default, 128 KiB for each
         file.write(body)
         file.seek(0)
         on_failure.pop_all()
