@@ -137,7 +137,7 @@ async def test_a_worker_moves_from_a_follower_to_the_leader(monkeypatch: pytest.
     async with first.running() as one, second.running() as two, leader.running() as three:
         transport = HttpTransport([one, two, three], "", 10.0, TlsFiles())
         await transport.post("batch", batch)
-        await transport._search
+        await transport._leader_search
         await transport.post("batch", batch)
         await transport.close()
     has_step = [["a step" in request for request in each.requests] for each in (first, second, leader)]

@@ -66,7 +66,7 @@ def unordered_replay():
 
     def ask(original, replay, operation):
         original(replay, operation)
-        for entry in replay._unread:
+        for entry in replay._backlog:
             if entry.id == operation.id and entry.kind in ("done", "refused"):
                 replay._resolve(operation, entry)
 
@@ -105,7 +105,7 @@ def cancel_abandons_threads():
     """A rollback does not wait for a step that runs in a thread."""
 
     async def call(threads, function):
-        return await asyncio.shield(asyncio.wrap_future(threads._begin(None, function)))
+        return await asyncio.shield(asyncio.wrap_future(threads._submit(None, function)))
 
     return patch.object(StepThreads, "call", call)
 
@@ -169,7 +169,7 @@ def event_lost_after_timeout():
                 replay.inbox._events.pop(operation.entry.name, None)
         original(replay)
 
-    return _wrapped(Replay, "_end_waits", end_waits)
+    return _wrapped(Replay, "_resolve_waits", end_waits)
 
 
 @plant(r"timeouts_s=\(\d", faults=("pause", "cut_off"))
@@ -243,7 +243,9 @@ def moved_steps_unnoticed():
 @_in_loop("order", has_dates=True)
 def dates_left_out():
     """All dates count as equal."""
-    return _wrapped(inputs, "_text_of", lambda original, value: original(type(value) is not date and value))
+    return _wrapped(
+        inputs, "_format_scalar", lambda original, value: original(type(value) is not date and value)
+    )
 
 
 @_in_loop("order")
@@ -266,7 +268,7 @@ def results_keep_places():
         original(divergence, step, found, **named)
         step.twin = None
 
-    return _wrapped(Divergence, "_take", take)
+    return _wrapped(Divergence, "_assign", take)
 
 
 @_in_loop("key")
@@ -306,7 +308,7 @@ def ambiguous_steps_unnoticed():
 @plant(body=loop("changes its note"))
 def changed_object_unnoticed():
     """The first run goes on although a step has changed its argument."""
-    return patch.object(Invocation, "_note_changes", lambda *_: None)
+    return patch.object(Invocation, "_on_changes", lambda *_: None)
 
 
 @plant(body=loop("changes its note"))
@@ -323,7 +325,7 @@ def withheld_result_lost():
 @plant(body=[Child("w1", "inside", has_undo=True)], cancels=(0.6,))
 def child_result_lost():
     """The undo of an unfinished step gets no result, although the step's child has succeeded."""
-    return patch.object(Rollback, "_late_result", lambda *_: asyncio.sleep(0))
+    return patch.object(Rollback, "_rerun_for_result", lambda *_: asyncio.sleep(0))
 
 
 @plant("WaitFor.*how='function'")
@@ -405,7 +407,7 @@ def suspension_frees_slot():
 @plant(SUSPENDS, "never")
 def foreign_timers_ignored():
     """A workflow is suspended inside `asyncio.wait_for`, whose timer then never fires."""
-    return patch.object(suspension, "with_external_waits", lambda executions: set())
+    return patch.object(suspension, "find_external_waiters", lambda executions: set())
 
 
 @plant("(Lock.*){2}")
@@ -501,7 +503,7 @@ def completion_does_not_wait():
 @plant("how='step', has_undo=True")
 def child_undone_twice():
     """The undo of `child.run` also runs for a child that was rolled back."""
-    return patch.object(Rollback, "_only_awaited", lambda *_: False)
+    return patch.object(Rollback, "_only_awaited_child", lambda *_: False)
 
 
 @plant("has_undo=False")
@@ -541,4 +543,4 @@ def rerun_reuses_barrier():
 @plant("(has_undo=True.*){4}", with_actions=True)
 def rerun_without_undo():
     """A workflow runs again from a step without undoing the later ones."""
-    return patch.object(execution.Execution, "_is_later", lambda execution, operation: False)
+    return patch.object(execution.Execution, "_is_after_rewind_point", lambda execution, operation: False)

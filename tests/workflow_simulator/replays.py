@@ -11,7 +11,7 @@ from quorumlog.workflows.execution.execution import Execution
 from quorumlog.workflows.execution.state import STALL_S
 from quorumlog.workflows.signals import Continued, Gone
 from quorumlog.workflows.steps.branches import Branch
-from quorumlog.workflows.worker.worker import _prefix
+from quorumlog.workflows.worker.worker import _step_id_prefix
 from tests.workflow_simulator.history import Observed
 from tests.workflow_simulator.interpreter import LABEL, Interpreter
 from tests.workflow_simulator.programs import COMMON, SPECIAL
@@ -60,7 +60,7 @@ class _Replay(Execution):
 
     async def replay_with(self, interpreter, generation, arguments):
         async def function():
-            branch = Branch(self, self.replay.root, _prefix(generation))
+            branch = Branch(self, self.replay.root, _step_id_prefix(generation))
             try:
                 self.result = await branch.run(lambda: interpreter.run(Run(branch), *arguments))
             except Continued as request:

@@ -231,9 +231,9 @@ class Threads(StepThreads):
 
     def submit(self, function):
         """Serve as the executor of an async step."""
-        return self._begin(None, function)
+        return self._submit(None, function)
 
-    def _begin(self, step, function):
+    def _submit(self, step, function):
         loop, ended = asyncio.get_running_loop(), Future()
         ended.set_running_or_notify_cancel()
         caller = CALLER.get()

@@ -150,7 +150,7 @@ def test_the_end_waits_for_no_step_that_waits_for_the_end(url: str, monkeypatch:
 def test_a_step_that_waits_for_a_slot_when_the_process_ends_is_left_to_others(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorumlog.workflows.runtime.environment.AT_ONCE_MAX", 1)
+    monkeypatch.setattr("quorumlog.workflows.runtime.environment.CONCURRENT_STEPS_MAX", 1)
     close, begins, ends = StepThreads.close, threading.Event(), threading.Event()
     monkeypatch.setattr(StepThreads, "close", lambda threads: (close(threads), ends.set()))
     flows, made = SyncWorkflows("l", url), []
@@ -176,7 +176,7 @@ def test_a_step_that_waits_for_a_slot_when_the_process_ends_is_left_to_others(
 
 def test_a_step_that_only_starts_a_workflow_keeps_its_slot(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """It may need its connection to a database after that."""
-    monkeypatch.setattr("quorumlog.workflows.runtime.environment.AT_ONCE_MAX", 1)
+    monkeypatch.setattr("quorumlog.workflows.runtime.environment.CONCURRENT_STEPS_MAX", 1)
     flows = SyncWorkflows("k", url)
 
     @flows.workflow

@@ -380,7 +380,7 @@ FOREIGN = [with_wait_for, with_timeout, with_anyio, with_a_task, with_a_detached
 async def test_it_stays_during_and_after_a_wait_that_a_replay_would_repeat(
     world, wait, is_long, monkeypatch
 ) -> None:
-    monkeypatch.setattr(suspension, "OUTSIDE_S_MAX", SUSPEND_AFTER_S / 2)
+    monkeypatch.setattr(suspension, "BETWEEN_STEPS_S_MAX", SUSPEND_AFTER_S / 2)
     seconds = SUSPEND_AFTER_S * (2 if is_long else 0.8)
 
     async def order(run: Run) -> None:

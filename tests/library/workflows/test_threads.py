@@ -44,8 +44,8 @@ async def test_a_function_that_computes_learns_at_its_next_steps_that_it_was_can
 
 async def test_steps_may_wait_for_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also in ways of which nobody can know, such as a call to a service that runs a workflow here."""
-    monkeypatch.setattr(environment, "STEP_S", 0.01)
-    number = 2 * environment.AT_ONCE_MAX
+    monkeypatch.setattr(environment, "SLOT_TIMEOUT_S", 0.01)
+    number = 2 * environment.CONCURRENT_STEPS_MAX
     all_are_there, threads = threading.Barrier(number, timeout=30), environment.StepThreads()
     await asyncio.gather(*(threads.call(all_are_there.wait) for _ in range(number)))
 
@@ -65,14 +65,14 @@ async def test_few_steps_run_at_once_and_threads_are_used_again() -> None:
 
     threads = environment.StepThreads()
     await asyncio.gather(*(threads.call(step) for _ in range(1000)))
-    assert most <= environment.AT_ONCE_MAX
-    assert len(used) <= 2 * environment.AT_ONCE_MAX
+    assert most <= environment.CONCURRENT_STEPS_MAX
+    assert len(used) <= 2 * environment.CONCURRENT_STEPS_MAX
 
 
 async def test_who_waits_for_a_slot_when_the_process_ends_does_not_begin(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(environment, "AT_ONCE_MAX", 1)
+    monkeypatch.setattr(environment, "CONCURRENT_STEPS_MAX", 1)
     threads, goes_on, called = environment.StepThreads(), threading.Event(), []
     first = asyncio.create_task(threads.call(goes_on.wait))
     line = [asyncio.create_task(threads.call(partial(called.append, number))) for number in range(3)]

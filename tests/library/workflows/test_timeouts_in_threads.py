@@ -88,7 +88,7 @@ async def test_a_step_that_hangs_uses_up_only_a_few_threads(
 async def test_the_wait_for_a_free_thread_does_not_count(
     world: World, diary: Diary, goes_on, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(environment, "AT_ONCE_MAX", 1)
+    monkeypatch.setattr(environment, "CONCURRENT_STEPS_MAX", 1)
     is_free = threading.Event()
 
     def pay() -> None:
@@ -139,8 +139,8 @@ async def test_a_transaction_that_commits_late_is_applied_and_undone_once(
 async def test_a_shutdown_during_the_wait_for_a_thread_uses_up_no_attempt(
     world: World, diary: Diary, goes_on, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(environment, "AT_ONCE_MAX", 1)
-    monkeypatch.setattr(environment, "STEP_S", 60)
+    monkeypatch.setattr(environment, "CONCURRENT_STEPS_MAX", 1)
+    monkeypatch.setattr(environment, "SLOT_TIMEOUT_S", 60)
 
     async def order(run: Run) -> list:
         return [

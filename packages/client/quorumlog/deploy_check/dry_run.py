@@ -29,7 +29,7 @@ from ..workflows.journal.connection import Answer, Connection
 from ..workflows.replay.scopes import Operation
 from ..workflows.serialization.refusals import describe_bug, text_of
 from ..workflows.signals import Gone, Halted
-from ..workflows.worker.suspension import with_external_waits
+from ..workflows.worker.suspension import find_external_waiters
 from ..workflows.worker.worker import Settings, run_workflow
 from . import tracebacks
 from .tracebacks import Stack
@@ -230,7 +230,7 @@ class DryRun(Execution):
             self._changed[operation.id] = self._place([tracebacks.of_caller()])
         return outcome
 
-    async def _end_steps(self, function: asyncio.Task[Any], reason: str) -> None:
+    async def _begin_rollback(self, function: asyncio.Task[Any], reason: str) -> None:
         self._rolls_back = True
         await forever()
 
@@ -267,7 +267,7 @@ class DryRun(Execution):
                 self._conclude(*self._judge_remainder())
         elif self._unsent:
             self._conclude("unchecked", self._unsent.cause, Place(self._unsent.file, self._unsent.line))
-        elif (step := replay.blocker) and not with_external_waits([self]):
+        elif (step := replay.blocker) and not find_external_waiters([self]):
             cause = (
                 f"nondeterminism: its replay would wait forever for the function to come to step {step.id}"
                 + (f", {step.type} {redact(step.name)}" if step.type else "")
@@ -292,11 +292,11 @@ class DryRun(Execution):
 
     def _check_compensations(self, *, only_later: bool) -> tuple[str, Place] | None:
         """Return why and where a rollback (or a rewind, with `only_later`) would halt."""
-        rollback = self._rollback()
+        rollback = self._new_rollback()
         step = next(filter(self._has_lost_undo, self.replay.operations.values()), None)
         try:
             for step, data, is_done in rollback.compensations():
-                if not only_later or self._is_later(step):
+                if not only_later or self._is_after_rewind_point(step):
                     rollback.check(step, data, is_done=is_done)
         except Halted as error:
             return text_of(error), self._place_of(step)
@@ -313,7 +313,7 @@ class DryRun(Execution):
         if not self._freezer.is_frozen:
             self._freezer.freeze()
             self.loop.when_idle(None)
-            self.verdict.set_result(Verdict(kind, self._for_operators(cause), *place))
+            self.verdict.set_result(Verdict(kind, self._hide_values(cause), *place))
 
     def _place(self, stacks: Iterable[Stack]) -> Place:
         return tracebacks.place_in(self.function, stacks)

@@ -64,7 +64,7 @@ def _reader_of(owner: Workflows | WorkflowClient, loop: asyncio.AbstractEventLoo
 class _Reader(ServiceClient):
     """Serves calls to other workflows where a read suffices, and otherwise blocks the caller forever."""
 
-    async def ask_to_start(self, call: Call, *, parent: str = "", started_by: str = "") -> Answer:
+    async def request_start(self, call: Call, *, parent: str = "", started_by: str = "") -> Answer:
         try:
             return await self.ask(call.gid, {"do": "result"})
         except WorkflowNotFound:

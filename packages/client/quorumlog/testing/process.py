@@ -19,7 +19,7 @@ from ..workflows.calls.service_client import ServiceClient
 from ..workflows.execution.attempts import Attempts
 from ..workflows.execution.execution import Execution, Irreversible
 from ..workflows.journal.connection import Answer, Cluster
-from ..workflows.replay.identity import is_call_of_workflow
+from ..workflows.replay.identity import is_workflow_call
 from ..workflows.replay.outcomes import Ended
 from ..workflows.replay.scopes import Operation
 from ..workflows.signals import Gone
@@ -236,7 +236,7 @@ class _InstrumentedExecution(Execution):
         tested, action = records.get(self._simulation.gid), attempts._work.action
         if tested and tested.run.is_aborting:
             return False
-        if isinstance(action, Invocation) and is_call_of_workflow(attempts.operation.entry):
+        if isinstance(action, Invocation) and is_workflow_call(attempts.operation.entry):
             return not any(isinstance(each, str) and each in records for each in action._arguments[:2])
         return True
 
@@ -281,6 +281,6 @@ class _InstrumentedExecution(Execution):
         injector.after_step(step, process.reach(step._replace(text=f"{name} is done", is_finished=is_call)))
         return result
 
-    def note_overdue(self, attempt: asyncio.Task[Any], name: str) -> None:
+    def track_overdue(self, attempt: asyncio.Task[Any], name: str) -> None:
         self._simulation.injector.trace.append(f"    {name} times out")
-        super().note_overdue(attempt, name)
+        super().track_overdue(attempt, name)

@@ -209,8 +209,8 @@ class SyncRun:
                     # `anext` would hide the wait from `suspension.py`.
                     yield self._wait(race.asend(None))
         finally:
-            if current_thread() is self._thread:  # otherwise a finished workflow is being garbage collected
-                with suppress(asyncio.CancelledError):  # a finalizer cannot raise, and the next step will
+            if current_thread() is self._thread:  # any other thread is just garbage collecting this generator
+                with suppress(asyncio.CancelledError):  # a finalizer cannot raise, but the next step will
                     self._wait(leave())
 
 
@@ -284,7 +284,7 @@ class SyncWorkflow[**Parameters, Result](HasFunction):
         """Internal: the asynchronous `Workflow` behind this one, for the worker's event loop."""
         return self._workflow.of(self._flows.opened())
 
-    def _starting(self, gid: str) -> Workflow[Parameters, Result]:
+    def _workflow_for_start(self, gid: str) -> Workflow[Parameters, Result]:
         """Return `workflow`, for a request that starts the workflow `gid`."""
         workflow = self.workflow
         self._flows.applications.note(gid)
@@ -304,7 +304,7 @@ class SyncWorkflow[**Parameters, Result](HasFunction):
         `.result(timeout=10)` waits for at most ten seconds, and raises what `run` would. The workflow keeps
         running after a timeout.
         """
-        return background.submit(self._starting(gid).run(gid, *args, **kwargs))
+        return background.submit(self._workflow_for_start(gid).run(gid, *args, **kwargs))
 
     @overload
     def run(self, gid: str, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result: ...
@@ -318,7 +318,7 @@ class SyncWorkflow[**Parameters, Result](HasFunction):
         Raises `RolledBack` if it is refused or cancelled. `Workflow.run` describes the arguments and the
         other exceptions.
         """
-        return background.call(self._starting(gid).run(gid, *args, **kwargs), awaits_workflow=True)
+        return background.call(self._workflow_for_start(gid).run(gid, *args, **kwargs), awaits_workflow=True)
 
     if TYPE_CHECKING:
         name: str
@@ -346,7 +346,7 @@ class SyncWorkflow[**Parameters, Result](HasFunction):
 
         def __getattr__(self, name: str) -> Any:
             def call(method: Any, /, *args: Any, **kwargs: Any) -> Any:
-                workflow = self._starting(args[0]) if name == "start" and args else self.workflow
+                workflow = self._workflow_for_start(args[0]) if name == "start" and args else self.workflow
                 request = getattr(workflow, name)(*args, **kwargs)
                 return background.call(request, awaits_workflow=name == "result")
 
@@ -375,16 +375,16 @@ class SyncWorkflows:
         self._flows = Workflows(*args, **kwargs)
         """Holds the registered functions. It is never started: each process runs a copy."""
         self._opened: Workflows | None = None
-        self._lock, self._closing = Lock(), RLock()
+        self._lock, self._close_lock = Lock(), RLock()
         self._is_closing = self._is_in_reloader = False
-        self._watching: Future[None] | None = None
+        self._reloader_watch: Future[None] | None = None
         self.applications = Applications()
         """Internal: the Flask applications that have used this worker."""
         background.after_fork(self._reset)
 
     def _reset(self) -> None:
-        self._opened, self._lock, self._closing, self._is_closing = None, Lock(), RLock(), False
-        self._watching, self.applications = None, Applications()
+        self._opened, self._lock, self._close_lock, self._is_closing = None, Lock(), RLock(), False
+        self._reloader_watch, self.applications = None, Applications()
 
     if TYPE_CHECKING:
 
@@ -450,8 +450,8 @@ class SyncWorkflows:
                 background.result(context.run(background.begin, opened.__aenter__()))
                 self._opened = opened
                 atexit.register(self.close)
-                if not self._is_in_reloader:  # otherwise the program itself uses the worker in the reloader
-                    self._watching = Context().run(background.begin, self._close_in_reloader())
+                if not self._is_in_reloader:  # a worker that is reopened in the reloader keeps running
+                    self._reloader_watch = Context().run(background.begin, self._close_in_reloader())
             return self._opened
 
     async def _close_in_reloader(self) -> None:
@@ -468,13 +468,13 @@ class SyncWorkflows:
 
         Running steps have `grace_s` to finish. Repeated calls have no effect.
         """
-        with self._closing:
+        with self._close_lock:
             if self._opened is None or self._is_closing:  # a signal handler may re-enter this method
                 return
             self._is_closing = True
             atexit.unregister(self.close)
-            if self._watching is not None:
-                self._watching.cancel()
+            if self._reloader_watch is not None:
+                self._reloader_watch.cancel()
             try:
                 background.result(background.begin(self._opened.__aexit__()))
             finally:

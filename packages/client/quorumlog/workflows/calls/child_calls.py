@@ -7,8 +7,8 @@
                                                                   sends no message twice
     either, to await a child    `child`, before it is created     a rollback cancels the child
 
-A call made by the function has no step id, so a deploy may add or remove one unless a replay could mistake it
-for another (`child_ids.py`). It is not recorded if the journal is already past it, as after such a deploy.
+A call made by the function has no step id, so a deploy may add or remove one, unless a replay could mistake
+it for another (`child_ids.py`). A call added at a point that the workflow has passed is not recorded.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ from ..execution.attempts import Attempts
 from ..execution.state import CALLER, Caller
 from ..journal.connection import AccessDenied, Answer, Cluster
 from ..migrations.digests import digest_of_post
-from ..replay.identity import identify, is_call_of_workflow
-from ..replay.outcomes import Ended, ended_of, entry_of
+from ..replay.identity import identify, is_workflow_call
+from ..replay.outcomes import Ended, decode_ended, encode_ended
 from ..replay.scopes import Work
 from ..signals import Cancelled, Gone, Halted
 from ..steps.branches import Branch
@@ -60,14 +60,17 @@ class Client(Protocol):
     is_closed: bool
 
     def is_in(self, cluster: Cluster) -> bool: ...
-    async def ask_to_start(self, call: Call, *, parent: str = "", started_by: str = "") -> Answer: ...
+    async def request_start(self, call: Call, *, parent: str = "", started_by: str = "") -> Answer: ...
     async def ask(self, gid: str, command: Mapping[str, str]) -> Answer: ...
     async def send_request(self, gid: str, route: str, body: Mapping[str, object]) -> Answer: ...
     async def wait(self, gid: str) -> Ended | None: ...
 
 
 class Starter(NamedTuple):
-    """The call that created a workflow. The coordinator stores it as text."""
+    """The call that created a workflow. The coordinator stores it as text.
+
+    `round` identifies one run of the caller: each `continue_as_new` or operator's rerun starts a new round.
+    """
 
     verb: str
     round: str
@@ -92,9 +95,10 @@ class ChildCall:
         self._gid = gid
         self._execution = caller.execution
         self._children = caller.execution.children
-        self._is_local = client.is_in(caller.execution.cluster)
+        self._is_same_cluster = client.is_in(caller.execution.cluster)
         """Whether both workflows are in the same cluster, which a parent and its child must be."""
-        self._place = Entry("child")
+        self._marker = Entry("child")
+        """The `child` entry that marks where the function made this call."""
         self._key = ""
         """The key that identifies the call in a replay."""
         self._inputs: Inputs | None = None
@@ -105,21 +109,21 @@ class ChildCall:
             await self._record(caller, "start")
             await self._start(caller, "start", call, "")
 
-        await self._perform(self._entry_of_start("start", call), request)
+        await self._perform(self._start_entry("start", call), request)
 
     async def run(self, call: Call) -> Ended:
         async def request(caller: Caller) -> Ended:
             parent = await self._adopt(caller, "run")
-            return await self._until_ended(caller, partial(self._start, caller, "run", call, parent))
+            return await self._wait_for_outcome(caller, partial(self._start, caller, "run", call, parent))
 
-        return await self._await(self._entry_of_start("run", call), request)
+        return await self._perform_wait(self._start_entry("run", call), request)
 
     async def result(self) -> Ended:
         async def request(caller: Caller) -> Ended:
             parent = await self._adopt(caller, "result") if self._gid in self._children.started else ""
-            return await self._until_ended(caller, partial(self._ask_for_result, parent))
+            return await self._wait_for_outcome(caller, partial(self._request_result, parent))
 
-        return await self._await(self._entry("result"), request)
+        return await self._perform_wait(self._entry("result"), request)
 
     async def send(self, route: str, body: Mapping[str, str], *, has_id: bool = True) -> None:
         """Send an event or a message. If `has_id` is false, the message's id is random."""
@@ -128,22 +132,22 @@ class ChildCall:
             fields, nonce = dict(body), await self._record(caller, "send")
             if nonce and not has_id and isinstance(caller, Attempts):
                 content = sha256(repr((nonce, self._gid, body["name"], body["data"])).encode()).hexdigest()
-                fields["message_id"] = f"{content[:24]}-{caller.count_in_attempt(content)}"
+                fields["message_id"] = f"{content[:24]}-{caller.count_send(content)}"
                 if caller.has_sent_before:
-                    _warn_of_resending(caller)
-            await self._ask(self._client.send_request(self._gid, route, fields))
+                    _warn_about_resend(caller)
+            await self._dispatch(self._client.send_request(self._gid, route, fields))
 
         entry, name = self._entry("send"), body.get("name") or body["event"]
         if isinstance(self._caller, Branch):
-            entry = self._with_data(entry, json.loads(body["data"]))
+            entry = self._with_inputs(entry, json.loads(body["data"]))
         detail = body.get("message_id", name) if has_id else digest_of(name, body["data"])
         await self._perform(entry, request, detail)
 
     async def cancel(self, reason: str) -> None:
         """Cancel the workflow. A compensation that cancels a workflow started here also waits for it to end.
 
-        If the compensated step did not succeed, the other workflow may not exist. Its start may still be in
-        flight, however, even from an earlier worker, so the coordinator reserves the id.
+        If the compensated step did not succeed, the other workflow may not exist. A request to start it may
+        still be in flight, even from an earlier worker, so the coordinator reserves the id to block it.
         """
 
         async def request(caller: Caller) -> None:
@@ -151,17 +155,17 @@ class ChildCall:
             may_be_missing = _compensates_unfinished_step(caller)
             is_started = self._gid in self._children.started
             body: dict[str, object] = {"data": reason}
-            if may_be_missing and is_started and self._execution.replay.rollback:  # a rerun needs the id
+            if may_be_missing and is_started and self._execution.replay.rollback:  # a rewind reuses the id
                 body |= {"prevent_start": True, "parent": self._execution.gid}
             try:
-                await self._ask(self._client.send_request(self._gid, "cancel", body))
+                await self._dispatch(self._client.send_request(self._gid, "cancel", body))
             except WorkflowNotFound:
                 if may_be_missing:
                     return
                 raise
             if caller.is_undo and is_started:
                 self._children.cancelled.append(
-                    await self._until_ended(caller, partial(self._ask_for_result, ""))
+                    await self._wait_for_outcome(caller, partial(self._request_result, ""))
                 )
 
         await self._perform(self._entry("cancel"), request)
@@ -171,27 +175,27 @@ class ChildCall:
     def _entry(self, verb: Verb) -> Entry:
         return Entry("call", type=verb, name=self._gid)
 
-    def _entry_of_start(self, verb: Verb, call: Call) -> Entry:
-        """Return the entry for a start. As in any retry, a fingerprint replaces the arguments."""
+    def _start_entry(self, verb: Verb, call: Call) -> Entry:
+        """Return the entry for a start. A replay compares its fingerprint, if any, or else its arguments."""
         if not isinstance(self._caller, Branch):
             return self._entry(verb)
         entry = self._entry(verb)._replace(data=describe_start(call.gid, call.name, call.arguments))
-        return self._with_data(entry, call.fingerprint_hash or data_of_start(call.function, call.arguments))
+        return self._with_inputs(entry, call.fingerprint_hash or data_of_start(call.function, call.arguments))
 
-    def _with_data(self, entry: Entry, data: object) -> Entry:
+    def _with_inputs(self, entry: Entry, data: object) -> Entry:
         execution, named = self._execution, [Input("data", "data", data)]
         digest = digest_of_post(execution.gid, "", None)
         self._inputs = Inputs(execution.comparison.journal_values, execution.function, digest, named)
         return entry._replace(sibling=self._inputs.fingerprint.encode())
 
-    def _compare(self, entry: Entry) -> None:
-        """Halt if a call made by the function, or a step that is only a call, differs from the journal."""
+    def _check_against_journal(self, entry: Entry) -> None:
+        """Halt if a call differs from the journal. Calls within a step's own code are not checked."""
         caller, execution = self._caller, self._execution
         if caller.is_undo:
             return
         if isinstance(caller, Branch):
             entry = entry._replace(place=caller.place_of_call)
-        elif isinstance(caller, Attempts) and is_call_of_workflow(caller.operation.entry):
+        elif isinstance(caller, Attempts) and is_workflow_call(caller.operation.entry):
             entry = entry._replace(kind="request", id=caller.operation.id)
         else:
             return
@@ -200,7 +204,7 @@ class ChildCall:
         except Halted as error:
             execution.fail(error)
 
-    async def _await(self, entry: Entry, request: Request) -> Ended:
+    async def _perform_wait(self, entry: Entry, request: Request) -> Ended:
         ended = await self._perform(entry, request)
         assert ended is not None
         return ended
@@ -211,13 +215,13 @@ class ChildCall:
         self._key = key_of(entry, detail)
         if isinstance(caller, Branch) and execution.is_terminated and execution.journal.ended is None:
             raise Gone  # the function is being unwound, as for a suspension
-        self._compare(entry)
+        self._check_against_journal(entry)
         if not isinstance(caller, Branch):
-            return await _in_loop(execution.loop, _awaited(request, caller))
+            return await _run_on_loop(execution.loop, _send_request(request, caller))
         is_wait = verb in ("run", "result")
-        operation = caller.call(entry, self._key, Work(partial(self._outcome, request), only_waits=is_wait))
+        operation = caller.call(entry, self._key, Work(partial(self._invoke, request), only_waits=is_wait))
         if verb == "run":
-            self._place = caller.note_child(self._gid)
+            self._marker = caller.note_child(self._gid)
         if operation is not None:
             is_cleanup = caller.scope.is_closed
             try:
@@ -227,7 +231,7 @@ class ChildCall:
                     raise
             else:
                 if outcome.kind != "done" or outcome.data:
-                    return self._restore(outcome)
+                    return self._decode_outcome(outcome)
         if verb != "result":
             self._children.unrecorded.add(self._gid)
         try:
@@ -235,7 +239,7 @@ class ChildCall:
         finally:
             execution.may_suspend = False  # the other workflow may be deleted before a late replay
 
-    async def _outcome(self, request: Request) -> Entry:
+    async def _invoke(self, request: Request) -> Entry:
         """Make a call on behalf of the function, and return the entry for its outcome."""
         caller = CALLER.get()
         assert caller is not None
@@ -248,16 +252,16 @@ class ChildCall:
             return Entry("done", data="null")
         if ended.succeeded and not self._execution.reserve_space(ended.text):
             return Entry("done")  # the function fetches this result again on every replay
-        return entry_of(self._gid, ended)
+        return encode_ended(self._gid, ended)
 
-    def _restore(self, outcome: Entry) -> Ended:
+    def _decode_outcome(self, outcome: Entry) -> Ended:
         if outcome.kind == "failed" and not outcome.error.endswith(Stopped.__name__):
             is_missing = outcome.error.endswith(WorkflowNotFound.__name__)
             raise (WorkflowNotFound if is_missing else Rejected)(self._gid, outcome.data)
-        return ended_of(self._gid, outcome)
+        return decode_ended(self._gid, outcome)
 
     async def _with_retries(self, request: Request, caller: Caller) -> Ended | None:
-        """Send a request, retrying through outages and halts of the other workflow. Replays skip both."""
+        """Send a request, and retry during an outage or while the other workflow is halted."""
         retries = 0
         try:
             while True:
@@ -268,14 +272,14 @@ class ChildCall:
                     if is_final or self._client.is_closed:
                         raise
                     if isinstance(error, NeedsAttention):
-                        self._flag(f"it waits for a child that has halted: {error}")
+                        self._flag_attention(f"it waits for a child that has halted: {error}")
                     with self._children.awaiting(""):  # nothing would wake this workflow from a suspension
                         await caller.wait_for_child(asyncio.sleep(backoff_s(retries, first_s=0.25, max_s=5)))
                     retries += 1
         finally:
-            self._flag("")
+            self._flag_attention("")
 
-    def _flag(self, attention: str) -> None:
+    def _flag_attention(self, attention: str) -> None:
         if not self._execution.is_terminated:
             self._execution.health.flag(f"child {self._gid}", attention)
 
@@ -291,7 +295,7 @@ class ChildCall:
                 await self._execution.until(lambda: caller.operation.is_begun, unless_halted=False)
             else:
                 undo = step.undo if caller.is_undo else ""
-                key = self._key if verb == "send" and is_call_of_workflow(step) else ""
+                key = self._key if verb == "send" and is_workflow_call(step) else ""
                 entry = Entry("request", step.id, verb, self._gid, undo=undo, seen=step.seen, data=key)
                 nonce = await self._children.record_request(entry)
         except Gone:
@@ -302,18 +306,18 @@ class ChildCall:
         return nonce
 
     async def _adopt(self, caller: Caller, verb: Verb) -> str:
-        """Record that the workflow is awaited. Return its parent's id, or "" if it is not a child."""
-        if caller.is_undo or not self._is_local:
+        """Record the awaited workflow as a child, and return the parent's id, or "" if it cannot be one."""
+        if caller.is_undo or not self._is_same_cluster:
             await self._record(caller, verb)
             return ""
         _begin_awaiting_step(caller)  # the step's start is stored together with the child
-        entry = self._place if self._place.name and caller is self._caller else caller.note_child(self._gid)
+        entry = self._marker if self._marker.name and caller is self._caller else caller.note_child(self._gid)
         await self._children.record(entry._replace(type=verb))
         await self._block_if_rewound(caller)
         return self._execution.gid
 
     async def _block_if_rewound(self, caller: Caller) -> None:
-        """Block a request that was recorded after an operator's rerun was accepted, and so is unchecked."""
+        """Block a request recorded after an operator's rerun was accepted: the rerun's checks missed it."""
         if self._gid in self._execution.actions.late_children and not caller.is_undo:
             await caller.wait_for_child(self._execution.until(lambda: False, unless_halted=False))
 
@@ -323,35 +327,37 @@ class ChildCall:
         execution = self._execution
         reruns = execution.actions.reruns(caller.operation.id) if isinstance(caller, Attempts) else 0
         starter = Starter(verb, f"{execution.claimed.get('generation', 0)}.{reruns}", execution.gid)
-        answer = await self._ask(self._client.ask_to_start(call, parent=parent, started_by=str(starter)))
+        answer = await self._dispatch(
+            self._client.request_start(call, parent=parent, started_by=str(starter))
+        )
         is_repeated = answer["is"] == "ended" and starter.repeats(answer.get("started_by", ""))
         if is_repeated and self._gid not in self._children.inherited:
             execution.fail(Halted(_SKIPPED.format(gid=self._gid)))
         return answer
 
-    def _ask_for_result(self, parent: str) -> Awaitable[Answer]:
-        return self._ask(self._client.ask(self._gid, {"do": "result", "parent": parent}))
+    def _request_result(self, parent: str) -> Awaitable[Answer]:
+        return self._dispatch(self._client.ask(self._gid, {"do": "result", "parent": parent}))
 
-    async def _until_ended(self, caller: Caller, ask: Callable[[], Awaitable[Answer]]) -> Ended:
-        with self._children.awaiting(self._gid if self._is_local else ""):
-            while (answer := await ask())["is"] != "ended":
+    async def _wait_for_outcome(self, caller: Caller, send_request: Callable[[], Awaitable[Answer]]) -> Ended:
+        with self._children.awaiting(self._gid if self._is_same_cluster else ""):
+            while (answer := await send_request())["is"] != "ended":
                 if answer.get("trouble"):
                     raise NeedsAttention(self._gid, answer["trouble"])
-                self._flag("")
-                if self._is_local:
+                self._flag_attention("")
+                if self._is_same_cluster:
                     self._children.announce(self._gid, _begin_awaiting_step(caller))
-                if ended := await caller.wait_for_child(self._ask(self._client.wait(self._gid))):
+                if ended := await caller.wait_for_child(self._dispatch(self._client.wait(self._gid))):
                     return ended
         return Ended.of(answer)
 
-    def _ask[Value](self, request: Coroutine[Any, Any, Value]) -> Awaitable[Value]:
-        return _in_loop(self._client_loop, request)
+    def _dispatch[Value](self, request: Coroutine[Any, Any, Value]) -> Awaitable[Value]:
+        return _run_on_loop(self._client_loop, request)
 
 
-def _warn_of_resending(caller: Attempts) -> None:
+def _warn_about_resend(caller: Attempts) -> None:
     """Warn that a retry sends a message without an id, unless the step is only `send_message`."""
     step, function = caller.operation.entry, caller.operation.function
-    if function and (caller.is_undo or not is_call_of_workflow(step)):
+    if function and (caller.is_undo or not is_workflow_call(step)):
         place = identify(function), caller.is_undo
         warn_once(logger, place, _RESENT, caller.execution.gid, step.undo if caller.is_undo else step.name)
 
@@ -365,17 +371,17 @@ def _compensates_unfinished_step(caller: Caller) -> bool:
 
 def _begin_awaiting_step(caller: Caller) -> str:
     """If the caller is a step that only awaits a workflow, record its start and return its id, or else ""."""
-    if not (isinstance(caller, Attempts) and caller.is_only_a_call):
+    if not (isinstance(caller, Attempts) and caller.is_plain_call):
         return ""
-    caller.execution.replay.record_beginning(caller.operation)
+    caller.execution.replay.record_start(caller.operation)
     return caller.operation.id
 
 
-async def _awaited(request: Request, caller: Caller) -> Ended | None:
+async def _send_request(request: Request, caller: Caller) -> Ended | None:
     return await request(caller)
 
 
-def _in_loop[Value](
+def _run_on_loop[Value](
     loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, Value]
 ) -> Awaitable[Value]:
     """Run a coroutine on `loop`. A step in a thread may use a client on a loop other than its workflow's."""

@@ -50,15 +50,15 @@ class Call(NamedTuple):
         """
         check_gid(gid)
         name, function = (function, untyped) if isinstance(function, str) else (function.__name__, function)
-        parameters, named, hashed = parameters_of(function), dict(kwargs), ""
+        parameters, keywords, digest = parameters_of(function), dict(kwargs), ""
         if "fingerprint" not in parameters.names and not parameters.var_keyword:
             # Hashing the name too ensures that no caller receives another function's result.
-            hashed = fingerprints.hash_fingerprint(f"{gid} {name}", named.pop("fingerprint", None))
-        tags = [] if "workflow_tags" in parameters.names else _listed(named.pop("workflow_tags", None))
+            digest = fingerprints.hash_fingerprint(f"{gid} {name}", keywords.pop("fingerprint", None))
+        tags = [] if "workflow_tags" in parameters.names else _as_list(keywords.pop("workflow_tags", None))
         if "tags" not in parameters.names and not parameters.var_keyword:
-            tags += _listed(named.pop("tags", None))
-        arguments = encode_arguments(function, args, named)
-        return cls(gid, name, function, arguments, fingerprint_hash=hashed, tags=_checked_tags(tags))
+            tags += _as_list(keywords.pop("tags", None))
+        arguments = encode_arguments(function, args, keywords)
+        return cls(gid, name, function, arguments, fingerprint_hash=digest, tags=_validate_tags(tags))
 
     def fields(self) -> dict[str, Any]:
         """Return the request fields that describe the workflow to start."""
@@ -71,11 +71,11 @@ class Call(NamedTuple):
         }
 
 
-def _listed(tags: Iterable[str] | None) -> list[str]:
+def _as_list(tags: Iterable[str] | None) -> list[str]:
     return [tags] if isinstance(tags, str) else [*(tags or ())]
 
 
-def _checked_tags(tags: list[str]) -> tuple[str, ...]:
+def _validate_tags(tags: list[str]) -> tuple[str, ...]:
     """Validate tags here, since an invalid start would stay in an outbox. Raises ValueError."""
     try:
         return read_tags(Fields({"tags": tags}, "")) if tags else ()

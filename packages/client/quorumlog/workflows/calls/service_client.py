@@ -3,8 +3,8 @@
 `WorkflowClient` uses `ServiceClient` as is. `Worker` extends it to run the workflows that it starts.
 
 `Results` uses long polls to wait for workflows that run elsewhere. A poll covers only the workflows that were
-awaited when it was sent. To keep new workflows from waiting long for the next poll, they are polled with a
-short timeout at first and with a long timeout later.
+awaited when it was sent, so a newly awaited workflow must wait for the next poll. To keep that delay short,
+workflows are polled with a short timeout at first and with a long timeout later.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ WATCHED_MAX: Final = 1_000
 RECENT_S: Final = 2.0
 RECENT_POLL_S: Final = 0.05
 POLL_S: Final = 1.0
-PAUSE_S: Final = 0.002
+POLL_INTERVAL_S: Final = 0.002
 """The delay between polls. A poll returns as soon as a workflow ends."""
 
 Outcome = Ended | Exception | None
@@ -99,33 +99,33 @@ class ServiceClient:
 
     async def start(self, call: Call) -> Ack:
         """Start a workflow unless it exists, even if the caller is cancelled."""
-        if child := self._child(call.gid):
+        if child := self._child_call(call.gid):
             await child.start(call)
             return Ack()
-        return read_ack((await self.ask_to_start(call)).get("ack"), call.gid)
+        return read_ack((await self.request_start(call)).get("ack"), call.gid)
 
     async def run(self, call: Call, returns: Any) -> Any:
         """Start a workflow unless it exists, and return its result."""
-        return _result(call.gid, await self.outcome(call), returns)
+        return _decode_result(call.gid, await self.outcome(call), returns)
 
     async def result(self, gid: str, returns: Any) -> Any:
         """Wait for a workflow to finish, and return its result."""
-        with self._slots.lent(gid):
-            if child := self._child(gid):
+        with self._slots.lend(gid):
+            if child := self._child_call(gid):
                 ended = await child.result()
             else:
-                ended = await self._until_ended(gid, partial(self.ask, gid, {"do": "result"}))
-        return _result(gid, ended, returns)
+                ended = await self._wait_for_outcome(gid, partial(self.ask, gid, {"do": "result"}))
+        return _decode_result(gid, ended, returns)
 
     async def outcome(self, call: Call) -> Ended:
         """Start a workflow unless it exists, and wait for it to finish."""
-        with self._slots.lent(call.gid):
-            if child := self._child(call.gid):
+        with self._slots.lend(call.gid):
+            if child := self._child_call(call.gid):
                 return await child.run(call)
-            return await self._until_ended(call.gid, partial(self.ask_to_start, call))
+            return await self._wait_for_outcome(call.gid, partial(self.request_start, call))
 
-    async def _until_ended(self, gid: str, ask: Callable[[], Awaitable[Answer]]) -> Ended:
-        answer = await ask()
+    async def _wait_for_outcome(self, gid: str, send_request: Callable[[], Awaitable[Answer]]) -> Ended:
+        answer = await send_request()
         while answer["is"] != "ended":
             read_ack(answer.get("ack"), gid)
             if answer.get("trouble"):
@@ -133,12 +133,12 @@ class ServiceClient:
             if ended := await self.wait(gid):
                 return ended
             try:
-                answer = await ask()
-            except AccessDenied as error:  # AccessDenied would imply that the workflow was not started
+                answer = await send_request()
+            except AccessDenied as error:  # re-raising would wrongly tell the caller that nothing was started
                 raise OutcomeUnknown(gid, f"it goes on, but waiting for it was refused: {error}") from None
         return Ended.of(answer)
 
-    def _child(self, gid: str) -> ChildCall | None:
+    def _child_call(self, gid: str) -> ChildCall | None:
         """Return a `ChildCall` if the caller is a workflow, or else None."""
         caller = current_caller()
         if caller is None:
@@ -155,7 +155,7 @@ class ServiceClient:
         self._check_open()
         return await self._results.wait(gid)
 
-    async def ask_to_start(self, call: Call, *, parent: str = "", started_by: str = "") -> Answer:
+    async def request_start(self, call: Call, *, parent: str = "", started_by: str = "") -> Answer:
         self._check_open()
         command = {
             "do": WITH_FINGERPRINT if call.fingerprint_hash else "start",
@@ -166,9 +166,9 @@ class ServiceClient:
         }
         if started_by:
             command["started_by"] = started_by
-        first: asyncio.Future[Answer | TransactionError | None] = asyncio.get_running_loop().create_future()
-        self._spawn(self._start(call.gid, command, first)).add_done_callback(lambda _: _settle(first, None))
-        answer = await first
+        reply: asyncio.Future[Answer | TransactionError | None] = asyncio.get_running_loop().create_future()
+        self._spawn(self._start(call.gid, command, reply)).add_done_callback(lambda _: _resolve(reply, None))
+        answer = await reply
         self._check_open()
         assert answer is not None
         if isinstance(answer, TransactionError):
@@ -180,10 +180,10 @@ class ServiceClient:
                 call.gid, f"409: there is another transaction with the id {call.gid}: other arguments"
             )
         stored_call = call._replace(arguments=answer["arguments"])
-        return await self.ask_to_start(stored_call, parent=parent, started_by=started_by)
+        return await self.request_start(stored_call, parent=parent, started_by=started_by)
 
     async def _start(
-        self, gid: str, command: Answer, first: asyncio.Future[Answer | TransactionError | None]
+        self, gid: str, command: Answer, reply: asyncio.Future[Answer | TransactionError | None]
     ) -> None:
         """Send a start, and retry while its outcome is unknown, since this worker may own the workflow."""
         loop = asyncio.get_running_loop()
@@ -193,13 +193,13 @@ class ServiceClient:
                 answer = await self.connection.command(gid, command)
                 if answer["is"] != "error":
                     self._accept(gid, answer)
-                    return _settle(first, answer)
+                    return _resolve(reply, answer)
                 if not answer["retry"]:
-                    return _settle(first, Rejected(gid, f"{answer['status']}: {answer['error']}"))
+                    return _resolve(reply, Rejected(gid, f"{answer['status']}: {answer['error']}"))
                 if loop.time() >= deadline:  # the coordinator is full, or is being upgraded
-                    return _settle(first, Unavailable(gid, answer["error"]))
+                    return _resolve(reply, Unavailable(gid, answer["error"]))
             except TransactionError as error:
-                _settle(first, error)
+                _resolve(reply, error)
                 may_be_stored |= isinstance(error, OutcomeUnknown)
                 if not may_be_stored:
                     return None
@@ -218,13 +218,13 @@ class ServiceClient:
         return await self._send(gid, "message", fields, has_id=message_id is not None)
 
     async def _send(self, gid: str, route: str, body: Mapping[str, str], *, has_id: bool = True) -> Ack:
-        if child := self._child(gid):
+        if child := self._child_call(gid):
             await child.send(route, body, has_id=has_id)
             return Ack()
         return read_ack((await self.send_request(gid, route, body)).get("ack"), gid)
 
     async def cancel(self, gid: str, reason: str) -> Ack:
-        if child := self._child(gid):
+        if child := self._child_call(gid):
             await child.cancel(reason)
             return Ack()
         return read_ack((await self.send_request(gid, "cancel", {"data": reason})).get("ack"), gid)
@@ -282,16 +282,16 @@ def not_running(service: str) -> RuntimeError:
     return RuntimeError(f"the workflows of {service} do not run: use them inside their `with` block")
 
 
-def _settle(future: asyncio.Future[Any], result: object) -> None:
+def _resolve(future: asyncio.Future[Any], result: object) -> None:
     if not future.done():
         future.set_result(result)
 
 
-def _result(gid: str, ended: Ended, returns: Any) -> Any:
+def _decode_result(gid: str, ended: Ended, returns: Any) -> Any:
     """Return the result of a workflow, or raise RolledBack.
 
-    PolicyUnmet is raised only outside workflows. A workflow continues as far as the policy allows, and its
-    replay must behave the same way.
+    PolicyUnmet is raised only if the caller is not a workflow. A workflow continues as far as the policy
+    allows, and must not see an error that its replay would not see.
     """
     if not ended.succeeded:
         error = (Stopped if ended.is_stopped else RolledBack)(gid, ended.text)
@@ -362,16 +362,16 @@ class Results:
     async def _poll_all(self, poll_s: float) -> None:
         watched, loop = self._watched[poll_s], asyncio.get_running_loop()
         while watched:
-            gids = take_turns(watched)
+            gids = rotate_batch(watched)
             has_more = len(watched) > len(gids)
             ended = await self._poll(gids, 0 if has_more else poll_s)
-            # Queued workflows may all have ended up running here. In that case, delay the next poll too.
-            is_useless = bool(ended) and all(gid not in watched or self._runs_here(gid) for gid in ended)
+            # Back off if the poll reported only workflows that now run here or are no longer watched.
+            all_local = bool(ended) and all(gid not in watched or self._runs_here(gid) for gid in ended)
             self._wake_all(ended)
             for gid in gids if poll_s == RECENT_POLL_S else ():
                 if gid in watched and loop.time() > watched[gid] + RECENT_S:
                     self._watch(POLL_S, gid, watched.pop(gid))
-            await asyncio.sleep(RECENT_POLL_S if has_more or is_useless else PAUSE_S)
+            await asyncio.sleep(RECENT_POLL_S if has_more or all_local else POLL_INTERVAL_S)
 
     async def _poll(self, gids: list[str], wait_s: float) -> Sequence[str]:
         """Return the workflows whose status should be queried."""
@@ -393,10 +393,10 @@ class Results:
                 watched.pop(gid, None)
 
 
-def take_turns(items: dict[str, Any]) -> list[str]:
+def rotate_batch(items: dict[str, Any]) -> list[str]:
     """Return as many keys as fit in a request. If more remain, rotate the returned keys to the end."""
-    first = [*islice(items, WATCHED_MAX)]
+    batch = [*islice(items, WATCHED_MAX)]
     if len(items) > WATCHED_MAX:
-        for key in first:
+        for key in batch:
             items[key] = items.pop(key)
-    return first
+    return batch

@@ -29,12 +29,12 @@ from ..._protocol.payload_digests import parse_without_credentials
 from ..serialization.arguments import blank_credentials, canonical_arguments
 from ..signals import Halted
 
-_NEW_ID: Final = (
+_NEW_ID_MESSAGE: Final = (
     "it has {recorded} here, and would now make that call {asked}, perhaps for the same work. Derive ids"
     " from run.id or take them from run.uuid(), loop over sorted(items), and put a change behind run.patched."
     " Code that makes the recorded call first can resume it. If both calls are meant, run `{accept}`"
 )
-_DONE: Final = {
+_PAST_TENSE: Final = {
     "start": "started",
     "run": "run",
     "send": "sent a message or an event to",
@@ -70,39 +70,41 @@ class ChildIds:
         """Index the recorded calls of the workflow `gid`."""
         self._gid = gid
         self._keys: set[str] = set()
-        self._made: set[str] = set()
-        self._compared: dict[str, Entry] = {}
-        """The first entry of each call by key, unless an operator has since accepted differences."""
-        self._at: defaultdict[tuple[str, str, bool], dict[str, Entry]] = defaultdict(dict)
+        self._replayed: set[str] = set()
+        self._to_compare: dict[str, Entry] = {}
+        """The first entry of each call, by key. Calls that precede a `tx accept` are left out."""
+        self._by_place: defaultdict[tuple[str, str, bool], dict[str, Entry]] = defaultdict(dict)
         """The calls that a new call could repeat, by position and key."""
         for entry in recorded:
             if (entry.kind, entry.type) == ("retry", ACCEPT):
-                self._compared.clear()
-                self._at.clear()
+                self._to_compare.clear()
+                self._by_place.clear()
             elif key := _recorded_key(entry):
-                self._at[_place(entry)][key] = entry
+                self._by_place[_position_key(entry)][key] = entry
                 if key not in self._keys:
                     self._keys.add(key)
-                    self._compared[key] = entry
+                    self._to_compare[key] = entry
 
     def check(self, call: Entry, key: str) -> Entry | None:
         """Return the recorded call to compare with, if any. Raises Halted if `call` may repeat another."""
-        self._made.add(key)
+        self._replayed.add(key)
         if key in self._keys:
-            return self._compared.pop(key, None)
-        place = _place(call)
-        self._at[place] = {each: entry for each, entry in self._at[place].items() if each not in self._made}
-        for recorded in self._at[place].values():
-            if call.kind != "call" or _function(recorded) == _function(call):
-                raise self._difference(recorded, call)
+            return self._to_compare.pop(key, None)
+        place = _position_key(call)
+        self._by_place[place] = {
+            each: entry for each, entry in self._by_place[place].items() if each not in self._replayed
+        }
+        for recorded in self._by_place[place].values():
+            if call.kind != "call" or _function_name(recorded) == _function_name(call):
+                raise self._mismatch_error(recorded, call)
         return None
 
     def is_new(self, key: str) -> bool:
         return key not in self._keys
 
-    def _difference(self, recorded: Entry, call: Entry) -> Halted:
-        text = _NEW_ID.format(
-            recorded=f"{_DONE[recorded.type]} the workflow {recorded.name}",
+    def _mismatch_error(self, recorded: Entry, call: Entry) -> Halted:
+        text = _NEW_ID_MESSAGE.format(
+            recorded=f"{_PAST_TENSE[recorded.type]} the workflow {recorded.name}",
             asked="with another id or name" if call.name == recorded.name else f"for {call.name}",
             accept=tx_command("accept", self._gid, options="--reason TEXT"),
         )
@@ -111,18 +113,18 @@ class ChildIds:
 
 def _recorded_key(entry: Entry) -> str | None:
     """Return the key of the call that an entry records, or None unless it records a call with an effect."""
-    if entry.kind not in ("call", "child", "request") or entry.type not in _DONE or entry.undo:
+    if entry.kind not in ("call", "child", "request") or entry.type not in _PAST_TENSE or entry.undo:
         return None
     if entry.type != "send":
         return key_of(entry, "")
     return entry.id.rpartition("@")[2][:8] if entry.kind == "call" else entry.data.partition(" ")[2]
 
 
-def _function(call: Entry) -> str:
+def _function_name(call: Entry) -> str:
     return call.data.partition(" ")[2]
 
 
-def _place(call: Entry) -> tuple[str, str, bool]:
+def _position_key(call: Entry) -> tuple[str, str, bool]:
     """Return the position of a call. For a call in a step, that is the step's id."""
     return call.type, call.place or call.id, call.kind == "call"
 

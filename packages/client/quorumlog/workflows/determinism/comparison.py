@@ -18,7 +18,7 @@ from .child_ids import ChildIds
 from .divergence import Divergence
 from .fingerprints import Inputs, JournalValues
 
-_ALIKE: Final = (
+_AMBIGUOUS_MESSAGE: Final = (
     f"{DIFFERS}: two steps of {{name}} differ only in `{{input}}`, which is a credential or no plain data, "
     "so a replay could not tell them apart. Give each an argument that says what it is for, such as the"
     " account's name. If they only use a new client or token, get that inside the step. If their order is the"
@@ -51,7 +51,7 @@ class Comparison:
                 entry, digest, fingerprint, values, is_concurrent=is_concurrent
             ):
                 fingerprint = inputs.fingerprint.encode(FINGERPRINT_NEEDED)
-                step.is_recorded_at_once = is_concurrent
+                step.records_start_eagerly = is_concurrent
             entry = entry._replace(sibling=fingerprint)
         step.entry = entry
         is_ending = self.divergence is not None and (replay.has_rollback or is_rewinding)
@@ -102,4 +102,4 @@ class AmbiguousSteps:
             first = self._hidden.setdefault(key, hidden)
             for name in hidden if is_new and first is not hidden else ():
                 if not are_equal(first.get(name), hidden[name]):
-                    raise Halted(_ALIKE.format(name=redact(step.name), input=name))
+                    raise Halted(_AMBIGUOUS_MESSAGE.format(name=redact(step.name), input=name))

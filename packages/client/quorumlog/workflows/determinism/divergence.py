@@ -1,14 +1,16 @@
 """Matches each replayed step to the recorded step with the same data (`fingerprints.py`), or halts.
 
+A step's *data* is its plain argument values. Its *locations* are URL hosts and the names of global objects.
+
     the recorded step with this data is     the replayed step receives
     --------------------------------------  ----------------------------------------------------------------
     at this position                        that step's outcome
     at another position, and both are done  that step's outcome: they were reordered, as in a set
     missing                                 the outcome at this position, which it *borrows* from a *lender*
 
-The workflow halts if a changed value reaches a step that will run, a child or the result (`taints.py`). It
-also halts if a borrower must be compensated, or if another step has the lender's data. In the second case the
-steps were reordered, so one would be skipped and the other repeated.
+A changed value is *tainted* (`taints.py`): the workflow halts if it reaches a step that will run, a child or
+the result. The workflow also halts if a borrower must be compensated. Finally, it halts if another step has
+the lender's data, since the steps were then reordered: one would be skipped and the other repeated.
 
 Among steps with the same data, a match on locations is preferred. A changed location taints nothing.
 """
@@ -27,34 +29,34 @@ from ..replay.identity import describe_step, step_name
 from ..replay.replay import Replay
 from ..replay.scopes import Operation
 from ..signals import Halted
-from .fingerprints import Fingerprint, Inputs, fingerprint_of, texts_in
+from .fingerprints import Fingerprint, Inputs, fingerprint_of, iter_json_scalars
 from .inputs import Value, plain_value
 from .taints import Difference, Taints
 
-_ACCEPT: Final = "If the difference is harmless, run `quorumlog tx accept`"
-_REACHES: Final = (
+_ACCEPT_HINT: Final = "If the difference is harmless, run `quorumlog tx accept`"
+_TAINTED: Final = (
     f"{DIFFERS}: step {{id}}, {{name}}, {{had}} another `{{input}}` in the first run, and the new value would"
     " reach {target}. After a deploy, put the change behind run.patched. Otherwise take times and random"
-    f" values from run.now(), run.uuid() or a step. {_ACCEPT}"
+    f" values from run.now(), run.uuid() or a step. {_ACCEPT_HINT}"
 )
-_MOVED: Final = (
+_REORDERED: Final = (
     f"{DIFFERS}: steps of {{name}} have changed places, so an effect would be skipped or repeated. "
     "Step {id} had other data in the first run. Loop in a fixed order, as over sorted(items), and take times"
-    f" and random values from run.now(), run.uuid() or a step. {_ACCEPT}"
+    f" and random values from run.now(), run.uuid() or a step. {_ACCEPT_HINT}"
 )
-_OTHER_UNDO: Final = (
+_UNDO_CHANGED: Final = (
     f"{DIFFERS}: step {{id}}, {{name}}, had other arguments in the first run than its compensation {{undo}}"
-    f" would get now. A worker with the code that ran the step can roll it back. {_ACCEPT}. Otherwise"
+    f" would get now. A worker with the code that ran the step can roll it back. {_ACCEPT_HINT}. Otherwise"
     " undo the step by hand, and say so with `quorumlog tx done`"
 )
-_OTHER_CALL: Final = (
+_CALL_CHANGED: Final = (
     "nondeterminism: its unfinished call of the workflow {name} had other data in the first run, and would be"
     " rejected now. Code that passes the recorded data can resume it. After a deploy, put the change behind"
     " run.patched. Otherwise take times and random values from run.now(), run.uuid() or a step"
 )
-_LACKS_PATCH: Final = (
+_MISSING_PATCH: Final = (
     f"{DIFFERS}: step {{id}}, {{name}}, ran with the patch {{patch}}, and this code gives it other arguments."
-    f" A worker with that patch can resume it. {_ACCEPT}"
+    f" A worker with that patch can resume it. {_ACCEPT_HINT}"
 )
 
 STEP_TYPES: Final = ("step", "transaction", "post")
@@ -66,24 +68,25 @@ class Divergence:
 
     def __init__(self, journal: Sequence[Entry]) -> None:
         accepts = [index for index, each in enumerate(journal) if (each.kind, each.type) == ("retry", ACCEPT)]
-        self._accepted = {each.id for each in journal[: max(accepts, default=0)] if each.type in STEP_TYPES}
-        self._ended = {each.id for each in journal if each.kind in OUTCOME_KINDS or each.kind == "ended"}
+        self._exempt = {each.id for each in journal[: max(accepts, default=0)] if each.type in STEP_TYPES}
+        """The ids of the steps recorded before the last `tx accept`, which may differ."""
+        self._finished = {each.id for each in journal if each.kind in OUTCOME_KINDS or each.kind == "ended"}
         self._recorded = RecordedSteps(journal)
         self._taints = Taints()
-        self._changed: dict[str, Inputs | None] = {}
-        """The lenders whose compensations must not run, each with the inputs of its borrower, if any."""
-        self._unasked = {*self._recorded.records}
-        self._early: list[tuple[Operation, Inputs]] = []
+        self._changed_steps: dict[str, Inputs | None] = {}
+        """The recorded steps whose inputs changed, by id, with the new inputs. None blocks the undo."""
+        self._unrequested_ids = {*self._recorded.records}
+        self._early_steps: list[tuple[Operation, Inputs]] = []
         """New steps that the function requested before the last recorded step. They have not started."""
 
     def discard(self) -> None:
         """Drop the inputs, which may refer to the execution."""
-        self._taints, self._changed, self._early = Taints(), {}, []
+        self._taints, self._changed_steps, self._early_steps = Taints(), {}, []
         self._recorded.old.discard()
 
     def has_changed(self, step_id: str) -> bool:
         """Return whether a step's data differs from the journal, which may cause a halt later."""
-        return step_id in self._changed and step_id not in self._accepted
+        return step_id in self._changed_steps and step_id not in self._exempt
 
     # --- steps ----------------------------------------------------------------------------------------------
 
@@ -95,116 +98,116 @@ class Divergence:
                 return False
             if not has_inputs(recorded):
                 return not inputs.parts.data
-            return self._recorded.had_data(recorded, inputs) and self._recorded.had_locations(
+            return self._recorded.has_same_data(recorded, inputs) and self._recorded.has_same_locations(
                 recorded, inputs
             )
 
         return matches
 
     def check(self, step: Operation, inputs: Inputs, replay: Replay, *, is_ending: bool) -> None:
-        """Set the `twin` of a step that was reordered. Raises Halted.
+        """Match a step to a recorded step, and set its `twin` if they were reordered. Raises Halted.
 
         If `is_ending`, no further steps run, so only compensations matter.
         """
         entry, outcome = self._recorded.records.get(step.id), self._recorded.outcomes.get(step.id)
-        self._unasked.discard(step.id)
+        self._unrequested_ids.discard(step.id)
         try:
             if outcome is None:
                 self._check_unmatched(step, inputs, will_run=not is_ending)
-                self._early += [(step, inputs)] if self._unasked else []
+                self._early_steps += [(step, inputs)] if self._unrequested_ids else []
             elif (
                 entry is not None
-                and not self._take_equal(step, entry, inputs)
-                and step.id not in self._accepted
+                and not self._match_exactly(step, entry, inputs)
+                and step.id not in self._exempt
             ):
                 if step.id in replay.displaced:
-                    raise self._moved(entry)
+                    raise self._reorder_error(entry)
                 self._check_unmatched(step, inputs, will_run=outcome.kind == "begun" and not is_ending)
                 self._borrow(step, entry, inputs, replay.patches)
-                for early, early_inputs in self._early:
+                for early, early_inputs in self._early_steps:
                     self._check_unmatched(early, early_inputs, will_run=not is_ending)
         except Halted:
-            if not (is_ending or (outcome is not None and step.id in self._accepted)):
+            if not (is_ending or (outcome is not None and step.id in self._exempt)):
                 raise
-            self._changed[step.id] = None
+            self._changed_steps[step.id] = None
 
-    def _take_equal(self, step: Operation, entry: Entry, inputs: Inputs) -> bool:
+    def _match_exactly(self, step: Operation, entry: Entry, inputs: Inputs) -> bool:
         """Match a step to a recorded step with the same data and locations, if there is one."""
         recorded = self._recorded
-        if recorded.is_free(entry) and recorded.had_data(entry, inputs):
-            if recorded.had_locations(entry, inputs):
-                self._take(step, entry)
+        if recorded.is_unmatched(entry) and recorded.has_same_data(entry, inputs):
+            if recorded.has_same_locations(entry, inputs):
+                self._assign(step, entry)
                 self._taints.confirm(inputs)
                 return True
             if fingerprint_of(entry) and not recorded.needs_locations(entry):
                 return False
-        for other in recorded.free_with_data(step_name(entry), inputs):
-            if recorded.had_locations(other, inputs):
-                self._take(step, other)
+        for other in recorded.find_unmatched(step_name(entry), inputs):
+            if recorded.has_same_locations(other, inputs):
+                self._assign(step, other)
                 return True
         return False
 
-    def _take(self, step: Operation, match: Entry, *, is_borrowed: bool = False) -> None:
+    def _assign(self, step: Operation, match: Entry, *, is_borrowed: bool = False) -> None:
         outcomes = self._recorded.outcomes
         if match.id != step.id:
             if not outcomes[step.id].kind == outcomes[match.id].kind == "done":
-                raise self._moved(match)
+                raise self._reorder_error(match)
             step.twin = outcomes[match.id]
         self._recorded.take(match, is_borrowed=is_borrowed)
 
     def _borrow(self, step: Operation, entry: Entry, inputs: Inputs, patches: Collection[str]) -> None:
-        """Give a step the outcome of a recorded step with different locations or, failing that, data."""
+        """Reuse the outcome of a step with equal data but other locations, or else of the step `entry`."""
         recorded, old = self._recorded, self._recorded.old
-        if fingerprint_of(entry) and recorded.is_free(entry) and recorded.had_data(entry, inputs):
+        if fingerprint_of(entry) and recorded.is_unmatched(entry) and recorded.has_same_data(entry, inputs):
             lender: Entry | None = entry
         else:
-            equal = recorded.free_with_data(step_name(entry), inputs)
+            equal = recorded.find_unmatched(step_name(entry), inputs)
             lender = max(
-                equal, key=lambda each: (old.closeness(each, inputs.digest), each is entry), default=None
+                equal, key=lambda each: (old.similarity(each, inputs.digest), each is entry), default=None
             )
         if lender is not None:
-            if not old.may_be(lender, inputs.digest):
-                raise self._moved(entry)
+            if not old.could_match(lender, inputs.digest):
+                raise self._reorder_error(entry)
             if recorded.needs_locations(lender):
-                self._changed[lender.id] = None
-        elif not recorded.is_free(entry):
-            raise self._moved(entry)
+                self._changed_steps[lender.id] = None
+        elif not recorded.is_unmatched(entry):
+            raise self._reorder_error(entry)
         else:
             _check_patches(entry, inputs, patches)
-            self._changed[entry.id] = inputs
+            self._changed_steps[entry.id] = inputs
             if fingerprint := fingerprint_of(entry):
                 outcome = recorded.outcomes[entry.id]
                 is_retried = entry.type == "step" and (
-                    outcome.kind == "begun" or recorded.had_data(outcome, inputs)
+                    outcome.kind == "begun" or recorded.has_same_data(outcome, inputs)
                 )
                 self._note_difference(
-                    entry, fingerprint, inputs.like(fingerprint.fields), is_retried=is_retried
+                    entry, fingerprint, inputs.restricted_to(fingerprint.fields), is_retried=is_retried
                 )
-        self._take(step, lender or entry, is_borrowed=True)
+        self._assign(step, lender or entry, is_borrowed=True)
 
     def _check_unmatched(self, step: Operation, inputs: Inputs, *, will_run: bool) -> None:
         """Raise Halted if a step has the data of a lender, or will run with a tainted value."""
-        for lender in self._recorded.borrowed_from(step_name(step.entry), inputs):
-            raise self._moved(lender)
+        for lender in self._recorded.find_lenders(step_name(step.entry), inputs):
+            raise self._reorder_error(lender)
         self._check_lost(step.entry, inputs)
         if will_run and self._taints:
-            self._check_tainted([*_path_of(step.entry), *inputs.all_values], describe_step(step.entry))
+            self._check_tainted([*_path_values(step.entry), *inputs.all_values], describe_step(step.entry))
 
     def check_compensation(self, step: Entry) -> None:
         """Raise Halted if a compensation's inputs would differ from its step's, apart from shared state."""
         if not self.has_changed(step.id):
             return
-        if (inputs := self._changed[step.id]) is not None:
+        if (inputs := self._changed_steps[step.id]) is not None:
             recorded = self._recorded.records[step.id]
             if fingerprint := fingerprint_of(recorded):
-                inputs = inputs.like(fingerprint.fields)
+                inputs = inputs.restricted_to(fingerprint.fields)
                 has_same_scalars = fingerprint.scalars == inputs.fingerprint.scalars != ""
             else:
                 has_same_scalars = self._recorded.old.has_same_scalars(recorded, inputs.digest)
             others = [each for each in inputs.arguments if not inputs.is_scalar(each)]
             if has_same_scalars and others and inputs.are_shared(others):
                 return
-        raise Halted(_OTHER_UNDO.format(id=step.id, name=redact(step.name), undo=redact(step.undo)))
+        raise Halted(_UNDO_CHANGED.format(id=step.id, name=redact(step.name), undo=redact(step.undo)))
 
     # --- calls to other workflows, and the result -----------------------------------------------------------
 
@@ -212,59 +215,59 @@ class Divergence:
         """Compare a call with the recorded call that has the same id. Raises Halted."""
         fingerprint = fingerprint_of(recorded)
         if fingerprint and fingerprint.data != inputs.fingerprint.data:
-            if recorded.id not in self._ended:
-                raise Halted(_OTHER_CALL.format(name=recorded.name))
+            if recorded.id not in self._finished:
+                raise Halted(_CALL_CHANGED.format(name=recorded.name))
             self._check_lost(recorded, inputs)
             self._note_difference(recorded, fingerprint, inputs)
 
     def check_new_call(self, call: Entry, inputs: Inputs) -> None:
-        """Raise Halted if a call contains a tainted value or a value that a recorded call lost."""
+        """Raise Halted if a call has a tainted value, or a value that a recorded call no longer passes."""
         self._check_lost(call, inputs)
         self._check_tainted([plain_value(call.name), *inputs.all_values], f"the workflow {call.name}")
 
     def check_output(self, data: str, target: str) -> None:
         """Raise Halted if outgoing JSON contains a tainted value. `target` names its destination."""
         if self._taints:
-            self._check_tainted([*map(plain_value, texts_in(data))], target)
+            self._check_tainted([*map(plain_value, iter_json_scalars(data))], target)
 
     # --- values that differ ---------------------------------------------------------------------------------
 
     def _note_difference(
         self, step: Entry, recorded: Fingerprint, inputs: Inputs, *, is_retried: bool = False
     ) -> None:
-        """Taint a step's changed values, unless its last attempt receives them (`is_retried`)."""
+        """Taint a step's changed values, unless `is_retried`: its last attempt runs with the new values."""
         difference = Difference.between(recorded, inputs)
-        if difference.is_within_journal(inputs):
-            raise self._moved(step)
-        self._taints.lose(step, difference)
+        if difference.swaps_journal_values(inputs):
+            raise self._reorder_error(step)
+        self._taints.record_lost(step, difference)
         if not is_retried:
             self._taints.taint(step, difference, inputs)
 
     def _check_lost(self, step: Entry, inputs: Inputs) -> None:
-        for loser in self._taints.losers(step, inputs):
-            raise self._moved(loser)
+        for earlier_step in self._taints.find_steps_that_lost(step, inputs):
+            raise self._reorder_error(earlier_step)
 
     def _check_tainted(self, values: Sequence[Value], target: str) -> None:
         if taint := self._taints.find(values):
             step, had = taint.step, "had" if taint.is_certain else "may have had"
             name, argument = redact(step.name), taint.value.input.name
-            raise Halted(_REACHES.format(id=step.id, name=name, had=had, input=argument, target=target))
+            raise Halted(_TAINTED.format(id=step.id, name=name, had=had, input=argument, target=target))
 
-    def _moved(self, step: Entry) -> Halted:
+    def _reorder_error(self, step: Entry) -> Halted:
         """Return the error for a reordered recorded step, and block its compensation."""
-        self._changed[step.id] = None
-        return Halted(_MOVED.format(name=redact(step.name), id=step.id))
+        self._changed_steps[step.id] = None
+        return Halted(_REORDERED.format(name=redact(step.name), id=step.id))
 
 
-def _path_of(step: Entry) -> list[Value]:
+def _path_values(step: Entry) -> list[Value]:
     return [plain_value(step_name(step))] if step.type == "post" else []
 
 
 def _check_patches(recorded: Entry, inputs: Inputs, patches: Collection[str]) -> None:
-    """Raise Halted if the code predates a recorded patch. Code that dropped a patch passes the same data."""
+    """Raise Halted if this code predates a step's patch: it lacks the patch and passes other data."""
     missing = [name for name in recorded.patches.split() if name not in patches and name[0] != ELSEWHERE]
     if missing and recorded.arguments and not inputs.digest.matches(recorded.arguments, recorded.fields):
-        raise Halted(_LACKS_PATCH.format(id=recorded.id, name=redact(recorded.name), patch=missing[0]))
+        raise Halted(_MISSING_PATCH.format(id=recorded.id, name=redact(recorded.name), patch=missing[0]))
 
 
 class _Key(NamedTuple):
@@ -275,58 +278,58 @@ class _Key(NamedTuple):
 
 
 class RecordedSteps:
-    """Looks up recorded steps by their inputs. Each is *free* until a replayed step takes it."""
+    """An index of the recorded steps by their inputs. Each can be matched to one replayed step."""
 
     def __init__(self, journal: Sequence[Entry]) -> None:
         self.old = OldSteps(journal)
-        self.outcomes = {entry.id: entry for entry in journal if _is_binding(entry)}
+        self.outcomes = {entry.id: entry for entry in journal if _pins_data(entry)}
         """Each step's outcome, or its `begun` entry if it has none."""
         self.records: dict[str, Entry] = {}
         """For each step, the entry that records the data of its first attempt."""
         for entry in filter(has_inputs, journal):
-            if _is_binding(entry) or (entry.kind == "begun" and entry.data and entry.id in self.outcomes):
+            if _pins_data(entry) or (entry.kind == "begun" and entry.data and entry.id in self.outcomes):
                 self.records.setdefault(entry.id, entry)
         self._shapes: defaultdict[str, set[Hashable]] = defaultdict(set)
-        self._free: defaultdict[_Key, dict[str, Entry]] = defaultdict(dict)
-        self._borrowed: defaultdict[_Key, list[Entry]] = defaultdict(list)
+        self._unmatched: defaultdict[_Key, dict[str, Entry]] = defaultdict(dict)
+        self._lenders: defaultdict[_Key, list[Entry]] = defaultdict(list)
         self._locations: defaultdict[_Key, set[str]] = defaultdict(set)
         for entry in self.records.values():
             key, fingerprint = self._key(entry), fingerprint_of(entry)
             self._shapes[key.name].add(key.shape)
-            self._free[key][entry.id] = entry
+            self._unmatched[key][entry.id] = entry
             self._locations[key].add(fingerprint.locations if fingerprint else "")
 
-    def is_free(self, recorded: Entry) -> bool:
-        return recorded.id in self._free[self._key(recorded)]
+    def is_unmatched(self, recorded: Entry) -> bool:
+        return recorded.id in self._unmatched[self._key(recorded)]
 
     def take(self, recorded: Entry, *, is_borrowed: bool = False) -> None:
         """Assign a recorded step to a replayed step. `is_borrowed` means their data or locations differ."""
         key = self._key(recorded)
-        del self._free[key][recorded.id]
+        del self._unmatched[key][recorded.id]
         if is_borrowed:
-            self._borrowed[key].append(recorded)
+            self._lenders[key].append(recorded)
 
-    def free_with_data(self, name: str, inputs: Inputs) -> Iterator[Entry]:
-        """Yield the free steps with this name and data."""
+    def find_unmatched(self, name: str, inputs: Inputs) -> Iterator[Entry]:
+        """Yield the unmatched steps with this name and data."""
         for key in self._keys(name, inputs, self._shapes[name]):
-            yield from self._free.get(key, {}).values()
+            yield from self._unmatched.get(key, {}).values()
 
-    def borrowed_from(self, name: str, inputs: Inputs) -> Iterator[Entry]:
+    def find_lenders(self, name: str, inputs: Inputs) -> Iterator[Entry]:
         """Yield the steps that had these inputs, but whose outcomes another step has borrowed."""
-        for key in self._keys(name, inputs, self._shapes[name]) if self._borrowed else ():
-            for each in self._borrowed.get(key, ()):
-                if self.had_locations(each, inputs) or self.old.is_closest(each, inputs.digest):
+        for key in self._keys(name, inputs, self._shapes[name]) if self._lenders else ():
+            for each in self._lenders.get(key, ()):
+                if self.has_same_locations(each, inputs) or self.old.matches_distinctly(each, inputs.digest):
                     yield each
 
-    def had_data(self, recorded: Entry, inputs: Inputs) -> bool:
+    def has_same_data(self, recorded: Entry, inputs: Inputs) -> bool:
         key = self._key(recorded)
         return key in self._keys(key.name, inputs, [key.shape])
 
-    def had_locations(self, recorded: Entry, inputs: Inputs) -> bool:
+    def has_same_locations(self, recorded: Entry, inputs: Inputs) -> bool:
         """Return whether a recorded step with the same data had the same locations too."""
         if (fingerprint := fingerprint_of(recorded)) is None:
             return self.old.is_exact(recorded, inputs.digest)
-        forms = inputs, inputs.like(fingerprint.fields)
+        forms = inputs, inputs.restricted_to(fingerprint.fields)
         return any(each.fingerprint.locations == fingerprint.locations for each in forms)
 
     def needs_locations(self, recorded: Entry) -> bool:
@@ -343,7 +346,7 @@ class RecordedSteps:
         for shape in shapes:
             if isinstance(shape, str):
                 yield _Key(name, shape, inputs.fingerprint.data)
-                if (restricted := inputs.like(shape)) is not inputs:
+                if (restricted := inputs.restricted_to(shape)) is not inputs:
                     yield _Key(name, shape, restricted.fingerprint.data)
             else:
                 yield from (_Key(name, shape, each) for each in self.old.hashes(shape, inputs.digest))
@@ -354,7 +357,7 @@ def has_inputs(entry: Entry) -> bool:
     return bool(entry.sibling or entry.arguments or (entry.kind == "begun" and entry.data))
 
 
-def _is_binding(entry: Entry) -> bool:
-    """Return whether an entry ties a step's id to its data: by an outcome, an undo or a barrier."""
+def _pins_data(entry: Entry) -> bool:
+    """Return whether an entry fixes a step's data, since the step has an outcome, an undo or a barrier."""
     is_begun = entry.kind == "begun" and (entry.undo != "" or entry.type != "step")
     return entry.type in STEP_TYPES and (is_begun or entry.kind in OUTCOME_KINDS)

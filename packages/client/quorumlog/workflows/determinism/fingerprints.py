@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from ..._protocol.entries import FINGERPRINT_START, Entry
 from ..introspection.functions import literals_in
-from ..introspection.shared_state import nonlocal_names, shared_among
+from ..introspection.shared_state import find_shared, nonlocal_names
 from ..migrations.digests import Digest
 from .inputs import Description, Input, Value, bound_inputs, plain_value
 
@@ -58,23 +58,23 @@ class JournalValues:
     """The strings and numbers that a workflow's function has received from its journal so far."""
 
     def __init__(self, gid: str, arguments: str) -> None:
-        self._all = [json.dumps(gid), arguments]
-        self._unread, self._texts = [*self._all], set[str]()
+        self._documents = [json.dumps(gid), arguments]
+        self._unparsed, self._texts = [*self._documents], set[str]()
 
     def add(self, data: str) -> None:
-        self._all.append(data)
-        self._unread.append(data)
+        self._documents.append(data)
+        self._unparsed.append(data)
 
     def __contains__(self, text: object) -> bool:
         return text in self.texts()
 
     def texts(self) -> set[str]:
-        while self._unread:
-            self._texts.update(texts_in(self._unread.pop()))
+        while self._unparsed:
+            self._texts.update(iter_json_scalars(self._unparsed.pop()))
         return self._texts
 
-    def has_part(self, text: str) -> bool:
-        return any(text in data for data in self._all)
+    def has_substring(self, text: str) -> bool:
+        return any(text in data for data in self._documents)
 
 
 class Inputs:
@@ -89,12 +89,13 @@ class Inputs:
         self._restricted: dict[str, Inputs] = {}
         bound = [*bound_inputs(digest.function)] if digest.function is not None else []
         if bound and self._global_name(digest.function):
-            bound = [Input("function", "function", digest.function)]  # so only its name counts
+            # A global function is identified by its name alone.
+            bound = [Input("function", "function", digest.function)]
         self.arguments = [*bound, *arguments]
         self.parts = Description(self.arguments, journal, self._global_name)
 
-    def like(self, fields: str) -> Inputs:
-        """Return these inputs without any that a deploy added after a step recorded `fields`."""
+    def restricted_to(self, fields: str) -> Inputs:
+        """Return only the inputs whose tags are in `fields`, leaving out any that a later deploy added."""
         known_tags = _split(fields, _TAG_CHARACTERS)
         if self.parts.fields <= known_tags:
             return self
@@ -125,7 +126,7 @@ class Inputs:
             id(each.value if each.holder is None or not self.is_scalar(each) else each.holder)
             for each in inputs
         }
-        return shared_among(ids, [self._workflow], [self.digest.function]) == ids
+        return find_shared(ids, [self._workflow], [self.digest.function]) == ids
 
     @cached_property
     def fingerprint(self) -> Fingerprint:
@@ -133,14 +134,14 @@ class Inputs:
         data = self.hash(sorted(parts.data.items()))
         scalars = sorted(item for item in parts.data.items() if item[1][-1] not in "]}>)")
         private = [each.text for each in parts.values if self.is_private(each)]
-        values = {self.hash_of(each) for each in parts.values if not self.is_private(each)}
+        values = {self.hash_value(each) for each in parts.values if not self.is_private(each)}
         return Fingerprint(
             data,
             self.hash([("", data), *(("", each) for each in sorted(parts.locations))])
             if parts.locations
             else "",
             self.hash(scalars) if len(scalars) < len(parts.data) else "",
-            self.hash_together(private),
+            self.hash_combined(private),
             self.hash([("", each.text) for each in parts.values]) if len(parts.values) > 1 else "",
             "".join(sorted(values)),
             "".join(sorted(parts.fields)),
@@ -154,14 +155,14 @@ class Inputs:
             return False
         return value.text not in literals_in(self._workflow) and value.text not in self.journal
 
-    def has_in_journal(self, hashes: Container[str]) -> bool:
+    def journal_has_hash(self, hashes: Container[str]) -> bool:
         """Return whether any of `hashes` matches a value in the journal."""
         return any(self.hash([("", text)]) in hashes for text in self.journal.texts())
 
-    def hash_of(self, value: Value) -> str:
+    def hash_value(self, value: Value) -> str:
         return self.hash([("", value.text)])
 
-    def hash_together(self, texts: Sequence[str]) -> str:
+    def hash_combined(self, texts: Sequence[str]) -> str:
         return self.hash([("", each) for each in sorted(texts)]) if texts else ""
 
     def hash(self, items: Iterable[tuple[str, str]]) -> str:
@@ -186,7 +187,7 @@ def _decode(text: str) -> Fingerprint:
     return Fingerprint(*hashes[: len(Fingerprint._fields)])
 
 
-def texts_in(data: str) -> Iterator[str]:
+def iter_json_scalars(data: str) -> Iterator[str]:
     """Yield the strings and numbers in JSON."""
     for text, number in _JSON_SCALAR.findall(data):
         yield json.loads(f'"{text}"', strict=False) if "\\" in text else text or number

@@ -42,9 +42,9 @@ VALUES_MAX: Final = 64
 DEPTH_MAX: Final = 50
 """Objects nested more deeply than this are hidden."""
 REVISITS_MAX: Final = 20_000
-"""The limit on describing shared objects again. Without it, traversing a graph could take forever."""
+"""The limit on visits to objects already seen. Without it, traversing a graph could take forever."""
 
-_BARE: Final = frozenset((int, float, bool, type(None)))
+_PRIMITIVES: Final = frozenset((int, float, bool, type(None)))
 _SCALARS: Final = (
     str,
     bytes,
@@ -103,7 +103,7 @@ class Input(NamedTuple):
     def is_constant(self) -> bool:
         """Whether the value is an immutable container."""
         cls: type = type(self.value)
-        return _kind_of(cls) == "constant"
+        return _classify(cls) == "constant"
 
 
 class Value(NamedTuple):
@@ -124,7 +124,7 @@ def plain_value(text: str) -> Value:
 
 
 class Description:
-    """The parts of a step's inputs."""
+    """A step's inputs, split into data, locations and hidden values."""
 
     def __init__(
         self,
@@ -149,7 +149,7 @@ class Description:
         self.fields: set[str] = set()
         """The tags of the inputs, and of the fields in them."""
         self._journal, self._global_name, self._known_fields = journal, global_name, known_fields
-        self._outer: list[int] = []
+        self._ancestor_ids: list[int] = []
         self._seen: dict[int, object] = {}
         self._revisits = 0
         for self._input in inputs:
@@ -171,54 +171,54 @@ class Description:
 
     def _describe(self, value: Any, path: str, is_secret: bool) -> str:
         cls: type = type(value)
-        kind = _kind_of(cls)
+        kind = _classify(cls)
         if kind == "scalar":
-            return self._scalar(value, is_secret)
+            return self._format_leaf(value, is_secret)
         if kind == "enum":
             return self._describe(value.value, path, is_secret)
         if kind == "secret":
             return self._describe(value.get_secret_value(), path, True)
         if kind == "engine":
             return "?"
-        if id(value) in self._outer:
-            return f"^{self._outer.index(id(value))}"
+        if id(value) in self._ancestor_ids:
+            return f"^{self._ancestor_ids.index(id(value))}"
         if kind != "constant" and (name := self._global_name(value)):
             self.locations.append(name)
             return "?"
-        if kind == "object" or len(self._outer) > DEPTH_MAX:
+        if kind == "object" or len(self._ancestor_ids) > DEPTH_MAX:
             self._hide(value)
             return "?"
         self._revisits += id(value) in self._seen
         if self._revisits > REVISITS_MAX and id(value) in self._seen:
             return "^"
         self._seen[id(value)] = value
-        self._outer.append(id(value))
-        text = self._parts(value, path, is_secret)
-        self._outer.pop()
+        self._ancestor_ids.append(id(value))
+        text = self._format_compound(value, path, is_secret)
+        self._ancestor_ids.pop()
         return text
 
-    def _scalar(self, value: Any, is_secret: bool) -> str:
-        kind, text = type(value), _text_of(value)
+    def _format_leaf(self, value: Any, is_secret: bool) -> str:
+        kind, text = type(value), _format_scalar(value)
         if is_secret and text not in self._journal:
             self._hide(text)
             return "*"
         if "://" in text and (url := _URL.fullmatch(text)):
-            text = self._url(*url.groups())
+            text = self._format_url(*url.groups())
         if value is not None and kind is not bool:
             parts = _TIME.split(text)  # a changed time must not mask changes in the remaining text
             self.values += [Value(each, kind, self._input, value, is_time=True) for each in parts[1::2]]
             if rest := " ".join(filter(None, parts[::2])):
                 self.values.append(Value(rest, kind, self._input, value))
-        return text if kind in _BARE else repr(text)
+        return text if kind in _PRIMITIVES else repr(text)
 
-    def _url(self, scheme: str, user: str | None, host: str, path: str, query: str) -> str:
+    def _format_url(self, scheme: str, user: str | None, host: str, path: str, query: str) -> str:
         """Return the part of a URL that is data."""
         parameters = [each.partition("=") for each in query.split("&") if each]
         self.locations.append(scheme + host)
         if user:
             self._hide(user)
         shown = (
-            f"{name}={self._scalar(text, True) if _is_credential(name) else text}"
+            f"{name}={self._format_leaf(text, True) if _is_credential(name) else text}"
             for name, _, text in parameters
         )
         return f"{path}?{'&'.join(shown)}" if parameters else path
@@ -226,47 +226,52 @@ class Description:
     def _hide(self, value: object) -> None:
         self.hidden.setdefault(self._input.name, []).append(value)
 
-    def _parts(self, value: Any, path: str, is_secret: bool) -> str:
+    def _format_compound(self, value: Any, path: str, is_secret: bool) -> str:
         kind: type = type(value)
-        if _kind_of(kind) == "callable":
+        if _classify(kind) == "callable":
             parts = [
-                self._named(each.key, each.value, path, is_secret, each.name) for each in bound_inputs(value)
+                self._format_field(each.key, each.value, path, is_secret, each.name)
+                for each in bound_inputs(value)
             ]
             return f"{getattr(value, '__name__', '')}({','.join(parts)})"
         if field_names(kind) or issubclass(kind, SimpleNamespace) or hasattr(kind, "__attrs_attrs__"):
-            fields = ((name, _field_of(value, name)) for name in self._names([value], path))
+            fields = ((name, _get_field(value, name)) for name in self._kept_fields([value], path))
             parts = [
-                self._named(repr(name), each, f"{path}.{name}", is_secret, name) for name, each in fields
+                self._format_field(repr(name), each, f"{path}.{name}", is_secret, name)
+                for name, each in fields
             ]
             extra = getattr(value, "__pydantic_extra__", None) or {}
-            return _unordered([*parts, *(self._item(k, v, path, is_secret) for k, v in [*extra.items()])])
+            return _join_sorted(
+                [*parts, *(self._format_item(k, v, path, is_secret) for k, v in [*extra.items()])]
+            )
         items = [*value.items()] if issubclass(kind, Mapping) else [*value]
         if len(items) + len(self.values) > VALUES_MAX and len(items) > 2:
-            return self._bulk(kind, items, path, is_secret)
+            return self._format_large(kind, items, path, is_secret)
         if issubclass(kind, Mapping):
-            with suppress(TypeError):  # the order decides which containers count as one value
+            with suppress(TypeError):  # sort, so that the same items always hit `VALUES_MAX`
                 items.sort(key=itemgetter(0))
-            return _unordered([self._item(key, each, path, is_secret) for key, each in items])
-        if len(items) == 2 and type(items[0]) is str and not issubclass(kind, set | frozenset):  # as a header
+            return _join_sorted([self._format_item(key, each, path, is_secret) for key, each in items])
+        # A (name, value) pair, like an HTTP header.
+        if len(items) == 2 and type(items[0]) is str and not issubclass(kind, set | frozenset):
             name = self._describe(items[0], path, is_secret)
-            return f"[{self._named(name, items[1], path, is_secret, items[0])}]"
+            return f"[{self._format_field(name, items[1], path, is_secret, items[0])}]"
         count = len(self.values)
         parts = [self._describe(each, path, is_secret) for each in items]
         if issubclass(kind, set | frozenset):
             self.values[count:] = sorted(self.values[count:], key=attrgetter("text"))
-        return _unordered(parts) if issubclass(kind, set | frozenset) else f"[{','.join(parts)}]"
+        return _join_sorted(parts) if issubclass(kind, set | frozenset) else f"[{','.join(parts)}]"
 
-    def _item(self, key: Any, value: Any, path: str, is_secret: bool) -> str:
+    def _format_item(self, key: Any, value: Any, path: str, is_secret: bool) -> str:
         if type(key) is str and key.isidentifier() and not is_secret:
             self.keys.append(Value(key, str, self._input))
-            return self._named(repr(key), value, path, is_secret, key)
-        return self._named(self._describe(key, path, is_secret), value, path, is_secret, key)
+            return self._format_field(repr(key), value, path, is_secret, key)
+        return self._format_field(self._describe(key, path, is_secret), value, path, is_secret, key)
 
-    def _named(self, label: str, value: Any, path: str, is_secret: bool, name: object) -> str:
+    def _format_field(self, label: str, value: Any, path: str, is_secret: bool, name: object) -> str:
         is_secret = is_secret or (type(name) is str and _is_credential(name))
         return f"{label}={self._describe(value, path, is_secret)}"
 
-    def _names(self, records: Sequence[Any], path: str) -> list[str]:
+    def _kept_fields(self, records: Sequence[Any], path: str) -> list[str]:
         """Return the significant fields of `records`, which all have the same class."""
         cls: type = type(records[0])
         names, declared = [], field_names(cls)
@@ -281,42 +286,42 @@ class Description:
 
     # --- large containers -----------------------------------------------------------------------------------
 
-    def _bulk(self, kind: type, items: list[Any], path: str, is_secret: bool) -> str:
+    def _format_large(self, kind: type, items: list[Any], path: str, is_secret: bool) -> str:
         """Describe a large container as a single value."""
         count, keys, locations = len(self.values), len(self.keys), len(self.locations)
         if issubclass(kind, set | frozenset):
-            text = _unordered([self._describe(each, path, is_secret) for each in items])
+            text = _join_sorted([self._describe(each, path, is_secret) for each in items])
         elif not issubclass(kind, Mapping):
-            text = self._column(items, path, is_secret)
+            text = self._format_list(items, path, is_secret)
         elif {type(key) for key, _ in items} in ({str}, {int}):
             items.sort(key=itemgetter(0))
             names, values = zip(*items, strict=True)
             if _has_credential(names):
-                text = _unordered([self._item(key, each, path, is_secret) for key, each in items])
+                text = _join_sorted([self._format_item(key, each, path, is_secret) for key, each in items])
             else:
-                text = self._column(names, path, is_secret) + self._column(values, path, is_secret)
+                text = self._format_list(names, path, is_secret) + self._format_list(values, path, is_secret)
         else:
-            text = _unordered([self._item(key, each, path, is_secret) for key, each in items])
+            text = _join_sorted([self._format_item(key, each, path, is_secret) for key, each in items])
         self.locations[locations:] = sorted(self.locations[locations:])
         self.values[count:], self.keys[keys:] = [Value(text, list, self._input)], []
         return text
 
-    def _column(self, items: Sequence[Any], path: str, is_secret: bool) -> str:
+    def _format_list(self, items: Sequence[Any], path: str, is_secret: bool) -> str:
         """Describe a list. Uniform data is processed in C, which is much faster."""
         kinds = {*map(type, items)}
         if len(kinds) == 2 and type(None) in kinds:
             present = [*map(is_not, items, repeat(None))]
-            return bytes(present).hex() + self._column([*compress(items, present)], path, is_secret)
-        is_uniform = len(kinds) == 1 and not is_secret and len(self._outer) <= DEPTH_MAX
-        text = self._uniform(items, path) if is_uniform else None
+            return bytes(present).hex() + self._format_list([*compress(items, present)], path, is_secret)
+        is_uniform = len(kinds) == 1 and not is_secret and len(self._ancestor_ids) <= DEPTH_MAX
+        text = self._format_uniform(items, path) if is_uniform else None
         return text or f"[{','.join([self._describe(each, path, is_secret) for each in items])}]"
 
-    def _uniform(self, items: Sequence[Any], path: str) -> str | None:
+    def _format_uniform(self, items: Sequence[Any], path: str) -> str | None:
         """Describe items of one class. Return None if they must be described one by one."""
         kind: type = type(items[0])
         if kind is float:
             return f"[{b64encode(struct.pack(f'<{len(items)}d', *items)).decode()}]"
-        if kind in _BARE:
+        if kind in _PRIMITIVES:
             with suppress(ValueError):  # an integer has too many digits
                 return repr([*items])
         elif kind is str:
@@ -329,22 +334,22 @@ class Description:
                 text = "\0".join(parts[::2])
             return f"[{len(items)} {text}]"
         elif package_of(kind.__module__) in ("datetime", "decimal", "uuid"):
-            return f"[{','.join(map(_to_text(kind), items))}]"
+            return f"[{','.join(map(_formatter_for(kind), items))}]"
         elif kind is list and len({*map(id, items)}) == len(items):
             if _has_credential([each[0] for each in items if len(each) == 2]):
                 return None
-            self._outer.append(id(items))
-            text = repr([*map(len, items)]) + self._column([*chain.from_iterable(items)], path, False)
-            self._outer.pop()
+            self._ancestor_ids.append(id(items))
+            text = repr([*map(len, items)]) + self._format_list([*chain.from_iterable(items)], path, False)
+            self._ancestor_ids.pop()
             return text
-        return self._by_columns(items, path)
+        return self._format_table(items, path)
 
-    def _by_columns(self, rows: Sequence[Any], path: str) -> str | None:
+    def _format_table(self, rows: Sequence[Any], path: str) -> str | None:
         """Describe distinct rows of one class. Return None if they do not have the same columns."""
         first, columns = rows[0], list[tuple[str, str, Callable[[Any], Any]]]()
         kind: type = type(first)
         if field_names(kind) and getattr(first, "__pydantic_extra__", None) is None:
-            columns = [(name, f"{path}.{name}", attrgetter(name)) for name in self._names(rows, path)]
+            columns = [(name, f"{path}.{name}", attrgetter(name)) for name in self._kept_fields(rows, path)]
         elif kind in (dict, tuple) and {*map(len, rows)} == {len(first)}:
             if kind is dict and {*map(type, first)} == {str}:
                 columns = [(name, path, itemgetter(name)) for name in sorted(first)]
@@ -356,12 +361,12 @@ class Description:
             contents = [[*map(read, rows)] for _, _, read in columns]
         except KeyError, AttributeError:
             return None
-        self._outer.append(id(rows))
+        self._ancestor_ids.append(id(rows))
         parts = [
-            f"{name!r}={self._column(items, path, _is_credential(name))}"
+            f"{name!r}={self._format_list(items, path, _is_credential(name))}"
             for (name, path, _), items in zip(columns, contents, strict=True)
         ]
-        self._outer.pop()
+        self._ancestor_ids.pop()
         return f"<{','.join(parts)}>"
 
 
@@ -407,7 +412,7 @@ def tag(name: str) -> str:
 
 
 @lru_cache(1_024)
-def _kind_of(
+def _classify(
     kind: type,
 ) -> Literal["scalar", "enum", "secret", "constant", "data", "callable", "engine", "object"]:
     """Classify a type. A constant is an immutable container, which is data even if it is global."""
@@ -420,7 +425,7 @@ def _kind_of(
         return "constant"
     if has_fields or issubclass(kind, _CONTAINERS) or hasattr(kind, "__attrs_attrs__"):
         return "data"
-    if kind in _BARE or issubclass(kind, _SCALARS):
+    if kind in _PRIMITIVES or issubclass(kind, _SCALARS):
         return "scalar"
     if package in _VALUE_PACKAGES or hasattr(kind, "SerializeToString"):
         return "scalar"
@@ -434,7 +439,7 @@ def _is_frozen(kind: Any) -> bool:
     return bool(options.frozen if options else getattr(kind, "model_config", {}).get("frozen"))
 
 
-def _text_of(value: Any) -> str:
+def _format_scalar(value: Any) -> str:
     kind = type(value)
     if kind is str:
         return value  # type: ignore[no-any-return]
@@ -442,14 +447,14 @@ def _text_of(value: Any) -> str:
         return value.decode("latin-1")  # type: ignore[no-any-return]
     if issubclass(kind, type):
         return value.__name__  # type: ignore[no-any-return]
-    return hex(value) if issubclass(kind, int) and value.bit_length() > 1_000 else _to_text(kind)(value)
+    return hex(value) if issubclass(kind, int) and value.bit_length() > 1_000 else _formatter_for(kind)(value)
 
 
-def _to_text(kind: type) -> Callable[[Any], str]:
+def _formatter_for(kind: type) -> Callable[[Any], str]:
     return methodcaller("isoformat") if hasattr(kind, "isoformat") else str
 
 
-def _field_of(record: Any, name: str) -> Any:
+def _get_field(record: Any, name: str) -> Any:
     attributes = getattr(record, "__dict__", None)
     return attributes.get(name) if attributes else getattr(record, name, None)
 
@@ -458,5 +463,5 @@ def _has_credential(names: Sequence[Any]) -> bool:
     return is_credential_name(" ".join({each for each in names if type(each) is str}))
 
 
-def _unordered(parts: list[str]) -> str:
+def _join_sorted(parts: list[str]) -> str:
     return f"{{{','.join(sorted(parts))}}}"

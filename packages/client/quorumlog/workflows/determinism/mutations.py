@@ -1,11 +1,13 @@
 """Detects a step that mutates the workflow's objects, and stops the function from using its result.
 
 A change is attributed to the step if no task of the function ran since the objects were last seen unchanged.
-They are therefore also compared just before a concurrent branch resumes, and again once the function waits.
+To keep that true, the objects are also compared just before a concurrent branch resumes, and again once the
+function is waiting.
 
-Such a step's result is *unusable*, like a lost result, because a replay skips the step and so misses the
-change. The journal stores it prefixed with `MARK`. That is invalid JSON, so workers of earlier releases halt
-there too. A result that cannot be stored is recorded as an `attempt` with the error `LOST`.
+The result of a mutating step is *unusable*, because a replay skips the step and so misses the change. The
+journal stores the result with the prefix `MARK`, which makes it invalid JSON, so that workers of earlier
+releases halt there too. A result that cannot be stored is also unusable, and is recorded as an `attempt` with
+the error `LOST`.
 """
 
 from __future__ import annotations
@@ -27,24 +29,24 @@ from ..signals import Held
 
 PAUSE_S: Final = 0.002
 PAUSE_FACTOR: Final = 4
-"""A watch pauses when the function runs, for longer each time, so that many branches need few comparisons."""
+"""A watch pauses whenever the function runs. Pauses grow by this factor, to keep comparisons infrequent."""
 
-type Waits = dict[asyncio.Future[Any], object]
+type AwaitedFutures = dict[asyncio.Future[Any], object]
 """The future that each of a function's tasks is awaiting. If it has changed, the task has run."""
 
 MARK: Final = "withheld: "
 LOST: Final = "lost"
 
-_CHANGED: Final = (
+_MUTATED_MESSAGE: Final = (
     "step {id}, {name}, has changed {what} of the workflow, and a replay would lack that change. Let the step"
     " return the new value, which its undo gets as `result`, or let it change a copy."
 )
-_DONE: Final = (
+_DONE_HINT: Final = (
     " The step was executed, and its result is stored. With the corrected code, run `{rerun}`. Or use"
     " `tx accept` to go on without the change, or `tx rollback`"
 )
-_UNFINISHED: Final = " The attempt may have had its effect. With the corrected code, run `{retry}`"
-_UNDO: Final = (
+_UNFINISHED_HINT: Final = " The attempt may have had its effect. With the corrected code, run `{retry}`"
+_UNDO_HINT: Final = (
     " Its undo would get neither the change nor a result, and was not called. Run `{accept}` to call it all"
     " the same, or undo the step by hand and use `tx done`"
 )
@@ -64,8 +66,8 @@ class TaskActivity:
         self.watches: dict[MutationWatch, None] = {}
         self._tasks = tasks
         self._user_tasks: WeakSet[asyncio.Task[Any]] | None = None
-        self._waits: list[Waits | None] = []
-        """The cached result of `waits` for this event loop iteration, in which many steps may start."""
+        self._awaited: list[AwaitedFutures | None] = []
+        """`awaited_futures`, cached for one event loop iteration, in which many steps may start."""
 
     @property
     def has_one_task(self) -> bool:
@@ -73,34 +75,34 @@ class TaskActivity:
         is_sole_engine_task = len(self._tasks) == 1 and asyncio.current_task() in self._tasks
         return is_sole_engine_task and all(task.done() for task in self._user_tasks or ())
 
-    def note_task(self) -> None:
+    def register_current_task(self) -> None:
         if (task := asyncio.current_task()) and task not in self._tasks:
             self._user_tasks = self._user_tasks or WeakSet()
             self._user_tasks.add(task)
 
     def pause_watches(self, result: object = None) -> None:
-        """Pause all watches before the function resumes with the future `result` or is cancelled."""
+        """Pause all watches. Call this before the function is cancelled, or woken by the future `result`."""
         for watch in [*self.watches]:
             watch.pause(result)
 
-    def waits(self) -> Waits | None:
+    def awaited_futures(self) -> AwaitedFutures | None:
         """Return the futures that the function is awaiting, or None if any part of it is running or ready."""
-        if not self._waits:
-            self._waits.append(None if self.computing else self._find_waits())
-            asyncio.get_running_loop().call_soon(self._waits.clear, context=Context())
-        return self._waits[0]
+        if not self._awaited:
+            self._awaited.append(None if self.computing else self._find_awaited())
+            asyncio.get_running_loop().call_soon(self._awaited.clear, context=Context())
+        return self._awaited[0]
 
-    def _find_waits(self) -> Waits | None:
-        waits: Waits = {}
+    def _find_awaited(self) -> AwaitedFutures | None:
+        awaited: AwaitedFutures = {}
         pending: list[asyncio.Future[Any]] = [*self._tasks, *(self._user_tasks or ())]
         while pending:
             task = pending.pop()
-            if isinstance(task, asyncio.Task) and not (task.done() or task in waits):
+            if isinstance(task, asyncio.Task) and not (task.done() or task in awaited):
                 if (waiter := awaited_by(task)) is None or waiter.done():
                     return None
-                waits[task] = waiter
+                awaited[task] = waiter
                 pending += getattr(waiter, "_children", ())  # of `asyncio.gather`
-        return waits
+        return awaited
 
 
 class MutationWatch:
@@ -115,7 +117,7 @@ class MutationWatch:
         """Start watching. `report` takes a snapshot, its changed objects, and whether a step changed them."""
         self._activity, self._record, self._report = activity, record, report
         self._snapshots = record()
-        self._waits: Waits | None = None
+        self._awaited: AwaitedFutures | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._pause_s = PAUSE_S
         self._begin()
@@ -132,14 +134,14 @@ class MutationWatch:
         self._compare(is_last=True)
 
     def _begin(self) -> None:
-        self._waits = self._activity.waits()
-        if self._waits is None:
+        self._awaited = self._activity.awaited_futures()
+        if self._awaited is None:
             self._resume_later()
         else:
             self._activity.watches[self] = None
 
     def _resume_later(self) -> None:
-        self._waits, self._pause_s = None, (pause_s := self._pause_s) * PAUSE_FACTOR
+        self._awaited, self._pause_s = None, (pause_s := self._pause_s) * PAUSE_FACTOR
         self._timer = asyncio.get_running_loop().call_later(pause_s, self._resume, context=Context())
 
     def _resume(self) -> None:
@@ -150,8 +152,8 @@ class MutationWatch:
         """Report any changes. `result` woke the current task, which has run no user code since."""
         changes = [(each, changed) for each in self._snapshots if (changed := each.changed())]
         if changes:
-            is_certain = self._waits is not None and all(
-                waiter is result or waiter is awaited_by(task) for task, waiter in self._waits.items()
+            is_certain = self._awaited is not None and all(
+                waiter is result or waiter is awaited_by(task) for task, waiter in self._awaited.items()
             )
             for snapshot, changed in changes:
                 self._report(snapshot, changed, is_certain)
@@ -180,25 +182,25 @@ class UnusableResults:
                 self.changed.clear()
         return entries
 
-    def to_store(self, outcome: Entry) -> Entry | None:
-        """Return the entry to store for an outcome. After a mutation, only a success is final."""
+    def entry_to_store(self, outcome: Entry) -> Entry | None:
+        """Return the entry to store for an outcome, or None if the step mutated objects without success."""
         if outcome.id not in self.changed or outcome.kind == "undone":
             return outcome
         return outcome._replace(data=MARK + outcome.data) if outcome.kind == "done" else None
 
-    def halt_for(self, step: Entry, what: str = "an object", *, is_done: bool = True) -> Held:
+    def mutation_error(self, step: Entry, what: str = "an object", *, is_done: bool = True) -> Held:
         """Return the error for a step that mutated `what`."""
         if is_done:
             rerun = tx_command("rerun", self._gid, options=f"--from {step.id} --reason TEXT")
-            return Held(f"{DIFFERS}: {_describe(step, what)}{_DONE.format(rerun=rerun)}")
-        return Held(_describe(step, what) + _UNFINISHED.format(retry=tx_command("retry", self._gid)))
+            return Held(f"{DIFFERS}: {_describe(step, what)}{_DONE_HINT.format(rerun=rerun)}")
+        return Held(_describe(step, what) + _UNFINISHED_HINT.format(retry=tx_command("retry", self._gid)))
 
     def check_undo(self, operation: Operation, data: str, *, is_done: bool) -> None:
         """Raise Held if an undo could not determine what its step did. `data` is the result as JSON."""
         step, takes_result = operation.entry, operation.undo_needs_result
         if step.id in self.changed and not (takes_result and data != "null"):
             accept = tx_command("accept", self._gid, options="--reason TEXT")
-            raise Held(f"{DIFFERS}: {_describe(step, 'an object')}{_UNDO.format(accept=accept)}")
+            raise Held(f"{DIFFERS}: {_describe(step, 'an object')}{_UNDO_HINT.format(accept=accept)}")
         # All other step types keep their result in the barrier.
         if step.id in self.lost and takes_result and not is_done and step.type == "step":
             done = tx_command("done", self._gid, f"{step.id}/compensate", options="--reason TEXT")
@@ -206,4 +208,4 @@ class UnusableResults:
 
 
 def _describe(step: Entry, what: str) -> str:
-    return _CHANGED.format(id=step.id, name=redact(step.name), what=what)
+    return _MUTATED_MESSAGE.format(id=step.id, name=redact(step.name), what=what)

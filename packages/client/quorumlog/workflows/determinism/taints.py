@@ -20,11 +20,12 @@ from .inputs import Value
 PART_CHARACTERS_MIN: Final = 4
 """Shorter tainted values are matched only as whole values, since any text may contain them."""
 
-_SERIAL: Final = re.compile(r"(?=[A-Za-z]{0,11}\d)[0-9A-Za-z]{12}(?![0-9A-Za-z])")
+_ID_SUFFIX: Final = re.compile(r"(?=[A-Za-z]{0,11}\d)[0-9A-Za-z]{12}(?![0-9A-Za-z])")
 """The tail of a long id. It is tainted separately too, since the function may reuse it in other strings."""
 _ID: Final = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}|[0-9a-f]+")
 _ANY_PRIVATE: Final = "any"
-"""A placeholder for a lost hash shared with an id. An id that is new in each run may mask a moved value."""
+"""A wildcard for a lost combined hash that included a generated id. Such an id differs in every run, so the
+hash would never match even if the other values had moved to another step."""
 
 
 class Taint(NamedTuple):
@@ -34,7 +35,7 @@ class Taint(NamedTuple):
     value: Value
     inputs: Inputs
     is_certain: bool
-    """False if it only shares its hash with a value that differs."""
+    """False if the value was hashed together with others, any of which may be the one that changed."""
 
 
 class Difference(NamedTuple):
@@ -46,18 +47,20 @@ class Difference(NamedTuple):
 
     @classmethod
     def between(cls, recorded: Fingerprint, inputs: Inputs) -> Difference:
-        lost = recorded.value_hashes - {*map(inputs.hash_of, inputs.parts.values)}
-        gained = [each for each in inputs.parts.values if inputs.hash_of(each) not in recorded.value_hashes]
+        lost = recorded.value_hashes - {*map(inputs.hash_value, inputs.parts.values)}
+        gained = [
+            each for each in inputs.parts.values if inputs.hash_value(each) not in recorded.value_hashes
+        ]
         private = [each.text for each in gained if inputs.is_private(each)]
-        if inputs.hash_together(private) == recorded.private:
+        if inputs.hash_combined(private) == recorded.private:
             gained = [each for each in gained if not inputs.is_private(each)]
         elif recorded.private and not any(
-            inputs.hash_together(private[:index] + private[index + 1 :]) == recorded.private
+            inputs.hash_combined(private[:index] + private[index + 1 :]) == recorded.private
             for index in range(len(private))
         ):
             lost |= {recorded.private}
             is_one_id = len(private) == 1 and _ID.fullmatch(private[0])
-            if not is_one_id and any(_new_serials(each, inputs) for each in private):
+            if not is_one_id and any(_new_id_suffixes(each, inputs) for each in private):
                 lost |= {_ANY_PRIVATE}
         if not lost and gained:  # values were only added, as with a new field
             return cls(lost, [])
@@ -68,12 +71,12 @@ class Difference(NamedTuple):
             gained = [each for each in gained if not inputs.is_scalar(each.input)]
         return cls(lost, gained)
 
-    def is_within_journal(self, inputs: Inputs) -> bool:
-        """Return whether one journal value replaced another, which no clock or constant can cause."""
+    def swaps_journal_values(self, inputs: Inputs) -> bool:
+        """Return whether one journal value replaced another. A clock or a new constant cannot cause this."""
         return (
             bool(self.lost)
             and any(each.text in inputs.journal for each in self.gained)
-            and inputs.has_in_journal(self.lost)
+            and inputs.journal_has_hash(self.lost)
         )
 
 
@@ -89,29 +92,29 @@ class Taints:
         """Record the values of a step that received the same data as in the first run."""
         self._confirmed.update(each.text for each in inputs.parts.values if each.kind is not list)
 
-    def lose(self, step: Entry, difference: Difference) -> None:
-        self._lost |= {(_group(step), each): step for each in difference.lost}
+    def record_lost(self, step: Entry, difference: Difference) -> None:
+        self._lost |= {(_swap_group(step), each): step for each in difference.lost}
 
     def taint(self, step: Entry, difference: Difference, inputs: Inputs) -> None:
         is_one_private = sum(map(inputs.is_private, difference.gained)) < 2
         for value in difference.gained:
             taint = Taint(step, value, inputs, is_one_private or not inputs.is_private(value))
-            self._tainted |= dict.fromkeys((value.text, *_new_serials(value.text, inputs)), taint)
+            self._tainted |= dict.fromkeys((value.text, *_new_id_suffixes(value.text, inputs)), taint)
 
-    def losers(self, step: Entry, inputs: Inputs) -> Iterator[Entry]:
+    def find_steps_that_lost(self, step: Entry, inputs: Inputs) -> Iterator[Entry]:
         """Yield the similar steps that lost one of these values."""
         if self._lost:
-            group, private = _group(step), inputs.fingerprint.private
-            for each in (*map(inputs.hash_of, inputs.parts.values), private, private and _ANY_PRIVATE):
-                if loser := self._lost.get((group, each)):
-                    yield loser
+            group, private = _swap_group(step), inputs.fingerprint.private
+            for each in (*map(inputs.hash_value, inputs.parts.values), private, private and _ANY_PRIVATE):
+                if earlier_step := self._lost.get((group, each)):
+                    yield earlier_step
 
     def find(self, values: Sequence[Value]) -> Taint | None:
         """Return a taint whose value equals or occurs in one of `values`."""
         if not self._tainted:
             return None
-        texts = _Texts([each.text for each in values])
-        without_times = _Texts([each.text for each in values if not issubclass(each.kind, date)])
+        texts = _TextIndex([each.text for each in values])
+        without_times = _TextIndex([each.text for each in values if not issubclass(each.kind, date)])
         for text, taint in [*self._tainted.items()]:
             if issubclass(taint.value.kind, date):  # an equal value may be a separate clock reading
                 is_found = without_times.has(text) or any(
@@ -132,12 +135,12 @@ class Taints:
         return bool(self._tainted)
 
 
-class _Texts:
+class _TextIndex:
     """Strings to search for tainted values."""
 
     def __init__(self, texts: Sequence[str]) -> None:
         self._joined = "\n".join(texts)
-        self.whole = {*texts, *_SERIAL.findall(self._joined)}
+        self.whole = {*texts, *_ID_SUFFIX.findall(self._joined)}
 
     def has(self, text: str) -> bool:
         """Return whether any string equals `text` or contains it between other words."""
@@ -146,10 +149,10 @@ class _Texts:
         return len(text) > 100 or bool(re.search(f"(?<![a-z]){re.escape(text)}(?![a-z])", self._joined))
 
 
-def _new_serials(text: str, inputs: Inputs) -> list[str]:
-    return [each for each in _SERIAL.findall(text) if not inputs.journal.has_part(each)]
+def _new_id_suffixes(text: str, inputs: Inputs) -> list[str]:
+    return [each for each in _ID_SUFFIX.findall(text) if not inputs.journal.has_substring(each)]
 
 
-def _group(entry: Entry) -> str:
+def _swap_group(entry: Entry) -> str:
     """Return the key shared by steps or calls that could be swapped with each other."""
     return f"{entry.type} {entry.data.partition(' ')[2]}" if entry.kind == "call" else step_name(entry)

@@ -29,7 +29,7 @@ from ..determinism.mutations import LOST
 from ..introspection.tasks import start_task
 from ..journal.journal import Journal
 from ..options import SECONDS_MAX
-from ..replay.identity import is_call_of_workflow
+from ..replay.identity import is_workflow_call
 from ..replay.outcomes import stopped_fields
 from ..replay.scopes import Operation, Work
 from ..serialization.refusals import encode_class, failure_fields, text_of
@@ -48,7 +48,7 @@ _ID_REUSED: Final = (
 )
 
 UNTHROTTLED_MAX: Final = 5
-INTERVAL_S: Final = 1.0
+THROTTLE_S: Final = 1.0
 """The minimum interval between a step's reports after its first few failures, however short its backoff."""
 
 _LIBRARY: Final = Path(__file__).parents[2]
@@ -102,15 +102,15 @@ class Attempts:
         return not (self.only_waits or self._backoff or self.awaited_children)
 
     @property
-    def is_only_a_call(self) -> bool:
+    def is_plain_call(self) -> bool:
         """Whether the step only calls a workflow, like `child.run`, with no timeout or attempt limit."""
         is_plain = self._work.timeout_s is None and self._work.retry.attempts is None
-        return is_plain and not self.is_undo and is_call_of_workflow(self.operation.entry)
+        return is_plain and not self.is_undo and is_workflow_call(self.operation.entry)
 
     @property
     def only_awaits_child(self) -> bool:
         """Whether the step is only a call, and is waiting for its child. It can be repeated at no cost."""
-        return self.awaited_children > 0 and self.is_only_a_call
+        return self.awaited_children > 0 and self.is_plain_call
 
     @property
     def can_call(self) -> bool:
@@ -121,7 +121,7 @@ class Attempts:
         """The entry to append, if any. Valid once the task has finished without an error."""
         result = None if self.task.cancelled() else self.task.result()
         entry = result if result and result.kind != "failed" else self.completion or result
-        return entry and self.execution.unusable_results.to_store(entry)
+        return entry and self.execution.unusable_results.entry_to_store(entry)
 
     def stop(self, *, interrupt: bool = False) -> None:
         """Start no further attempts. `interrupt` also cancels a running attempt, unless it is in a thread."""
@@ -135,7 +135,7 @@ class Attempts:
     def complete(self, result: str) -> None:
         """Start no further attempts, because an operator did the work. `result` is JSON."""
         fields = {} if self.is_undo else {"kind": "done", "data": result}
-        self.completion = self._outcome(self.execution.environment.unix_ms(), 0, fields)
+        self.completion = self._new_outcome(self.execution.environment.unix_ms(), 0, fields)
         self.stop()
 
     def retry_now(self) -> None:
@@ -144,7 +144,7 @@ class Attempts:
         if self._backoff is not None:
             self._backoff.set()
 
-    def count_in_attempt(self, message: str) -> int:
+    def count_send(self, message: str) -> int:
         """Return how many times the current attempt has sent `message`, including this time."""
         self._sent = self._sent or Counter()
         self._sent[message] += 1
@@ -156,10 +156,10 @@ class Attempts:
 
     async def wait_for_child[Result](self, waiting: Awaitable[Result]) -> Result:
         self.awaited_children += 1
-        is_unwanted = self.execution.replay.rollback is not None or self.execution.is_draining
-        if is_unwanted and not self.is_undo:
+        should_abort = self.execution.replay.rollback is not None or self.execution.is_draining
+        if should_abort and not self.is_undo:
             self.stop(interrupt=True)
-        self.execution.progressed()
+        self.execution.notify_progress()
         try:
             return await waiting
         finally:
@@ -176,7 +176,7 @@ class Attempts:
 
     async def _attempt_late(self) -> Entry | None:
         with suppress(Exception, Gone):  # the step's outcome then stays unknown
-            return self._outcome(0, 1, await self._attempt(1, is_unsure=True))
+            return self._new_outcome(0, 1, await self._attempt(1, is_unsure=True))
         return None
 
     async def _retry(self) -> Entry | None:
@@ -184,15 +184,16 @@ class Attempts:
         attempts = operation.attempts if limit else 0
         is_resumed = operation.id in self.execution.replay.recorded
         if limit and attempts >= limit:
-            lost = RuntimeError("its worker stopped during the last attempt")
-            return self._outcome(environment.unix_ms(), attempts, failure_fields(lost))
+            error_on_crash = RuntimeError("its worker stopped during the last attempt")
+            return self._new_outcome(environment.unix_ms(), attempts, failure_fields(error_on_crash))
         while not self._is_stopped:
             attempts, began = attempts + 1, environment.unix_ms()
             try:
-                if limit and (attempts > 1 or is_resumed):  # the `begun` entry records the first
+                # The first attempt is recorded by the `begun` entry.
+                if limit and (attempts > 1 or is_resumed):
                     await self.execution.record_attempt(operation, attempts)
                 is_unsure, operation.may_have_run = operation.may_have_run, True
-                return self._outcome(began, attempts, await self._attempt(attempts, is_unsure=is_unsure))
+                return self._new_outcome(began, attempts, await self._attempt(attempts, is_unsure=is_unsure))
             except Gone:  # the attempt never ran: the step was stopped, or the claim ended
                 if limit:
                     self.execution.withdraw_attempt(operation, attempts)
@@ -200,7 +201,7 @@ class Attempts:
             except Halted as error:
                 if isinstance(error, ResultLost):
                     self.execution.append(Entry("attempt", operation.id, attempts=attempts, error=LOST))
-                # An operator can complete only a step or a compensation that is in the history.
+                # Report it, since an operator can complete only work that appears in the history.
                 if isinstance(error, ResultLost) or self.is_undo:
                     self._report(error, began, None)
                 raise
@@ -209,14 +210,14 @@ class Attempts:
                 backoff_s = self._work.retry.backoff_s(self._failures) if is_retried else None
                 self._report(error, began, backoff_s)
                 if attempts == limit or not self._is_stopped:
-                    self._note_failure(error)
+                    self._log_failure(error)
                 if attempts == limit:
-                    return self._outcome(began, attempts, failure_fields(error))
+                    return self._new_outcome(began, attempts, failure_fields(error))
                 if backoff_s is not None:
                     await self._back_off(backoff_s)
         return None
 
-    def _outcome(self, began: int, attempts: int, fields: dict[str, Any]) -> Entry:
+    def _new_outcome(self, began: int, attempts: int, fields: dict[str, Any]) -> Entry:
         entry = (
             Entry("undone", self.operation.id, "undo", self._name) if self.is_undo else self.operation.entry
         )
@@ -231,7 +232,7 @@ class Attempts:
         try:
             with self._span(number) if has_tracer() else nullcontext():
                 result = await self.execution.redelivery.attempt(
-                    self.operation, self._call_unless_lost, is_undo=self.is_undo
+                    self.operation, self._call_with_restore_check, is_undo=self.is_undo
                 )
         except (Refused, RolledBack) as error:
             if self.is_undo:
@@ -240,11 +241,12 @@ class Attempts:
                 return stopped_fields(error)
             refusal = Refusal.parse(str(error))
             if refusal.is_reuse(self.execution.payload_digest):
-                # A rollback could undo the first use's work via steps that treated this as a duplicate.
+                # Hold instead of rolling back. Earlier steps may have been treated as duplicates of the first
+                # workflow with this id, and compensating them would undo that workflow's work.
                 stop = tx_command("stop", self.execution.gid, options="--reason TEXT")
                 raise Held(_ID_REUSED.format(step=redact(step), id=self.operation.id, stop=stop)) from None
             check_refusal(self.execution, self.operation.entry, refusal)
-            is_child = is_call_of_workflow(self.operation.entry)  # all attempts called the same workflow
+            is_child = is_workflow_call(self.operation.entry)  # all attempts called the same workflow
             is_unsure = (is_unsure and not is_child) or self._is_interrupted
             undo = self.operation.entry.undo if is_unsure else ""
             return {
@@ -286,23 +288,23 @@ class Attempts:
         }
         return span(f"{'undo' if self.is_undo else entry.type} {redact(self._name)}", attributes)
 
-    def _call_unless_lost(self) -> Awaitable[Any]:
+    def _call_with_restore_check(self) -> Awaitable[Any]:
         return self.execution.lost_steps.attempt(self.operation, self._call, is_undo=self.is_undo)
 
     def _call(self) -> Awaitable[Any]:
         """Call the step. Raises Gone if it was stopped, e.g. while an earlier call queried its barrier."""
         if self._is_stopped:
             raise Gone
-        attempt = uncancelled(lambda: self.execution.attempt(self, self._work.action))
+        attempt = guard_cancellation(lambda: self.execution.attempt(self, self._work.action))
         if self._work.timeout_s is None:
             return attempt
         self.timeout = Timeout(self._work.timeout_s)
-        return self.timeout.run(attempt, self._note_overdue)
+        return self.timeout.run(attempt, self._track_overdue)
 
-    def _note_overdue(self, task: asyncio.Task[Any]) -> None:
+    def _track_overdue(self, task: asyncio.Task[Any]) -> None:
         self._overdue.add(task)
         task.add_done_callback(self._overdue.discard)
-        self.execution.note_overdue(task, self._name)
+        self.execution.track_overdue(task, self._name)
 
     def _report(self, error: Exception, began: int, backoff_s: float | None) -> None:
         step, ended = self.operation.entry, self.execution.environment.unix_ms()
@@ -318,7 +320,7 @@ class Attempts:
             )
         )
 
-    def _note_failure(self, error: Exception) -> None:
+    def _log_failure(self, error: Exception) -> None:
         """Log a failed attempt. Flag the workflow after too many failures or an unclear response."""
         self._failures += 1
         call = f"{self.operation.id}/{'compensate' if self.is_undo else 'action'}, {self._name}"
@@ -334,7 +336,7 @@ class Attempts:
 
     async def _back_off(self, backoff_s: float) -> None:
         self._backoff = asyncio.Event()
-        self.execution.progressed()
+        self.execution.notify_progress()
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(backoff_s):
@@ -394,7 +396,7 @@ class Timeout:
                 self._timer = self._start_timer()
 
 
-async def uncancelled[Result](function: Callable[[], Awaitable[Result]]) -> Result:
+async def guard_cancellation[Result](function: Callable[[], Awaitable[Result]]) -> Result:
     """Await user code, converting any cancellation not aimed at this task into a RuntimeError."""
     try:
         return await function()
@@ -412,12 +414,12 @@ def failure_entry(error: BaseException) -> Entry:
         "error",
         error=f"{kind.__module__}:{kind.__qualname__}",
         data=redact(text_of(error))[:MESSAGE_CHARACTERS_MAX],
-        traceback=_traceback_of(error),
+        traceback=_format_traceback(error),
         attempts=1,
     )
 
 
-def _traceback_of(error: BaseException) -> str:
+def _format_traceback(error: BaseException) -> str:
     """Format a traceback without the library's frames, and without the message, which may vary."""
     summary = TracebackException.from_exception(error)
     summary.stack[:] = [frame for frame in summary.stack if not Path(frame.filename).is_relative_to(_LIBRARY)]
@@ -429,18 +431,18 @@ def _traceback_of(error: BaseException) -> str:
 
 
 class FailureReports:
-    """Rate-limits one step's failure reports. A delayed report is counted and merged into the next."""
+    """Rate-limits one step's failure reports. Delayed reports are merged into one, with their count."""
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self._count = 0
-        self._held: Entry | None = None
+        self._pending: Entry | None = None
         self._last: Entry | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, entry: Entry) -> None:
         self._count += 1
-        self._held = entry._replace(attempts=self._held.attempts + 1) if self._held else entry
+        self._pending = entry._replace(attempts=self._pending.attempts + 1) if self._pending else entry
         if self._count <= UNTHROTTLED_MAX:
             self.flush()
         elif self._timer is None:
@@ -453,12 +455,12 @@ class FailureReports:
 
     def _tick(self) -> None:
         self._timer = None
-        if self._held is not None:
+        if self._pending is not None:
             if not (self._last and self._journal.is_queued(self._last)):  # e.g. during an outage
                 self.flush()
-            self._timer = asyncio.get_running_loop().call_later(INTERVAL_S, self._tick, context=Context())
+            self._timer = asyncio.get_running_loop().call_later(THROTTLE_S, self._tick, context=Context())
 
     def flush(self) -> None:
-        if self._held is not None:
-            self._journal.append(self._held)
-            self._last, self._held = self._held, None
+        if self._pending is not None:
+            self._journal.append(self._pending)
+            self._last, self._pending = self._pending, None

@@ -42,7 +42,7 @@ class Children:
         self.started: set[str] = set()
         """The workflows started without waiting. Each becomes a child once it is awaited."""
         self.inherited: set[str] = set()
-        """The children whose outcome an earlier round of `continue_as_new` did not receive."""
+        """The children from before `continue_as_new` whose outcome the function has not received."""
         self.awaited: Counter[str] = Counter()
         """The awaited workflows, including in steps. "" means a backoff or another cluster's workflow."""
         self.cancelled: list[Ended] = []
@@ -51,13 +51,13 @@ class Children:
         """The workflows that the function started, ran or signalled without a journal entry, as happens after
         a cancellation."""
         self._execution = execution
-        self._by_step: defaultdict[str, set[str]] = defaultdict(set)
-        self._steps: dict[str, list[str]] = {}
+        self._children_by_step: defaultdict[str, set[str]] = defaultdict(set)
+        self._step_ids: dict[str, list[str]] = {}
         """The steps that await each child."""
         self._requests: dict[tuple[str, ...], Entry] = {}
-        self._unstored: set[tuple[str, ...]] = set()
-        self._announced: dict[str, str] = {}
-        """The waits reported to the coordinator: for each workflow, the step that ends with it, or ""."""
+        self._unstored_requests: set[tuple[str, ...]] = set()
+        self._reported_waits: dict[str, str] = {}
+        """The waits reported to the coordinator: each child's id, and the step that it completes or ""."""
 
     def receive(self, entries: Iterable[Entry]) -> None:
         """Process entries on arrival, before they are delivered to the function."""
@@ -69,22 +69,22 @@ class Children:
                 self.inherited.add(entry.name)
             elif entry.kind == "request":
                 self._requests[_key(entry)] = entry
-                self._unstored.discard(_key(entry))
+                self._unstored_requests.discard(_key(entry))
             if entry.kind in ("request", "call") and entry.type == "start":
                 self.started.add(entry.name)
 
     def _link(self, child: Entry) -> None:
-        if child.name not in self._by_step[child.id]:
-            self._by_step[child.id].add(child.name)
-            self._steps.setdefault(child.name, []).append(child.id)
+        if child.name not in self._children_by_step[child.id]:
+            self._children_by_step[child.id].add(child.name)
+            self._step_ids.setdefault(child.name, []).append(child.id)
 
-    def of_step(self, step_id: str) -> set[str]:
-        return self._by_step.get(step_id, set())
+    def children_of_step(self, step_id: str) -> set[str]:
+        return self._children_by_step.get(step_id, set())
 
     async def record(self, entry: Entry) -> None:
         """Store a `child` entry before the child is created or adopted. Raises Gone."""
         execution, gid = self._execution, entry.name
-        execution.replay.children_ahead.pop(gid, None)
+        execution.replay.unreached_children.pop(gid, None)
         if gid not in self.ids:
             self.ids[gid] = False
             execution.journal.append(entry)
@@ -106,9 +106,9 @@ class Children:
             if len(self._requests) >= REQUESTS_MAX:
                 return ""
             self._requests[key] = entry._replace(data=f"{secrets.token_hex(8)} {entry.data}".strip())
-            self._unstored.add(key)
+            self._unstored_requests.add(key)
             self._execution.journal.append(self._requests[key])
-        await self._execution.until(lambda: key not in self._unstored, unless_halted=False)
+        await self._execution.until(lambda: key not in self._unstored_requests, unless_halted=False)
         return self._requests[key].data
 
     def has_sent(self, step: Entry, *, is_undo: bool) -> bool:
@@ -117,27 +117,27 @@ class Children:
 
     def has_run_any(self, step: Entry) -> bool:
         """Return whether a step may have requested a workflow run, in this or another cluster."""
-        return bool(self.of_step(step.id)) or (step.id, "", "run", "") in self._requests
+        return bool(self.children_of_step(step.id)) or (step.id, "", "run", "") in self._requests
 
-    def may_be_committed(self, ends: Mapping[str, Ended], undone: Container[str]) -> bool:
+    def may_be_committed(self, outcomes: Mapping[str, Ended], undone: Container[str]) -> bool:
         """Return whether another workflow's work may outlast the rollback.
 
-        `ends` maps each child to its outcome, and `undone` contains the compensated steps.
+        `outcomes` maps each child to its outcome, and `undone` contains the compensated steps.
         """
 
-        def stands(gid: str, ended: Ended) -> bool:
+        def has_remaining_work(gid: str, ended: Ended) -> bool:
             if ended.is_missing and not self._has_outcome(gid):  # it was never created
                 return False
-            is_compensated = ended.succeeded and any(step in undone for step in self._steps.get(gid, ()))
+            is_compensated = ended.succeeded and any(step in undone for step in self._step_ids.get(gid, ()))
             return ended.may_be_committed is not False and not is_compensated
 
         return (
-            any(stands(*each) for each in ends.items())
+            any(has_remaining_work(*each) for each in outcomes.items())
             or any(ended.may_be_committed is not False for ended in self.cancelled)
-            or any(gid not in ends for gid in self.unrecorded)
+            or any(gid not in outcomes for gid in self.unrecorded)
         )
 
-    def to_carry_over(self) -> Iterator[Entry]:
+    def carry_over_entries(self) -> Iterator[Entry]:
         """Yield the entries that let the next round of `continue_as_new` await these children."""
         for gid in [*self.ids, *self.inherited - self.ids.keys()][:REQUESTS_MAX]:
             if not self._has_outcome(gid):
@@ -146,7 +146,7 @@ class Children:
     def _has_outcome(self, gid: str) -> bool:
         outcomes = self._execution.replay.outcomes
         return any(
-            step in outcomes and outcomes[step][1].kind != "failed" for step in self._steps.get(gid, ())
+            step in outcomes and outcomes[step][1].kind != "failed" for step in self._step_ids.get(gid, ())
         )
 
     @contextmanager
@@ -158,15 +158,15 @@ class Children:
             self.awaited[gid] -= 1
             if not self.awaited[gid]:
                 del self.awaited[gid]
-                # After a shutdown, the coordinator must still record the end for the next worker.
-                if not self._execution.is_stopping and self._announced.pop(gid, None) is not None:
-                    self._execution.journal.set_awaited(self._announced, is_urgent=False)
+                # At shutdown, keep the wait, so the coordinator records the outcome for the next worker.
+                if not self._execution.is_stopping and self._reported_waits.pop(gid, None) is not None:
+                    self._execution.journal.set_awaited(self._reported_waits, is_urgent=False)
 
     def announce(self, gid: str, step_id: str) -> None:
-        """Report a wait to the coordinator, which checks for deadlocks and can finish the given step."""
-        if gid not in self._announced or (step_id and not self._announced[gid]):
-            self._announced[gid] = step_id
-            self._execution.journal.set_awaited(self._announced, is_urgent=True)
+        """Report a wait, so that the coordinator can detect deadlocks and complete the step `step_id`."""
+        if gid not in self._reported_waits or (step_id and not self._reported_waits[gid]):
+            self._reported_waits[gid] = step_id
+            self._execution.journal.set_awaited(self._reported_waits, is_urgent=True)
 
 
 def _key(request: Entry) -> tuple[str, ...]:

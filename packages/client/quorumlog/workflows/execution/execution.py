@@ -38,8 +38,8 @@ from ..replay.replay import Replay
 from ..replay.scopes import Operation
 from ..serialization.refusals import describe_bug, reason_to_roll_back, text_of
 from ..signals import Cancelled, Continued, Gone, Halted, Held, ResultLost
-from .attempts import Attempts, failure_entry, uncancelled
-from .restores import check_barriers, check_rollback, held_as_resent
+from .attempts import Attempts, failure_entry, guard_cancellation
+from .restores import check_barriers, check_rollback, resent_hold_error
 from .rollback import CancelChild, Rollback
 from .state import STALL_S, Environment, ExecutionState, Rewind
 
@@ -95,7 +95,7 @@ class Execution(ExecutionState):
     @property
     def is_waiting(self) -> bool:
         """Whether the function has started and is only waiting for a timer, message, child or backoff."""
-        return self._has_begun and self._only_waits()
+        return self._has_begun and self._is_only_waiting()
 
     @property
     def is_between_steps(self) -> bool:
@@ -126,7 +126,7 @@ class Execution(ExecutionState):
             self.children.receive(recorded)
         for entry in (*legacy.entries, *recorded):
             if entry.kind == "done":
-                self._bytes += len(entry.data)
+                self._result_bytes += len(entry.data)
             elif entry.kind == "undone":
                 self.undone.add(entry.id)
         if legacy.entries or legacy.has_run:
@@ -137,7 +137,7 @@ class Execution(ExecutionState):
         self.comparison = Comparison(self.gid, arguments, recorded, self.replay)
         self.legacy, self._is_open = legacy, True
         self.replay.is_paused = self.is_stopping or BARRIERS in self.holds or RESENT in self.holds
-        self.progressed()
+        self.notify_progress()
 
     async def run(
         self, function: Callable[[], Awaitable[Any]], returns: Any, cancel_child: CancelChild
@@ -164,23 +164,23 @@ class Execution(ExecutionState):
     ) -> Ended:
         replay = self.replay
         await self.until(lambda: True)
-        task, self._has_begun = self.spawn(uncancelled(function)), True
+        task, self._has_begun = self.spawn(guard_cancellation(function)), True
         replay.schedule()
         if replay.is_replaying:
             self._check_for_stall(-1)
         if self.actions.rewind is not None and not replay.has_rollback:
             self._begin_rewind()
         try:
-            await self._end(task, returns, cancel_child)
+            await self._run_to_end(task, returns, cancel_child)
         except Rewind:
             await self._rewind()
-            await self._end(task, returns, cancel_child)
+            await self._run_to_end(task, returns, cancel_child)
 
     async def _check_barriers(self) -> None:
         """Replay a restored journal, and start no step until its barriers agree with it. Raises Held."""
         await self.until(lambda: self.replay.is_caught_up)
         check = start_task(check_barriers(self, self.undone))
-        check.add_done_callback(lambda _: self.progressed())
+        check.add_done_callback(lambda _: self.notify_progress())
         try:
             await self.until(lambda: check.done() or BARRIERS not in self.holds)
         finally:
@@ -188,15 +188,15 @@ class Execution(ExecutionState):
         if BARRIERS in self.holds:
             check.result()
             self.holds.remove(BARRIERS)
-            self.journal.report_checked(has_lost_steps=self.lost_steps.are_known)
+            self.journal.report_checked(has_lost_steps=self.lost_steps.has_lost_steps)
         if RESENT in self.holds and not self.replay.has_rollback:
-            raise held_as_resent(self)
+            raise resent_hold_error(self)
         self.health.flag(UNCHECKED, "")
         self.lost_steps.report()
         self.replay.is_paused = self.is_stopping or self.has_ended
         self.replay.schedule()
 
-    async def _end(self, task: asyncio.Task[Any], returns: Any, cancel_child: CancelChild) -> NoReturn:
+    async def _run_to_end(self, task: asyncio.Task[Any], returns: Any, cancel_child: CancelChild) -> NoReturn:
         """Wait for the function or for a cancel, and end the workflow. Raises Gone once the end is stored."""
         replay = self.replay
         if BARRIERS in self.holds or RESENT in self.holds:
@@ -208,7 +208,7 @@ class Execution(ExecutionState):
         if replay.rollback is not None:
             reason = replay.rollback.data
         elif error := (RuntimeError("its task was cancelled") if task.cancelled() else task.exception()):
-            request = _request_to_continue(error)
+            request = _find_continue_request(error)
             reason_or_none = await self._continue(request) if request else reason_to_roll_back(error)
             if reason_or_none is None:
                 raise error if isinstance(error, Exception) else RuntimeError(f"it has raised {error!r}")
@@ -219,13 +219,13 @@ class Execution(ExecutionState):
             result = self.encode(task.result(), "the result of the workflow", returns)
             self.comparison.check_output(result, "its result")
             self.lost_steps.check_end()
-            await self._end_steps_under_lock()
+            await self._drain_if_locked()
             self.journal.set_status("succeed", result)
             await self.until(lambda: replay.rollback is not None)  # raises Gone once it has ended
             reason = ""
         check_rollback(self, replay.rollback.data if replay.rollback else reason)
-        await self._end_steps(task, reason)
-        await self._rollback().run(cancel_child)
+        await self._begin_rollback(task, reason)
+        await self._new_rollback().run(cancel_child)
         self.journal.set_status("failed", reason)
         await self.until(lambda: False)
         raise AssertionError
@@ -238,7 +238,7 @@ class Execution(ExecutionState):
         replay = self.replay
         if not function.done() or function.cancelled():
             return
-        if (error := function.exception()) and not _request_to_continue(error):
+        if (error := function.exception()) and not _find_continue_request(error):
             return
         steps = [each for each in replay.root.unfinished() if each.work and not each.work.only_waits]
         if steps:
@@ -248,13 +248,13 @@ class Execution(ExecutionState):
 
     async def _continue(self, request: Continued) -> str:
         """Start a new journal. Raises Gone once it is stored, or returns "" if a cancel came first."""
-        if self.redelivery.earlier_digest:  # the new journal would not record the reuse
+        if self.redelivery.earlier_digest:  # a new journal would lose the record that the id was reused
             raise self.redelivery.held("it cannot continue as new")
         self.comparison.check_output(request.arguments, "continue_as_new")
         self.lost_steps.check_end(continues=True)
         replay = self.replay
         self._drain()  # the losers of a race
-        await self._end_steps_under_lock()
+        await self._drain_if_locked()
         await self.until(
             lambda: (
                 replay.rollback is not None
@@ -262,14 +262,14 @@ class Execution(ExecutionState):
             )
         )
         if replay.rollback is None:
-            for entry in self.children.to_carry_over():
+            for entry in self.children.carry_over_entries():
                 self.journal.append(entry)
             self.journal.continue_as_new(request.arguments, replay.inbox)
             await self.until(lambda: replay.rollback is not None)
         return ""
 
-    async def _end_steps_under_lock(self) -> None:
-        """Keep a lock until no step is running, including race losers and timed-out attempts."""
+    async def _drain_if_locked(self) -> None:
+        """If the workflow holds a lock, wait for all steps, including race losers and timed-out attempts."""
         if self.lock is not None:
             self._drain()
             await self.until(lambda: not self.running or self.replay.rollback is not None)
@@ -300,14 +300,14 @@ class Execution(ExecutionState):
         if is_bug:
             now = self.environment.unix_ms()
             self.journal.append(failure_entry(error)._replace(began=now, ended=now))
-        self.journal.flag(self._for_operators(text))
+        self.journal.flag(self._hide_values(text))
         with suppress(Gone):
             with suppress(TimeoutError):
                 async with asyncio.timeout(STALL_S):  # a later rollback needs their results
                     await self.until(lambda: not self.running, unless_halted=False)
             self._stop_steps(interrupt=True)
             await self.until(lambda: not (self.running or self.overdue), unless_halted=False)
-            self.journal.flag(self._for_operators(text))
+            self.journal.flag(self._hide_values(text))
             self.journal.release("everywhere" if isinstance(error, ResultLost | Held) else "here")
             await self.until(lambda: False, unless_halted=False)
         if is_bug:
@@ -340,10 +340,10 @@ class Execution(ExecutionState):
         if self._is_open:
             self.replay.discard()
             self.comparison.discard()
-        self.progressed()
+        self.notify_progress()
 
     def _warn_if_dropped(self, operation: Operation) -> None:
-        """Log a step that a task requested too late, as the loser of a race also can."""
+        """Warn about a step that a task, such as the loser of a race, requested too late to run."""
         if operation.work and not (operation.is_running or operation.work.only_waits):
             step = operation.entry
             logger.warning(_DROPPED, self.gid, step.type, redact(step.name))
@@ -365,15 +365,15 @@ class Execution(ExecutionState):
 
     # --- the rollback ---------------------------------------------------------------------------------------
 
-    def _rollback(self) -> Rollback:
+    def _new_rollback(self) -> Rollback:
         return Rollback(self, self._track, self.running)
 
-    async def _end_steps(self, function: asyncio.Task[Any], reason: str) -> None:
+    async def _begin_rollback(self, function: asyncio.Task[Any], reason: str) -> None:
         """Store the decision to roll back, and wait until the steps and the function have finished."""
         replay = self.replay
         if replay.rollback is None:
             is_busy = self.running or self.overdue or self.children.ids or not self.journal.is_idle
-            if not (is_busy or self._rollback().compensations()):
+            if not (is_busy or self._new_rollback().compensations()):
                 return
             replay.record_closures()
             self.journal.append(Entry("rollback", data=reason))
@@ -402,28 +402,29 @@ class Execution(ExecutionState):
         """Compensate the later steps. Raises Gone once that is stored, or returns if a cancel came first."""
         replay, self._must_rewind = self.replay, False
         for attempts in self.running.values():  # an earlier step may have no attempts left
-            attempts.stop(interrupt=self._is_later(attempts.operation))
+            attempts.stop(interrupt=self._is_after_rewind_point(attempts.operation))
         await self.until(
             lambda: replay.rollback is not None or not any(each.is_working for each in self.running.values())
         )
         self._stop_steps(interrupt=True)
         await self.until(lambda: not self.running and self.journal.is_idle and replay.is_caught_up)
         self._stop_function()
-        for operation in replay.operations.values():  # otherwise the function's end stops their undos
+        # Give up now, or stopping the function would also stop the undos.
+        for operation in replay.operations.values():
             replay.give_up(operation)
         await self.wait_for_overdue()
-        rollback = self._rollback()
+        rollback = self._new_rollback()
         for operation, data, is_done in rollback.compensations():
-            if replay.rollback is None and self._is_later(operation):
+            if replay.rollback is None and self._is_after_rewind_point(operation):
                 await rollback.compensate(operation, data, is_done=is_done)
         self.journal.end_rewind()
         await self.until(lambda: replay.rollback is not None)
 
-    def _is_later(self, operation: Operation) -> bool:
+    def _is_after_rewind_point(self, operation: Operation) -> bool:
         assert self.actions.rewind is not None
         return self.replay.recorded.get(operation.id, operation.entry).seen >= self.actions.rewind.seen
 
-    def _complete(self, attempts: Attempts) -> None:
+    def _apply_operator_result(self, attempts: Attempts) -> None:
         """Stop a step's attempts if an operator has completed the step."""
         if result := self.operator_result(attempts.operation, "compensate" if attempts.is_undo else "action"):
             attempts.complete(result)
@@ -440,8 +441,8 @@ class Execution(ExecutionState):
     def _forget_task(self, task: asyncio.Task[Any]) -> None:
         del self.tasks[task]
         with suppress(asyncio.CancelledError):  # this makes the task drop the error and the function's frames
-            task.exception()  # nothing else may retrieve it
-        self.progressed()
+            task.exception()  # mark the exception as retrieved
+        self.notify_progress()
 
     async def perform(self, operation: Operation, inputs: Inputs | None = None) -> Entry:
         """Return an operation's outcome once it is in the journal. Raises Cancelled and Gone."""
@@ -463,7 +464,7 @@ class Execution(ExecutionState):
         elif self.journal.ended is not None and self.journal.ended.succeeded:
             self._warn_if_dropped(operation)
         if not self.is_terminated:
-            self.activity.note_task()
+            self.activity.register_current_task()
             try:
                 entry = await operation.result
                 self.activity.pause_watches(operation.result)
@@ -479,10 +480,10 @@ class Execution(ExecutionState):
         raise Gone if self.is_terminated else Cancelled
 
     def _is_unusable(self, outcome: Entry) -> bool:
-        """Halt rather than continue without a step's mutation. Rollbacks and rewinds start no new steps."""
+        """Halt if a step mutated an object, unless in a rollback or rewind, which start no new steps."""
         if outcome.id not in self.unusable_results.changed or self.replay.has_rollback or self.actions.rewind:
             return False
-        self.halt(self.unusable_results.halt_for(outcome))
+        self.halt(self.unusable_results.mutation_error(outcome))
         return True
 
     async def listen[Result](self, thread: Future[Result]) -> Result:
@@ -492,7 +493,7 @@ class Execution(ExecutionState):
             return await self.environment.listen(thread)
         finally:
             self.activity.computing -= 1
-            self.progressed()
+            self.notify_progress()
 
     def set_progress(self, data: str) -> None:
         """Publish progress, unless an earlier execution already published this or a later value."""
@@ -502,7 +503,8 @@ class Execution(ExecutionState):
     # --- callbacks for the replay and the journal -----------------------------------------------------------
 
     def drop_timers(self, timers: Sequence[str]) -> None:
-        if not self.replay.is_replaying:  # otherwise an earlier worker dropped them, or they fire unnoticed
+        # In a replay, an earlier worker has dropped the timers already, or they will fire and be ignored.
+        if not self.replay.is_replaying:
             self.journal.drop_timers(timers)
 
     def start(self, operation: Operation) -> None:
@@ -522,7 +524,7 @@ class Execution(ExecutionState):
         self.children.receive(entries)
         self.lost_steps.receive(entries)
         if any(entry.kind in _CLEARING_KINDS for entry in entries):
-            self.health.note_cleared()
+            self.health.on_attention_cleared()
             self._receive_actions(entries)
         elif self.actions.rewind is not None:
             self.actions.receive(entries)
@@ -532,7 +534,7 @@ class Execution(ExecutionState):
         if entries and not self.is_terminated:
             self.replay.receive(entries)
         else:
-            self.progressed()
+            self.notify_progress()
 
     def _receive_actions(self, entries: Sequence[Entry]) -> None:
         self.redelivery.receive(entries)
@@ -541,21 +543,21 @@ class Execution(ExecutionState):
             if entry.kind == "rewind" and self._has_begun:
                 self._begin_rewind()
             elif entry.kind == "complete" and entry.id in self.running:
-                self._complete(self.running[entry.id])
+                self._apply_operator_result(self.running[entry.id])
             elif (entry.kind, entry.type) == ("retry", HOLD):
                 self.holds.add(RESENT)
-                if BARRIERS not in self.holds:  # otherwise it halts after that check
-                    self.halt(held_as_resent(self))
+                if BARRIERS not in self.holds:  # a pending barrier check halts it afterwards
+                    self.halt(resent_hold_error(self))
             elif entry.kind == "retry":  # the entry for `tx release` names a hold
                 self.holds.discard(entry.type)
 
     def _track(self, attempts: Attempts) -> None:
         self.running[attempts.operation.id] = attempts
-        attempts.task.add_done_callback(lambda _: self._finish(attempts))
+        attempts.task.add_done_callback(lambda _: self._on_step_done(attempts))
         if self.actions.completions:
-            self._complete(attempts)
+            self._apply_operator_result(attempts)
 
-    def _finish(self, attempts: Attempts) -> None:
+    def _on_step_done(self, attempts: Attempts) -> None:
         operation, task = attempts.operation, attempts.task
         del self.running[operation.id]
         error = None if task.cancelled() else task.exception()
@@ -578,18 +580,18 @@ class Execution(ExecutionState):
         if not (self.is_terminated or self.is_stopping):
             self.health.flag(operation.id, "")
             self.lost_steps.report()
-        self.progressed()
+        self.notify_progress()
 
     # --- waiting --------------------------------------------------------------------------------------------
 
-    def progressed(self) -> None:
+    def notify_progress(self) -> None:
         """Wake the waiters, and notify the health check and the worker."""
-        super().progressed()
+        super().notify_progress()
         if self._is_open and not self.is_terminated:
-            self.health.watch(self._only_waits, self._has_steps)
+            self.health.watch(self._is_only_waiting, self._has_active_steps)
             self.on_progress(self)
 
-    def _only_waits(self) -> bool:
+    def _is_only_waiting(self) -> bool:
         """Return whether the workflow is only waiting for a slot, timer, event, child or backoff."""
         if (
             self.is_terminated
@@ -601,7 +603,7 @@ class Execution(ExecutionState):
         is_waiting = bool(self.running or self.awaited_children or any(waits))
         return not self._has_begun or (is_waiting and self.replay.is_caught_up)
 
-    def _has_steps(self) -> bool:
+    def _has_active_steps(self) -> bool:
         return not self.replay.is_caught_up or any(
             not (each.only_waits or each.awaited_children) for each in self.running.values()
         )
@@ -623,7 +625,7 @@ class Execution(ExecutionState):
             )
 
 
-def _request_to_continue(error: BaseException) -> Continued | None:
+def _find_continue_request(error: BaseException) -> Continued | None:
     """Return the exception raised by `continue_as_new`, unwrapping any `asyncio.TaskGroup` group."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]

@@ -1,4 +1,7 @@
-"""Reports whether a workflow needs attention, and clears the suspicion that it crashes its workers."""
+"""Reports whether a workflow needs attention, and whether it is healthy.
+
+A workflow whose earlier worker died is a *suspect*: it may have caused the crash. Progress clears it.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ class Health:
 
     @property
     def is_flagged(self) -> bool:
-        """Whether a reason keeps the workflow in memory. The reason for lost steps survives a suspension."""
+        """Whether a flag prevents suspension. The flag for lost steps does not, as it survives one."""
         return any(cause != WENT_ON for cause in self._reasons)
 
     def flag(self, cause: str, attention: str) -> None:
@@ -48,7 +51,7 @@ class Health:
         self._reasons.clear()
         self.flag("", "")
 
-    def note_cleared(self) -> None:
+    def on_attention_cleared(self) -> None:
         """Record that the coordinator cleared the reason, so that any remaining reason is reported again."""
         self._reasons.pop(_INHERITED, None)
         self._reported = ""
@@ -57,16 +60,16 @@ class Health:
         self._clear_suspicion()
         self.flag(_INHERITED, "")
 
-    def watch(self, only_waits: Callable[[], bool], has_steps: Callable[[], bool]) -> None:
+    def watch(self, is_only_waiting: Callable[[], bool], has_active_steps: Callable[[], bool]) -> None:
         """Schedule a check of whether the workflow is only waiting, which counts as progress."""
         if self._check is not None or not (self._is_suspect or _INHERITED in self._reasons):
             return
 
         def check() -> None:
             self._check = None
-            if only_waits():
+            if is_only_waiting():
                 self._clear_suspicion()
-                if not has_steps():
+                if not has_active_steps():
                     self.flag(_INHERITED, "")
 
         self._check = asyncio.get_running_loop().call_later(SETTLE_S, check)

@@ -36,11 +36,11 @@ from .health import Health
 from .operator_actions import OperatorActions, release_command
 from .redeliveries import WITH_BARRIER, WITHOUT_BARRIER
 
-NAMED_MAX: Final = 12
+LISTED_STEPS_MAX: Final = 12
 """The most lost steps named in a reason for attention. The rest are only counted."""
 
 _RUN_SUFFIX: Final = re.compile(r"(?:-r(\d+))?(?:=[0-9a-f]+)?$")
-"""The suffixes of a branch id after its step id: for a rerun, and for a position shared with another step."""
+"""What may follow the step id in a branch id: `-rN` for a rerun, and `=TAG` if another step took the id."""
 
 
 class _Execution(Protocol):
@@ -64,15 +64,15 @@ class LostSteps:
         self._before_unix_s = before_unix_s
         self._rows: dict[tuple[str, str], StepRow] = {}
         """All listed rows, by branch id and tag."""
-        self._followed: set[StepRow] = set()
+        self._matched: set[StepRow] = set()
         """The listed rows that are in the journal."""
-        self._listing: dict[str, dict[str, str]] = {}
+        self._list_parameters: dict[str, dict[str, str]] = {}
         """The query parameters of the steps whose current call requests a listing."""
         self._branch_ids: dict[str, str] = {}
         self._is_reported = False
-        self._begun: set[str] = set()
-        self._ended: set[str] = set()
-        self._accepted: set[str] = set()
+        self._started_ids: set[str] = set()
+        self._finished_ids: set[str] = set()
+        self._accepted_ids: set[str] = set()
         """The steps that had started when an operator accepted a step."""
         self._may_repeat = self._may_end = False
 
@@ -80,11 +80,11 @@ class LostSteps:
         """Record what operators have allowed since the last restore."""
         for entry in entries if self._before_unix_s else ():
             if entry.kind in ("begun", "call"):
-                self._begun.add(entry.id)
+                self._started_ids.add(entry.id)
             elif entry.kind in OUTCOME_KINDS:
-                self._ended.add(entry.id)
+                self._finished_ids.add(entry.id)
             elif (entry.kind, entry.data) == ("retry", str(self._before_unix_s)):
-                self._accepted |= self._begun if entry.type == holds.ACCEPT_STEP else set()
+                self._accepted_ids |= self._started_ids if entry.type == holds.ACCEPT_STEP else set()
                 self._may_repeat |= entry.type == holds.RESENT
                 self._may_end |= (entry.type, entry.name) == (ROLLBACK, holds.ACCEPT_END)
 
@@ -96,7 +96,7 @@ class LostSteps:
         parameters = {step_rows.STEP_PARAMETER: self._label((step.twin or step.entry) if step else entry)}
         if entry.id in self._branch_ids:
             parameters["branch_id"] = self._branch_ids[entry.id]
-        return parameters | self._listing.get(entry.id, {})
+        return parameters | self._list_parameters.get(entry.id, {})
 
     async def attempt(self, step: Operation, call: Callable[[], Awaitable[Any]], *, is_undo: bool) -> Any:
         """Make one attempt of a step or its compensation, unless that could repeat an effect. Raises Held."""
@@ -105,7 +105,7 @@ class LostSteps:
         if step.entry.type in WITH_BARRIER:
             return await self._call_barrier(step, call, is_undo=is_undo)
         if step.entry.type in WITHOUT_BARRIER and not is_undo:
-            if any(_position(row) == step.id for row in self._lost()):
+            if any(_row_step_id(row) == step.id for row in self._lost_rows()):
                 self._check_step(step)
             self._check_repeat(step)
         return await call()
@@ -122,35 +122,38 @@ class LostSteps:
         is_undo: bool = False,
         is_look_up: bool = False,
     ) -> Any:
-        """Call a barrier. If it lists rows instead, decide whether to repeat the call."""
+        """Call a barrier, asking for its rows from before the restore.
+
+        A barrier with such rows lists them in a refusal. They are checked, and the call is then repeated.
+        """
         if step.entry.earlier_digest:  # only a lookup of work done with other arguments (`redeliveries.py`)
             return await call()
         is_action = not (is_undo or is_look_up)
         listing = {step_rows.LIST_PARAMETER: str(self._before_unix_s)}
-        if is_action and self._lost() and not self._own_row(step, self._rows.values()):
+        if is_action and self._lost_rows() and not self._find_own_row(step, self._rows.values()):
             listing[step_rows.ONLY_LIST_PARAMETER] = "1"
-            if step.entry.type == "post":  # its service may have no barrier, and would then do the work
+            if step.entry.type == "post":  # a service without a barrier would run the step anyway
                 self._check_repeat(step)
-        self._listing[step.id] = listing
+        self._list_parameters[step.id] = listing
         try:
             return await call()
         except Refused as refusal:  # any other refusal will recur below
             rows = step_rows.listed_in(str(refusal))
         finally:
-            del self._listing[step.id]
+            del self._list_parameters[step.id]
         self._rows |= {(row.branch_id, row.tag): row for row in rows}
-        self._choose_branch(step, rows)
+        self._assign_branch_id(step, rows)
         self.report()
-        if is_action and not self._own_row(step, rows):
+        if is_action and not self._find_own_row(step, rows):
             self._check_step(step)
         elif is_undo and self._execution.replay.rollback is not None:
             self.check_rollback()
         return await call()
 
-    def _own_row(self, step: Operation, rows: Iterable[StepRow]) -> StepRow | None:
+    def _find_own_row(self, step: Operation, rows: Iterable[StepRow]) -> StepRow | None:
         """Return the row from an earlier run of this step, unless an operator requested a rerun since."""
         tag, actions = self._tag(step.entry), self._execution.actions
-        is_rerun = any(_label_of(run).startswith(tag) for run in actions.earlier_runs(step.id))
+        is_rerun = any(_step_label(run).startswith(tag) for run in actions.earlier_runs(step.id))
         wanted = actions.branch_id(step.entry) if is_rerun else step.id
         return next(
             (
@@ -161,63 +164,63 @@ class LostSteps:
             None,
         )
 
-    def _choose_branch(self, step: Operation, rows: list[StepRow]) -> None:
-        """Give a step its row's branch id, or a new id if another step has a row under the usual one."""
+    def _assign_branch_id(self, step: Operation, rows: list[StepRow]) -> None:
+        """Use the branch id of the step's own row, or a new id if another step's row has the default id."""
         if step.twin:
             return
         tag, default_id = self._tag(step.entry), self._execution.actions.branch_id(step.entry)
-        if own_row := self._own_row(step, rows):
+        if own_row := self._find_own_row(step, rows):
             self._branch_ids[step.id] = own_row.branch_id
         elif any(row.branch_id == default_id and row.tag for row in rows):
             self._branch_ids[step.id] = f"{default_id}={tag}"
 
     def _label(self, step: Entry) -> str:
         """Return the label of a step's recorded entry, since a replay may pass slightly different data."""
-        return _label_of(self._execution.replay.recorded.get(step.id, step))
+        return _step_label(self._execution.replay.recorded.get(step.id, step))
 
     def _tag(self, step: Entry) -> str:
         return self._label(step).partition(":")[0]
 
     # --- which steps are lost -------------------------------------------------------------------------------
 
-    def _lost(self) -> list[StepRow]:
+    def _lost_rows(self) -> list[StepRow]:
         """Return the listed rows for which the journal has no step."""
-        self._followed |= {row for row in {*self._rows.values()} - self._followed if self._is_in_journal(row)}
-        lost = sorted({*self._rows.values()} - self._followed, key=lambda row: (row.branch_id, row.tag))
+        self._matched |= {row for row in {*self._rows.values()} - self._matched if self._is_in_journal(row)}
+        lost = sorted({*self._rows.values()} - self._matched, key=lambda row: (row.branch_id, row.tag))
         operations = self._execution.replay.operations
         for step_id, op in self._execution.actions.completions if lost else ():
             if op == "action" and step_id in operations:
                 tag, done = self._tag(operations[step_id].entry), [row for row in lost if row.state == "done"]
                 matches = [row for row in done if row.tag == tag] or [
-                    r for r in done if _position(r) == step_id
+                    r for r in done if _row_step_id(r) == step_id
                 ]
-                own_row = self._own_row(operations[step_id], self._rows.values())
+                own_row = self._find_own_row(operations[step_id], self._rows.values())
                 if matches and not (own_row and own_row.state == "done"):  # its undo adds an undone row
                     lost.remove(matches[0])
         return lost
 
     def _is_in_journal(self, row: StepRow) -> bool:
-        execution, step_id = self._execution, _position(row)
+        execution, step_id = self._execution, _row_step_id(row)
         runs = [*execution.actions.earlier_runs(step_id)]
         if _rerun_number(row) > len(runs):
             return False
         step = execution.replay.operations.get(step_id)
         if step and step.is_recorded and step.entry.type in WITH_BARRIER:
-            if not row.tag and (step_id in self._ended or step_id in self._accepted):
+            if not row.tag and (step_id in self._finished_ids or step_id in self._accepted_ids):
                 return True
             runs.append(execution.replay.recorded.get(step_id, step.entry))
-        return any(_label_of(run).startswith(row.tag) if row.tag else run.kind != "begun" for run in runs)
+        return any(_step_label(run).startswith(row.tag) if row.tag else run.kind != "begun" for run in runs)
 
     @property
-    def are_known(self) -> bool:
-        return bool(self._lost())
+    def has_lost_steps(self) -> bool:
+        return bool(self._lost_rows())
 
     def describe(self) -> str:
         """Return a sentence that lists the lost steps, with a leading space, or "" if there are none."""
-        lost = self._lost()
+        lost = self._lost_rows()
         named = [" ".join(filter(None, (row.branch_id, row.name, f"({row.state})"))) for row in lost]
-        more = f", and {len(lost) - NAMED_MAX} more" if len(lost) > NAMED_MAX else ""
-        return f" Its journal lacks the steps {', '.join(named[:NAMED_MAX])}{more}." if lost else ""
+        more = f", and {len(lost) - LISTED_STEPS_MAX} more" if len(lost) > LISTED_STEPS_MAX else ""
+        return f" Its journal lacks the steps {', '.join(named[:LISTED_STEPS_MAX])}{more}." if lost else ""
 
     def report(self) -> None:
         """Flag the workflow while it has lost steps, so that later owners also query its barriers."""
@@ -229,27 +232,27 @@ class LostSteps:
             self._is_reported = bool(lost)
             execution.journal.report_checked(has_lost_steps=bool(lost))
         advice = "Send it the events and messages that it had got, with `quorumlog tx send`"
-        execution.health.flag(holds.WENT_ON, lost and f"{holds.WENT_ON}.{lost} {advice}{self._or_stop()}")
+        execution.health.flag(holds.WENT_ON, lost and f"{holds.WENT_ON}.{lost} {advice}{self._stop_hint()}")
 
     # --- holds ----------------------------------------------------------------------------------------------
 
     def _check_repeat(self, step: Operation) -> None:
-        if not (self._may_repeat or step.id in self._accepted) and (lost := self.describe()):
-            self._execution.replay.record_beginning(step)  # for `tx done`
+        if not (self._may_repeat or step.id in self._accepted_ids) and (lost := self.describe()):
+            self._execution.replay.record_start(step)  # for `tx done`
             release = release_command(self._execution.gid)
             raise Held(
                 f"{holds.MAY_REPEAT}: {describe_step(step.entry)}.{lost} `{release}` lets it"
-                f" go on, and steps without a barrier may then repeat{self._or_stop()}"
+                f" go on, and steps without a barrier may then repeat{self._stop_hint()}"
             )
 
     def _check_step(self, step: Operation) -> None:
-        if step.id not in self._accepted and (lost := self.describe()):
-            self._execution.replay.record_beginning(step)
+        if step.id not in self._accepted_ids and (lost := self.describe()):
+            self._execution.replay.record_start(step)
             gid = self._execution.gid
             raise Held(
                 f"{holds.OTHER_STEP}: {describe_step(step.entry)}.{lost} If it is one of them, run"
                 f" `{tx_command('done', gid, step.id, options='--reason TEXT')}`. If it is new and"
-                f" should run, use `{tx_command('accept', gid, options='--reason TEXT')}`{self._or_stop()}"
+                f" should run, use `{tx_command('accept', gid, options='--reason TEXT')}`{self._stop_hint()}"
             )
 
     def check_end(self, *, continues: bool = False) -> None:
@@ -258,16 +261,16 @@ class LostSteps:
         If it `continues` as new, it may still reach the lost steps of later generations.
         """
         next_generation = self._execution.claimed.get("generation", 0) + 1 if continues else inf
-        generations = (step_rows.generation_of(row.branch_id) for row in self._lost())
+        generations = (step_rows.generation_of(row.branch_id) for row in self._lost_rows())
         if not self._may_end and min(generations, default=inf) < next_generation:
-            raise self._held_end("it would end without them")
+            raise self._end_hold_error("it would end without them")
 
     def check_rollback(self) -> None:
         """Raise Held if a rollback would keep the work of lost steps but undo what that work relies on."""
-        if not self._may_end and any(row.state == "done" for row in self._lost()):
-            raise self._held_end("its rollback would not undo them")
+        if not self._may_end and any(row.state == "done" for row in self._lost_rows()):
+            raise self._end_hold_error("its rollback would not undo them")
 
-    def _held_end(self, consequence: str) -> Held:
+    def _end_hold_error(self, consequence: str) -> Held:
         execution, advice = self._execution, ""
         if execution.replay.rollback is None:
             advice = (
@@ -279,18 +282,18 @@ class LostSteps:
             f" `{self._stop_command()}`"
         )
 
-    def _or_stop(self) -> str:
+    def _stop_hint(self) -> str:
         return f". If it had ended, run `{self._stop_command()}`"
 
     def _stop_command(self) -> str:
         return tx_command("stop", self._execution.gid, options="--reason TEXT")
 
 
-def _label_of(step: Entry) -> str:
+def _step_label(step: Entry) -> str:
     return step_rows.label_of(step.type, step_name(step), step.arguments)
 
 
-def _position(row: StepRow) -> str:
+def _row_step_id(row: StepRow) -> str:
     """Return the id of the step that a row belongs to."""
     return _RUN_SUFFIX.sub("", row.branch_id, count=1)
 

@@ -79,7 +79,7 @@ def _may_still_take_effect(last: Entry) -> bool:
     return last.kind in ("begun", "failed") and not last.undo
 
 
-def held_rollback(gid: str, detail: str) -> Held:
+def rollback_hold_error(gid: str, detail: str) -> Held:
     """Return the error for a rollback that needs an operator's consent."""
     return Held(
         f"{ROLLBACK_HELD}: it may have got further after the backup, or even succeeded. If it has not,"

@@ -1,7 +1,8 @@
 """Prevents a workflow from mixing its work with that of an earlier workflow with the same id (ADR 0048).
 
-Once a barrier reports an attempt with the same fingerprint but different arguments, steps are only looked up.
-Their outcomes record that attempt's digest. If the worker crashes first, the barrier reports it again.
+If a barrier reports an earlier attempt with the same fingerprint but different arguments, the remaining steps
+are looked up in their barriers instead of being executed. Each outcome records the earlier attempt's digest.
+If the worker crashes before it stores an outcome, the barrier reports the attempt again.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from ...errors import Refused
 from ..replay.identity import describe_step
 from ..replay.scopes import Operation
 from ..signals import Held
-from .operator_actions import held_rollback
+from .operator_actions import rollback_hold_error
 
 WITH_BARRIER: Final = ("transaction", "post")
 WITHOUT_BARRIER: Final = ("step", "start", "run", "send")
@@ -34,14 +35,14 @@ class Redelivery:
         self._claimed = claimed
         self.earlier_digest = ""
         """The digest of a committed attempt with different arguments, or "" if none is known."""
-        self._has_own_work = False
+        self._has_own_writes = False
         self._is_released = False
 
     def receive(self, entries: Iterable[Entry]) -> None:
         for entry in entries:
             if entry.kind == "done":
                 self.earlier_digest = self.earlier_digest or entry.earlier_digest
-                self._has_own_work |= _is_own_work(entry)
+                self._has_own_writes |= _has_written(entry)
             elif entry.kind == "retry" and entry.type == ROLLBACK:
                 self._is_released = True
 
@@ -56,7 +57,7 @@ class Redelivery:
         return query
 
     async def attempt(self, step: Operation, call: Callable[[], Awaitable[Any]], *, is_undo: bool) -> Any:
-        """Make one attempt of a step or its compensation, unless that would mix two uses. Raises Held."""
+        """Make one attempt of a step or its compensation, or raise Held if the id's uses would mix."""
         earlier = self.earlier_digest
         if earlier and step.entry.type in WITHOUT_BARRIER:
             raise self.held(f"{describe_step(step.entry)}, has no barrier to ask, and was not executed")
@@ -69,7 +70,7 @@ class Redelivery:
                 raise
             refusal, digest = Refusal.parse(str(error)), self._claimed.get(payload_digests.FIELD, "")
             if is_undo and refusal.is_before_restore:
-                raise held_rollback(self._gid, f"It waits to compensate step {step.id}") from None
+                raise rollback_hold_error(self._gid, f"It waits to compensate step {step.id}") from None
             if is_undo and refusal.is_reuse(digest):
                 raise self.held(f"{describe_step(step.entry)}, was not compensated") from None
             if refusal.is_reuse(earlier):
@@ -81,8 +82,8 @@ class Redelivery:
             self.earlier_digest = self.earlier_digest or reported
             return await self.attempt(step, call, is_undo=is_undo)
         if not is_undo:
-            self._has_own_work |= _is_own_work(step.entry)
-            if self._has_own_work and self.earlier_digest:
+            self._has_own_writes |= _has_written(step.entry)
+            if self._has_own_writes and self.earlier_digest:
                 raise self.held("some steps may have run with the new arguments")
         return result
 
@@ -94,7 +95,7 @@ class Redelivery:
         )
 
 
-def _is_own_work(step: Entry) -> bool:
+def _has_written(step: Entry) -> bool:
     """Return whether a successful step is known to write, and was not merely looked up."""
     writes = step.type == "transaction" or step.has_barrier or step.undo
     return bool(writes) and not step.earlier_digest

@@ -25,13 +25,13 @@ from ...errors import Refused
 from ..introspection.tasks import start_task
 from ..replay.identity import describe_step
 from ..signals import Held
-from .operator_actions import held_rollback, release_command
+from .operator_actions import release_command, rollback_hold_error
 from .state import ExecutionState
 
 type _State = Literal["done", "undone", "missing"]
 
 LOOKUP_TIMEOUT_S: Final = 30.0
-FIRST_STEP_S: Final = 5.0
+FIRST_STEP_TIMEOUT_S: Final = 5.0
 _FINDINGS: Final = {
     "done": "was undone, but its database has lost that",
     "undone": "was undone after the backup",
@@ -45,9 +45,10 @@ async def check_barriers(execution: ExecutionState, undone: Container[str]) -> N
     This has no side effects. Raises Held.
     """
     replay, unchecked = execution.replay, None
-    if RESENT in execution.holds:  # the first step may name a database, and a thread needs time to reach it
+    # Wait for the first step, which may name a database to query. A function in a thread takes time.
+    if RESENT in execution.holds:
         with suppress(TimeoutError):
-            async with asyncio.timeout(FIRST_STEP_S):
+            async with asyncio.timeout(FIRST_STEP_TIMEOUT_S):
                 await execution.until(lambda: bool(replay.operations) or not execution.tasks)
     for operation in [*replay.operations.values()]:
         step = operation.twin or replay.outcomes.get(operation.id, (0, operation.entry))[1]
@@ -68,7 +69,7 @@ async def check_barriers(execution: ExecutionState, undone: Container[str]) -> N
             if state == "undone":  # the original cluster was also rolling back
                 execution.holds.discard(ROLLBACK)
         if is_wrong:
-            raise _contradiction(execution, step, state)
+            raise _contradiction_error(execution, step, state)
     if unchecked and not replay.has_rollback:
         raise Held(
             f"{UNCHECKED}: {describe_step(unchecked)}, may have been undone after the backup, and its"
@@ -87,7 +88,7 @@ def check_rollback(execution: ExecutionState, reason: str) -> None:
     """Raise Held if a rollback needs an operator's consent."""
     execution.lost_steps.check_rollback()
     if ROLLBACK in execution.holds:
-        raise held_rollback(execution.gid, f"The reason for the rollback: {reason}")
+        raise rollback_hold_error(execution.gid, f"The reason for the rollback: {reason}")
 
 
 async def _query(execution: ExecutionState, step: Entry, look_up: Callable[[], Awaitable[object]]) -> _State:
@@ -120,7 +121,7 @@ async def _call_barrier(look_up: Callable[[], Awaitable[object]], context: Conte
             await look_up()
 
     task = start_task(call(), context.copy())
-    task.add_done_callback(lambda _: task.cancelled() or task.exception())  # otherwise asyncio logs it
+    task.add_done_callback(lambda _: task.cancelled() or task.exception())  # mark any error as retrieved
     try:
         await asyncio.wait([task])
     finally:
@@ -128,11 +129,11 @@ async def _call_barrier(look_up: Callable[[], Awaitable[object]], context: Conte
     task.result()
 
 
-def held_as_resent(execution: ExecutionState) -> Held:
+def resent_hold_error(execution: ExecutionState) -> Held:
     return Held(resent_reason(execution.gid, execution.lost_steps.describe()))
 
 
-def _contradiction(execution: ExecutionState, step: Entry, state: _State) -> Held:
+def _contradiction_error(execution: ExecutionState, step: Entry, state: _State) -> Held:
     """Return the error for a barrier that contradicts the journal.
 
     The message suggests a rollback only if the step was undone. Otherwise a rollback would compensate a step

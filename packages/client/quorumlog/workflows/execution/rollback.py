@@ -8,7 +8,7 @@ from math import inf
 from typing import Any
 
 from ..._protocol.entries import Entry
-from ..replay.identity import is_call_of_workflow, workflow_method
+from ..replay.identity import is_workflow_call, workflow_method
 from ..replay.outcomes import Ended
 from ..replay.scopes import Operation, Work
 from ..signals import Halted
@@ -33,28 +33,30 @@ class Rollback:
         """Roll back the children, compensate the steps, and report effects that the journal does not show."""
         execution = self._execution
         children = [*execution.children.ids]
-        ended = await execution.unless_over(asyncio.gather(*map(cancel_child, children)))
-        ends = dict(zip(children, ended, strict=True))
-        succeeded = {gid for gid, end in ends.items() if end.succeeded}
-        without_result = {gid for gid, end in ends.items() if end.is_rolled_back or end.is_missing}
+        child_outcomes = await execution.await_unless_terminated(asyncio.gather(*map(cancel_child, children)))
+        outcome_by_child = dict(zip(children, child_outcomes, strict=True))
+        succeeded = {gid for gid, each in outcome_by_child.items() if each.succeeded}
+        without_result = {
+            gid for gid, each in outcome_by_child.items() if each.is_rolled_back or each.is_missing
+        }
         for operation, data, is_done in self.compensations():
-            if not is_done and self._only_awaited(operation, without_result):
+            if not is_done and self._only_awaited_child(operation, without_result):
                 continue  # the child never started, or already ran its own compensations
-            late = None if is_done else await self._late_result(operation, succeeded)
-            await self.compensate(operation, late or data, is_done=is_done or late is not None)
-        if any(end.is_stopped for end in (*ended, *execution.children.cancelled)):
+            late_result = None if is_done else await self._rerun_for_result(operation, succeeded)
+            await self.compensate(operation, late_result or data, is_done=is_done or late_result is not None)
+        if any(each.is_stopped for each in (*child_outcomes, *execution.children.cancelled)):
             execution.journal.mark_stopped()
-        has_left_work = self._may_have_run_unrecorded() or execution.children.may_be_committed(
-            ends, execution.undone
+        may_have_left_work = self._may_have_run_unrecorded() or execution.children.may_be_committed(
+            outcome_by_child, execution.undone
         )
         execution.journal.report_effects(
-            may_be_committed=has_left_work or bool(execution.unusable_results.changed)
+            may_be_committed=may_have_left_work or bool(execution.unusable_results.changed)
         )
 
     def _may_have_run_unrecorded(self) -> bool:
         """Return whether any worker may have started a step that is recorded only on completion.
 
-        Behind a patch, older code may have started such a step instead of the one that this code requests.
+        If the step follows a patch, older code may have started a different, unrecorded step in its place.
         """
         execution = self._execution
         is_resumed = execution.claimed["claim"] > 1
@@ -98,26 +100,26 @@ class Rollback:
                 )
         return [each[1:] for each in sorted(steps, key=lambda each: each[0], reverse=True)]
 
-    def _only_awaited(self, step: Operation, children: set[str]) -> bool:
+    def _only_awaited_child(self, step: Operation, children: set[str]) -> bool:
         """Return whether a step did nothing but wait for one of these children, as `child.run` does.
 
         This includes a `child.run` that stopped before naming its child.
         """
-        step_children, function = self._execution.children.of_step(step.id), step.function
+        step_children, function = self._execution.children.children_of_step(step.id), step.function
         method = workflow_method(function) if function else None
         if method == "run" and not self._execution.children.has_run_any(step.entry):
             return True
         return bool(step_children) and step_children <= children and method in ("run", "result")
 
-    async def _late_result(self, operation: Operation, succeeded: set[str]) -> str | None:
+    async def _rerun_for_result(self, operation: Operation, succeeded: set[str]) -> str | None:
         """Run an unfinished step again if all its children succeeded, and return its result.
 
         Without the result, the compensation would assume that the children were rolled back.
         """
         execution = self._execution
         assert operation.work is not None
-        children = execution.children.of_step(operation.id)
-        may_repeat = operation.work.retry.attempts is None or is_call_of_workflow(operation.entry)
+        children = execution.children.children_of_step(operation.id)
+        may_repeat = operation.work.retry.attempts is None or is_workflow_call(operation.entry)
         if not (operation.undo_needs_result and may_repeat and children and children <= succeeded):
             return None
         await execution.until(lambda: not execution.is_stopping)
@@ -135,8 +137,8 @@ class Rollback:
         """Run a step's undo until its completion is stored. `data` is the step's result as JSON."""
         execution = self._execution
         operations = execution.replay.operations.values()
-        moved = (each for each in operations if each.twin and each.twin.id == operation.id)
-        requested = next(moved, operation) if operation.twin else operation
+        swapped = (each for each in operations if each.twin and each.twin.id == operation.id)
+        requested = next(swapped, operation) if operation.twin else operation
         work = requested.work
         assert work is not None
         undo = work.undo

@@ -36,7 +36,7 @@ ALL_DATA_BYTES_MAX: Final = 6 << 20
 STALL_S: Final = 10.0
 """A replay that waits this long for its function is flagged for attention, but keeps waiting."""
 
-_OVERDUE: Final = (
+_OVERDUE_MESSAGE: Final = (
     "it waits for the step {name}, which has timed out but is still running. A thread cannot be"
     " stopped: end what it waits for, or restart the worker"
 )
@@ -118,7 +118,7 @@ class ExecutionState:
         """False once the function has done something that a replay could not repeat."""
         self.definition: Definition | None = None
         self.replay_risk: str | None = None
-        """The reason why a replay might not behave like this execution, or None if it is known to."""
+        """The reason why a replay might behave differently from this execution, or None."""
         self.is_suspending = False
         """Whether a suspension was requested and has not been declined."""
         self.is_stopping = False
@@ -131,7 +131,7 @@ class ExecutionState:
         self._halted: Exception | None = None
         self.undone: set[str] = set()
         """The steps that are compensated."""
-        self._bytes = 0
+        self._result_bytes = 0
         self._waiters: dict[asyncio.Future[None], Callable[[], bool]] = {}
 
     @property
@@ -143,14 +143,14 @@ class ExecutionState:
         self._halted = self._halted or error
         if self._is_open:
             self.replay.is_paused = True
-        self.progressed()
+        self.notify_progress()
 
     def fail(self, error: Halted) -> NoReturn:
         """Halt the workflow from within its function, which must not be able to catch the error."""
         self.halt(error)
         raise Gone
 
-    def _for_operators(self, text: str) -> str:
+    def _hide_values(self, text: str) -> str:
         """If values are hidden, truncate an error message at its first colon, where the values start."""
         summary = text.partition(":")[0]
         return summary if self.hides_values and summary != "nondeterminism" else text
@@ -187,14 +187,14 @@ class ExecutionState:
 
     def reserve_space(self, data: str) -> bool:
         """Reserve journal space for a result, and return whether there was enough."""
-        fits = len(data) <= DATA_BYTES_MAX and self._bytes + len(data) <= ALL_DATA_BYTES_MAX
-        self._bytes += len(data) if fits else 0
+        fits = len(data) <= DATA_BYTES_MAX and self._result_bytes + len(data) <= ALL_DATA_BYTES_MAX
+        self._result_bytes += len(data) if fits else 0
         return fits
 
     def operator_result(self, operation: Operation, op: str) -> str | None:
         """Return the JSON result with which an operator completed a step, or None.
 
-        A result that the function could not use is flagged for attention instead, since outcomes are final.
+        If the result is invalid, the workflow is flagged instead, since a stored outcome cannot be corrected.
         """
         request = self.actions.completions.get((operation.id, op))
         if request is None or operation.work is None:
@@ -209,7 +209,7 @@ class ExecutionState:
             return self.encode(value, "it", operation.work.returns)
         except (InvalidValue, Halted) as error:
             call = f"{operation.id}/action, {redact(operation.entry.name)}"
-            why = self._for_operators(str(error))
+            why = self._hide_values(str(error))
             self.health.flag(operation.id, f"{call}: the result that an operator gave was not used: {why}")
             return None
 
@@ -224,7 +224,7 @@ class ExecutionState:
 
     # --- waiting --------------------------------------------------------------------------------------------
 
-    def progressed(self) -> None:
+    def notify_progress(self) -> None:
         """Wake the waiters whose conditions hold now."""
         for waiter, condition in self._waiters.items():
             if not waiter.done() and (self.is_terminated or condition()):
@@ -248,9 +248,9 @@ class ExecutionState:
             finally:
                 del self._waiters[waiter]
 
-    async def unless_over[Result](self, work: asyncio.Future[Result]) -> Result:
+    async def await_unless_terminated[Result](self, work: asyncio.Future[Result]) -> Result:
         """Return the result of `work`, or cancel it and raise like `until`."""
-        work.add_done_callback(lambda _: self.progressed())
+        work.add_done_callback(lambda _: self.notify_progress())
         try:
             await self.until(work.done)
             return work.result()
@@ -258,14 +258,14 @@ class ExecutionState:
             work.cancel()
             work.add_done_callback(lambda _: work.cancelled() or work.exception())  # avoid asyncio's warning
 
-    def note_overdue(self, attempt: asyncio.Task[Any], name: str) -> None:
+    def track_overdue(self, attempt: asyncio.Task[Any], name: str) -> None:
         """Track a timed-out attempt until it finishes."""
 
         def forget(_: object) -> None:
             del self.overdue[attempt]
             if not attempt.cancelled():
                 attempt.exception()  # the step already counted it as failed
-            self.progressed()
+            self.notify_progress()
 
         self.overdue[attempt] = name
         attempt.add_done_callback(forget)
@@ -276,7 +276,7 @@ class ExecutionState:
             async with asyncio.timeout(STALL_S):
                 await self.until(lambda: not self.overdue)
         if self.overdue:
-            self.health.flag("overdue", _OVERDUE.format(name=next(iter(self.overdue.values()))))
+            self.health.flag("overdue", _OVERDUE_MESSAGE.format(name=next(iter(self.overdue.values()))))
             await self.until(lambda: not self.overdue)
             self.health.flag("overdue", "")
 

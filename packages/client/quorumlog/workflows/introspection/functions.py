@@ -36,7 +36,7 @@ def positional_defaults(function: Any) -> Iterator[tuple[str, Any]]:
     return zip(reversed(names), reversed(function.__defaults__ or ()), strict=False)
 
 
-def bound_to(function: Any) -> Sequence[Any]:
+def bound_objects(function: Any) -> Sequence[Any]:
     """Return the objects that a callable or a closure cell gives access to."""
     if isinstance(function, FunctionType):
         defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
@@ -50,7 +50,7 @@ def bound_to(function: Any) -> Sequence[Any]:
     return [function.__self__, getattr(function, "__func__", None)]
 
 
-def names_in(function: Any) -> tuple[str, ...]:
+def referenced_names(function: Any) -> tuple[str, ...]:
     """Return the global variables and attributes that a function uses."""
     names: tuple[str, ...] = function.__code__.co_names
     return names

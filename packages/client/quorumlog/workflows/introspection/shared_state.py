@@ -22,13 +22,13 @@ VISITS_MAX: Final = 100_000
 ATTRIBUTE_LEVELS: Final = 3
 """How many attributes `SharedObjects.widen` follows, as from a global to `app.shop.catalog.items`."""
 
-_CODE: Final = (ModuleType, type, FunctionType)
-_FRAMES: Final = (FrameType, CoroutineType, GeneratorType, AsyncGeneratorType)
-_HOLDING_LOCALS: Final = frozenset(
+_CODE_TYPES: Final = (ModuleType, type, FunctionType)
+_FRAME_TYPES: Final = (FrameType, CoroutineType, GeneratorType, AsyncGeneratorType)
+_OPAQUE_PACKAGES: Final = frozenset(
     ("quorumlog", "asyncio", "_asyncio", "uvloop", "logging", "unittest", "sqlalchemy")
 )
 """Packages whose objects reference a workflow's own objects, in tasks, log records, mocks or sessions."""
-_INSTALLED: Final = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
+_INSTALL_PATHS: Final = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
 
 
 def package_of(module: object) -> str:
@@ -55,7 +55,7 @@ def nonlocal_names(workflow: Callable[..., Any] | None, step: Callable[..., Any]
 
 
 class SharedObjects:
-    """The shared objects around a step that can be found quickly."""
+    """A cheap approximation of the shared state that a step can reach."""
 
     def __init__(self, workflow: Callable[..., Any] | None, step: Callable[..., Any]) -> None:
         self._workflow, self._modules = workflow, (globals_of(workflow), globals_of(step))
@@ -74,13 +74,13 @@ class SharedObjects:
         level += gc.get_referents(*getattr(workflow, "__closure__", None) or ())
         for _ in range(ATTRIBUTE_LEVELS):
             self.shared_ids.update(map(id, level))
-            attributes = {id(each): each for value in level for each in self._attributes_of(value)}
+            attributes = {id(each): each for value in level for each in self._attribute_values(value)}
             level = [attributes[key] for key in attributes.keys() - self.shared_ids]
         self.shared_ids.update(map(id, level))
 
-    def _attributes_of(self, value: object) -> Iterable[object]:
+    def _attribute_values(self, value: object) -> Iterable[object]:
         kind: Any = type(value)
-        if not kind.__dictoffset__ or issubclass(kind, type | FunctionType) or _holds_locals(kind):
+        if not kind.__dictoffset__ or issubclass(kind, type | FunctionType) or _may_reference_locals(kind):
             return ()
         try:
             attributes = object.__getattribute__(value, "__dict__")
@@ -101,12 +101,12 @@ def is_library(module: object, own_packages: Collection[str]) -> bool:
     return package_of(module) not in own_packages and _is_installed(str(module))
 
 
-def shared_among(
+def find_shared(
     ids: Iterable[int], workflows: Iterable[object], steps: Iterable[object], visits_max: int = VISITS_MAX
 ) -> set[int]:
     """Return the subset of `ids` that belongs to shared state. This is too slow to run for every step.
 
-    Only a step's module is searched, since its closure holds the workflow's local variables.
+    A step's globals are searched but its closure is not, since that holds the workflow's local variables.
     """
     modules = [*map(globals_of, (*workflows, *steps))]
     own_packages = {package_of(each.get("__name__")) for each in modules}
@@ -120,15 +120,15 @@ def shared_among(
             referents = _referents(value, own_packages)
             missing.difference_update(map(id, referents))
             for each in filter(gc.is_tracked, referents):
-                (code if issubclass(type(each), _CODE) else data).append(each)
+                (code if issubclass(type(each), _CODE_TYPES) else data).append(each)
     return wanted - missing
 
 
 def _referents(value: object, own_packages: set[str]) -> list[object]:
     """Return the objects that `value` references, except local variables and third-party code."""
     kind: Any = type(value)
-    if not issubclass(kind, _CODE):
-        return [] if _holds_locals(kind) else gc.get_referents(value)
+    if not issubclass(kind, _CODE_TYPES):
+        return [] if _may_reference_locals(kind) else gc.get_referents(value)
     module = (
         vars(value).get("__name__") if issubclass(kind, ModuleType) else getattr(value, "__module__", None)
     )
@@ -136,12 +136,12 @@ def _referents(value: object, own_packages: set[str]) -> list[object]:
 
 
 @lru_cache(maxsize=4_096)
-def _holds_locals(kind: type) -> bool:
-    return kind in _FRAMES or package_of(kind.__module__) in _HOLDING_LOCALS
+def _may_reference_locals(kind: type) -> bool:
+    return kind in _FRAME_TYPES or package_of(kind.__module__) in _OPAQUE_PACKAGES
 
 
 @cache
 def _is_installed(module: str) -> bool:
     if package_of(module) in sys.stdlib_module_names or package_of(module) == "quorumlog":
         return True
-    return str(getattr(sys.modules.get(module), "__file__", "")).startswith(_INSTALLED)
+    return str(getattr(sys.modules.get(module), "__file__", "")).startswith(_INSTALL_PATHS)

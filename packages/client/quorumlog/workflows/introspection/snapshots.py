@@ -23,13 +23,13 @@ from types import BuiltinMethodType, CellType, FunctionType, MemberDescriptorTyp
 from typing import Any, Final, Literal, NamedTuple
 from uuid import UUID
 
-from .functions import bound_to
+from .functions import bound_objects
 from .shared_state import SharedObjects, is_library, package_of
 
 SCALARS: Final = frozenset((str, int, float, bool, bytes, type(None)))
 CALLABLES: Final = (FunctionType, MethodType, BuiltinMethodType, partial, CellType)
 SMALL_PARTS_MAX: Final = 1_000
-"""Above this many items and attributes, it is worth searching harder for shared state to exclude."""
+"""If a snapshot would exceed this many items and attributes, a wider search first excludes shared state."""
 
 _CONSTANT: Final = (
     *(str, bytes, Number, date, time, timedelta, tzinfo, UUID, Enum, PurePath, range, frozenset),
@@ -42,24 +42,26 @@ _FIELDS_SET: Final = "__pydantic_fields_set__"
 _ORM_STATE: Final = "_sa_instance_state"
 _UNSET: Final = object()
 
-type _OfClass = tuple[type, Sequence[Any]]
+type _ClassBatch = tuple[type, Sequence[Any]]
 
 
-class _Items:
+class _SequenceAccessor:
     """Reads and restores the items of lists and sets. Subclasses do so for other containers."""
 
-    def __init__(self, holder: Callable[[Any], Any] | None = None) -> None:
-        """Create an accessor. `holder` returns an object's container, if that is not the object itself."""
-        self._holder = holder
+    def __init__(self, container: Callable[[Any], Any] | None = None) -> None:
+        """Create an accessor. `container` returns an object's container, if that is not the object itself."""
+        self._get_container = container
 
-    def _holders(self, objects: Sequence[Any]) -> Sequence[Any]:
-        return [*map(self._holder, objects)] if self._holder else objects
+    def _containers(self, objects: Sequence[Any]) -> Sequence[Any]:
+        return [*map(self._get_container, objects)] if self._get_container else objects
 
     def read(self, objects: Sequence[Any]) -> list[Any]:
         """Return a record of all objects' contents: in this class, their sizes followed by their items."""
-        holders = self._holders(objects)
-        items = gc.get_referents(*holders) if type(holders[0]) is set else chain.from_iterable(holders)
-        return [*chain(map(len, holders), items)]
+        containers = self._containers(objects)
+        items = (
+            gc.get_referents(*containers) if type(containers[0]) is set else chain.from_iterable(containers)
+        )
+        return [*chain(map(len, containers), items)]
 
     def is_unchanged(self, objects: Sequence[Any], record: list[Any]) -> bool:
         return are_equal(self.read(objects), record)
@@ -74,19 +76,19 @@ class _Items:
         return (dict(enumerate(islice(items, size))) for size in record[:count])
 
     def write(self, value: Any, contents: dict[Any, Any]) -> None:
-        [holder] = self._holders([value])
-        holder.clear()
-        (holder.update if isinstance(holder, set) else holder.extend)(contents.values())
+        [container] = self._containers([value])
+        container.clear()
+        (container.update if isinstance(container, set) else container.extend)(contents.values())
 
 
-class _Entries(_Items):
+class _DictAccessor(_SequenceAccessor):
     """Reads and restores the entries of dicts."""
 
     def _dicts(self, objects: Sequence[Any]) -> list[Any]:
-        holders = self._holders(objects)
-        if (kind := type(holders[0])) is dict:
-            return [*holders]
-        return [*map(dict, map((OrderedDict if issubclass(kind, OrderedDict) else dict).items, holders))]
+        containers = self._containers(objects)
+        if (kind := type(containers[0])) is dict:
+            return [*containers]
+        return [*map(dict, map((OrderedDict if issubclass(kind, OrderedDict) else dict).items, containers))]
 
     def read(self, objects: Sequence[Any]) -> list[Any]:
         return [*map(dict.copy, self._dicts(objects))]
@@ -101,13 +103,13 @@ class _Entries(_Items):
         return iter(record)
 
     def write(self, value: Any, contents: dict[Any, Any]) -> None:
-        [holder] = self._holders([value])
-        holder.clear()
+        [container] = self._containers([value])
+        container.clear()
         for key, item in contents.items():
-            holder[key] = item
+            container[key] = item
 
 
-class _Slot(_Items):
+class _SlotAccessor(_SequenceAccessor):
     """Reads and restores one attribute."""
 
     def __init__(self, name: str) -> None:
@@ -127,17 +129,17 @@ class _Slot(_Items):
             object.__setattr__(value, name, each)
 
 
-_ATTRIBUTES: Final = _Entries(attrgetter("__dict__"))
-_ASSIGNED_FIELDS: Final = _Items(attrgetter(_FIELDS_SET))
+_ATTRIBUTES: Final = _DictAccessor(attrgetter("__dict__"))
+_ASSIGNED_FIELDS: Final = _SequenceAccessor(attrgetter(_FIELDS_SET))
 """The assigned fields of a pydantic model. They change with its attributes, so they are only restored."""
-_IDENTITY: Final = _Items(lambda row: [getattr(row, _ORM_STATE).has_identity])
+_IDENTITY: Final = _SequenceAccessor(lambda row: [getattr(row, _ORM_STATE).has_identity])
 """Whether SQLAlchemy has stored an object."""
 
 
 class _Group(NamedTuple):
     """The contents of objects of one class, as recorded by one accessor."""
 
-    accessor: _Items
+    accessor: _SequenceAccessor
     objects: Sequence[Any]
     record: list[Any]
 
@@ -152,7 +154,7 @@ class _Group(NamedTuple):
         now = self.accessor.split(self.accessor.read(self.objects), len(self.objects))
         for (value, before), after in zip(self.contents(), now, strict=True):
             if self.accessor is _ATTRIBUTES:
-                for name in _only_loaded(value, before.keys() ^ after.keys()):
+                for name in _lazy_attributes(value, before.keys() ^ after.keys()):
                     if name in after:
                         del after[name]
                     else:
@@ -183,11 +185,11 @@ class Snapshot:
     def _record(self, parts_max: int | None) -> bool:
         """Record the values level by level. Return False if they have more than `parts_max` parts."""
         self._groups, self.unrecorded = [], {}
-        level, seen, parts = [*_by_class(self.values)], {*self._shared_objects.shared_ids}, 0
+        level, seen, parts = [*_group_by_class(self.values)], {*self._shared_objects.shared_ids}, 0
         while level:
             next_level = []
             for kind, candidates in level:
-                role, objects = _role(kind, self._shared_objects.packages), _without(seen, candidates)
+                role, objects = _role(kind, self._shared_objects.packages), _exclude_ids(seen, candidates)
                 if role == "opaque" or not (role == "data" or self._is_deep):
                     self.unrecorded.update(zip(map(id, objects), objects, strict=True))
                     continue
@@ -201,13 +203,13 @@ class Snapshot:
             level = next_level
         return True
 
-    def _read(self, kind: type, objects: Sequence[Any]) -> list[_OfClass]:
+    def _read(self, kind: type, objects: Sequence[Any]) -> list[_ClassBatch]:
         """Record objects of one class, and return their non-constant contents."""
-        inner: list[_OfClass] = []
+        inner: list[_ClassBatch] = []
         for accessor in _accessors(kind) if objects else ():
             if accessor is not _ASSIGNED_FIELDS:
                 self._groups.append(_Group(accessor, objects, record := accessor.read(objects)))
-                inner += _by_class(accessor.parts(record, len(objects)))
+                inner += _group_by_class(accessor.parts(record, len(objects)))
             elif not (self._is_deep or _have_all_fields(kind, objects)):
                 self._groups.append(_Group(accessor, objects, accessor.read(objects)))
         return inner
@@ -216,10 +218,10 @@ class Snapshot:
         """Return the objects that have changed, by id."""
         return {id(value): value for group in self._groups for value in group.changed()}
 
-    def with_containers(self, ids: Iterable[int]) -> set[int]:
+    def with_ancestors(self, ids: Iterable[int]) -> set[int]:
         """Return `ids` plus the ids of all objects that directly or indirectly contained them."""
         containers, pending, result = defaultdict(list), [*ids], set()
-        for key, parts in self._parts().items():
+        for key, parts in self._children_by_id().items():
             for part in parts:
                 containers[part].append(key)
         while pending:
@@ -227,29 +229,29 @@ class Snapshot:
             pending += containers.pop(key, ())
         return result
 
-    def reached_through(self, ids: Collection[int]) -> set[int]:
+    def reachable_via(self, ids: Collection[int]) -> set[int]:
         """Return the subset of `ids` that was reachable from the values via objects in `ids` alone."""
-        parts, pending, reached = self._parts(), [*map(id, self.values)], set()
+        parts, pending, reached = self._children_by_id(), [*map(id, self.values)], set()
         while pending:
             if (key := pending.pop()) in ids and key not in reached:
                 reached.add(key)
                 pending += parts[key]
         return reached
 
-    def _parts(self) -> dict[int, list[int]]:
+    def _children_by_id(self) -> dict[int, list[int]]:
         parts = defaultdict[int, list[int]](list)
         for group in self._groups:
             for value, contents in group.contents():
                 parts[id(value)] += map(id, contents.values())
         return parts
 
-    def restore(self, shared_among: Callable[[set[int]], set[int]]) -> Sequence[Any]:
+    def restore(self, find_shared: Callable[[set[int]], set[int]]) -> Sequence[Any]:
         """Return the values, replacing each changed object that is not shared state with a restored copy."""
         if not (changed := self.changed()):
             return self.values
-        stale = self.with_containers(changed)
-        stale -= shared_among(stale)
-        recorded, copies = defaultdict[int, dict[_Items, dict[Any, Any]]](dict), dict[int, Any]()
+        stale = self.with_ancestors(changed)
+        stale -= find_shared(stale)
+        recorded, copies = defaultdict[int, dict[_SequenceAccessor, dict[Any, Any]]](dict), dict[int, Any]()
         for group in self._groups:
             for value, contents in group.contents():
                 if id(value) in stale:
@@ -271,11 +273,11 @@ class Snapshot:
 def are_constant(function: Callable[..., Any], arguments: Iterable[Any]) -> bool:
     """Return True if a call obviously reaches nothing that a snapshot would record."""
     return isinstance(function, FunctionType) and SCALARS.issuperset(
-        map(type, (*bound_to(function), *arguments))
+        map(type, (*bound_objects(function), *arguments))
     )
 
 
-def _without(ids: set[int], objects: Sequence[Any]) -> Sequence[Any]:
+def _exclude_ids(ids: set[int], objects: Sequence[Any]) -> Sequence[Any]:
     """Return the distinct objects whose ids are not in `ids`."""
     object_ids = {*map(id, objects)}
     if len(object_ids) == len(objects) and object_ids.isdisjoint(ids):
@@ -297,7 +299,7 @@ def are_equal(first: object, second: object) -> bool:
         return False
 
 
-def _only_loaded(value: object, names: Iterable[str]) -> Iterator[str]:
+def _lazy_attributes(value: object, names: Iterable[str]) -> Iterator[str]:
     """Yield the added or removed attributes that are managed by a `cached_property` or an ORM."""
     state = vars(value).get(_ORM_STATE)
     for name in names:
@@ -314,7 +316,7 @@ def _only_loaded(value: object, names: Iterable[str]) -> Iterator[str]:
 # --- classes ------------------------------------------------------------------------------------------------
 
 
-def _by_class(values: Sequence[Any]) -> Iterator[_OfClass]:
+def _group_by_class(values: Sequence[Any]) -> Iterator[_ClassBatch]:
     """Yield the values of each class, apart from constants."""
     kinds = {*map(type, values)}
     for kind in kinds - SCALARS:
@@ -347,14 +349,14 @@ def _role(kind: type, packages: frozenset[str]) -> Literal["data", "object", "op
 
 
 @lru_cache(maxsize=1_024)
-def _accessors(kind: type) -> Sequence[_Items]:
+def _accessors(kind: type) -> Sequence[_SequenceAccessor]:
     """Return the accessors for the contents of a class's objects."""
     if issubclass(kind, CALLABLES):
-        return [_Items(bound_to)]
+        return [_SequenceAccessor(bound_objects)]
     if issubclass(kind, dict):
-        return [_Entries()]
+        return [_DictAccessor()]
     if issubclass(kind, _CONTAINERS):
-        return [_Items()]
+        return [_SequenceAccessor()]
     members = (each for base in kind.__mro__ for each in vars(base).items())
     slots = {name for name, each in members if isinstance(each, MemberDescriptorType)}
     if _FIELDS_SET in slots:  # most models leave these two empty
@@ -364,7 +366,7 @@ def _accessors(kind: type) -> Sequence[_Items]:
         )
     return [
         *([_ATTRIBUTES] if kind.__dictoffset__ else ()),
-        *map(_Slot, sorted(slots - {"__dict__", "__weakref__", _FIELDS_SET})),
+        *map(_SlotAccessor, sorted(slots - {"__dict__", "__weakref__", _FIELDS_SET})),
         *([_ASSIGNED_FIELDS] if _FIELDS_SET in slots else ()),
         *([_IDENTITY] if hasattr(kind, "_sa_class_manager") else ()),
     ]

@@ -1,8 +1,8 @@
 """Inspects asyncio's tasks and timers, for which asyncio has no API.
 
-`cleanup_of` finds the code that a cancellation would run: a `finally` block, a `with` exit or an `except`
-block. It locates a waiting frame in its source, since bytecode differs between Python versions, and evaluates
-only names and attributes. Anything it does not understand counts as cleanup.
+`find_cleanup` finds the code that a cancellation would run: a `finally` block, a `with` exit or an
+`except` block. It locates a waiting frame in its source, since bytecode differs between Python versions, and
+evaluates only names and attributes. Anything it does not understand counts as cleanup.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def frames_of(task: asyncio.Task[Any]) -> Iterator[FrameType]:
         coroutine = coroutine.cr_await
 
 
-def waits_in(task: asyncio.Task[Any], functions: Iterable[Callable[..., Any]]) -> bool:
+def is_waiting_in(task: asyncio.Task[Any], functions: Iterable[Callable[..., Any]]) -> bool:
     """Return whether a task's innermost non-asyncio coroutine is one of `functions`."""
     codes = [frame.f_code for frame in frames_of(task) if frame.f_globals.get("__package__") != "asyncio"]
     return bool(codes) and any(codes[-1] is function.__code__ for function in functions)
@@ -139,7 +139,7 @@ def blocked_threads(wait: Callable[..., Any]) -> Threads:
     return threads
 
 
-def cleanup_of(task: asyncio.Task[Any], in_thread: Callable[..., Any], threads: Threads) -> str | None:
+def find_cleanup(task: asyncio.Task[Any], in_thread: Callable[..., Any], threads: Threads) -> str | None:
     """Describe the first user cleanup code that is pending in a task, or return None.
 
     If the task is inside `in_thread`, the thread that waits on its `channel` is also searched.
@@ -161,11 +161,11 @@ def _pending_cleanup(frame: FrameType) -> str | None:
     code = frame.f_code
     if not _has_handlers(code):
         return None
-    path = _path(code, frame.f_lasti)
+    path = _ast_path(code, frame.f_lasti)
     if not path:
         return f"a `try` or `with` in {code.co_qualname}, whose source is unavailable"
     for node, child in pairwise(path):
-        if cleanup := _cleanup(node, child, frame):
+        if cleanup := _describe_cleanup(node, child, frame):
             return f"{cleanup} in {code.co_qualname}"
     return None
 
@@ -175,7 +175,7 @@ def _has_handlers(code: CodeType) -> bool:
 
 
 @lru_cache(maxsize=256)
-def _path(code: CodeType, offset: int) -> tuple[ast.AST, ...]:
+def _ast_path(code: CodeType, offset: int) -> tuple[ast.AST, ...]:
     """Return the AST path from a function to one of its instructions, or () if the source has changed."""
     end = next(islice(code.co_positions(), offset // 2, None))[1::2]
 
@@ -201,7 +201,7 @@ def _parse(filename: str) -> ast.Module:
         return ast.parse("")
 
 
-def _cleanup(node: ast.AST, child: ast.AST, frame: FrameType) -> str | None:
+def _describe_cleanup(node: ast.AST, child: ast.AST, frame: FrameType) -> str | None:
     """Describe the code that a statement runs when a cancellation propagates out of its `child` node."""
     if isinstance(node, ast.Try | ast.TryStar):
         if node.finalbody and child not in node.finalbody:
@@ -209,7 +209,7 @@ def _cleanup(node: ast.AST, child: ast.AST, frame: FrameType) -> str | None:
         if child in node.body and any(_may_catch(each.type, frame) for each in node.handlers):
             return "an `except` block"
     elif isinstance(node, ast.With | ast.AsyncWith):
-        if not all(_exits_quietly(each.context_expr, frame) for each in node.items):
+        if not all(_has_harmless_exit(each.context_expr, frame) for each in node.items):
             return "the exit of a `with` block"
     return None
 
@@ -224,7 +224,7 @@ def _may_catch(exceptions: ast.expr | None, frame: FrameType) -> bool:
     )
 
 
-def _exits_quietly(manager: ast.expr, frame: FrameType) -> bool:
+def _has_harmless_exit(manager: ast.expr, frame: FrameType) -> bool:
     """Return whether a context manager's exit has no effect, or only closes a quorumlog object."""
     is_call = isinstance(manager, ast.Call)
     value = _look_up(manager.func if isinstance(manager, ast.Call) else manager, frame)
@@ -234,11 +234,13 @@ def _exits_quietly(manager: ast.expr, frame: FrameType) -> bool:
         if kind is suppress:
             return not any(_may_catch(each, frame) for each in manager.args)
         if kind is aclosing or kind is closing:  # as around `run.as_finished(...)`
-            return _is_ours(_look_up(first.func if isinstance(first, ast.Call) else first, frame))
-    return kind is nullcontext or kind is asyncio.TaskGroup or (isinstance(kind, type) and _is_ours(kind))
+            return _is_quorumlog(_look_up(first.func if isinstance(first, ast.Call) else first, frame))
+    return (
+        kind is nullcontext or kind is asyncio.TaskGroup or (isinstance(kind, type) and _is_quorumlog(kind))
+    )
 
 
-def _is_ours(value: object) -> bool:
+def _is_quorumlog(value: object) -> bool:
     return package_of(getattr(value, "__module__", "")) == "quorumlog"
 
 

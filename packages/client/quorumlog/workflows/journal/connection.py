@@ -28,11 +28,11 @@ type Cluster = str | Sequence[str] | None
 """The URLs with which a worker or a client was created. They identify its cluster."""
 
 UNPACED_BATCHES: Final = 2
-"""The number of batches that may always be in flight. Further batches wait for the pacer, and so grow."""
-SPLIT_FROM: Final = 64
-"""From this many writes on, a batch takes only its share of the outstanding writes. Otherwise all workflows
-would move in lockstep, and this process and the coordinator would each be idle while the other works. For
-smaller batches, the extra replication round would cost more than it saves."""
+"""The number of batches that may always be in flight. Further batches wait, and grow meanwhile."""
+SPLIT_THRESHOLD: Final = 64
+"""Above this many outstanding writes, they are split across batches. With a single batch, all workflows would
+move in lockstep, and this process and the coordinator would each be idle while the other works. Below the
+threshold, the extra replication round would cost more than it saves."""
 BATCH_BYTES_MAX: Final = 900_000
 """The coordinator accepts requests of 1 MiB. A larger command is sent alone."""
 LONG_POLL_LATE_S: Final = 1.25
@@ -60,7 +60,7 @@ class HttpTransport:
         self._heartbeats = nodes_at(LoopIo(), urls, token, min(patience_s, TIMEOUT_S), tls)
         self._heartbeats.attempt_timeout_s = min(patience_s / 2, self._heartbeats.attempt_timeout_s)
         self._is_first = True
-        self._search: asyncio.Task[None] | None = None
+        self._leader_search: asyncio.Task[None] | None = None
         self._next_search_s = -inf
 
     async def post(self, route: str, body: str, gid: str = "") -> Reply:
@@ -72,20 +72,22 @@ class HttpTransport:
             late_s=LONG_POLL_LATE_S if route in ("poll", "await") else LATE_S,
         )
         if reply.is_from_follower:
-            self._look_for_leader(body)
+            self._start_leader_search(body)
         return reply
 
-    def _look_for_leader(self, batch: str) -> None:
+    def _start_leader_search(self, batch: str) -> None:
         """Search in the background, so that an unresponsive node does not delay workflows."""
         now_s = asyncio.get_running_loop().time()
-        if now_s >= self._next_search_s and (self._search is None or self._search.done()):
+        if now_s >= self._next_search_s and (self._leader_search is None or self._leader_search.done()):
             self._next_search_s = now_s + LEADER_SEARCH_INTERVAL_S
             empty = json.dumps(json.loads(batch) | {"commands": []})
-            self._search = asyncio.create_task(self._requests.prefer_leader("/v1/workflows/batch", empty))
+            self._leader_search = asyncio.create_task(
+                self._requests.prefer_leader("/v1/workflows/batch", empty)
+            )
 
     async def close(self) -> None:
-        if self._search is not None and self._search.cancel():
-            await asyncio.wait([self._search])
+        if self._leader_search is not None and self._leader_search.cancel():
+            await asyncio.wait([self._leader_search])
         await self._requests.close()
         await self._heartbeats.close()
 
@@ -124,7 +126,7 @@ class Connection:
         self._in_flight: set[str] = set()
         """The workflows with a command in flight. Each has at most one, so its responses arrive in order."""
         self._senders: set[asyncio.Task[None]] = set()
-        self._is_gathering = False
+        self._is_sender_scheduled = False
         self._pacer = Pacer()
         self._timer: asyncio.TimerHandle | None = None
         """Adds a sender when the next batch is due."""
@@ -166,12 +168,12 @@ class Connection:
             self._queue.pop().answer.cancel()
 
     def _add_sender(self) -> None:
-        if self._queue and not self._is_gathering and self._pace():
-            self._is_gathering = True
+        if self._queue and not self._is_sender_scheduled and self._may_send_now():
+            self._is_sender_scheduled = True
             sender = start_task(self._send_batches(), Context())
             self._senders.add(sender)
 
-    def _pace(self) -> bool:
+    def _may_send_now(self) -> bool:
         """Return whether a batch may be sent now. If not, the timer or the end of a batch tries again."""
         if self._pacer.in_flight_batches < UNPACED_BATCHES:
             return True
@@ -191,37 +193,37 @@ class Connection:
             self._timer = None
 
     async def _send_batches(self) -> None:
-        self._is_gathering = False
+        self._is_sender_scheduled = False
         try:
-            while self._queue and self._pace() and (batch := self._next_batch()):
-                begun = self._pacer.begin(asyncio.get_running_loop().time(), len(batch))
+            while self._queue and self._may_send_now() and (batch := self._next_batch()):
+                current_round = self._pacer.begin(asyncio.get_running_loop().time(), len(batch))
                 self._add_sender()
-                await self._send(batch, begun)
+                await self._send(batch, current_round)
                 self._cancel_timer()  # the next batch may now be due earlier
         finally:
             self._senders.discard(asyncio.current_task())
 
     def _next_batch(self) -> list[_Command]:
         batch: list[_Command] = []
-        later: list[_Command] = []
+        deferred: list[_Command] = []
         size = 0
-        share = max(ceil((len(self._queue) + len(self._in_flight)) / UNPACED_BATCHES), SPLIT_FROM)
+        share = max(ceil((len(self._queue) + len(self._in_flight)) / UNPACED_BATCHES), SPLIT_THRESHOLD)
         in_flight_max = len(self._in_flight) + share
         while self._queue and len(batch) < COMMANDS_MAX and len(self._in_flight) < in_flight_max:
             if batch and size + len(self._queue[0].text) > BATCH_BYTES_MAX:
                 break
             command = self._queue.popleft()
             if command.gid in self._in_flight and not command.is_read:
-                later.append(command)
+                deferred.append(command)
             elif not command.answer.cancelled():
                 if not command.is_read:
                     self._in_flight.add(command.gid)
                 batch.append(command)
                 size += len(command.text)
-        self._queue.extendleft(reversed(later))
+        self._queue.extendleft(reversed(deferred))
         return batch
 
-    async def _send(self, batch: Sequence[_Command], begun: Round) -> None:
+    async def _send(self, batch: Sequence[_Command], current_round: Round) -> None:
         head = json.dumps({"service": self._service, "process": self._worker, "cluster": self._cluster})
         body = f'{head[:-1]}, "commands": [{", ".join(command.text for command in batch)}]}}'
         loop, was_replicated = asyncio.get_running_loop(), False
@@ -245,7 +247,7 @@ class Connection:
                 elif not command.answer.done():
                     command.answer.set_result(answer)
         finally:
-            self._pacer.end(loop.time(), begun, was_replicated=was_replicated)
+            self._pacer.end(loop.time(), current_round, was_replicated=was_replicated)
             self._in_flight.difference_update(command.gid for command in batch if not command.is_read)
 
     async def _post(self, route: str, body: str, gid: str) -> Answer:

@@ -54,9 +54,9 @@ class Journal:
         self._gid = gid
         self._claimed = claimed
         self._reader = reader
-        self._number: int = claimed["appended"]
+        self._append_number: int = claimed["appended"]
         self._seen = 0
-        self._written: float = 0
+        self._written_length: float = 0
         """The journal's length after this worker's last write, or infinity while that write is pending."""
         self._entries: deque[Entry] = deque()
         self._fields: dict[str, Any] = {}
@@ -78,7 +78,7 @@ class Journal:
     @property
     def is_written(self) -> bool:
         """Whether this worker's entries have been stored and read back, regardless of others' entries."""
-        return not (self._entries or self._fields) and self._seen >= self._written
+        return not (self._entries or self._fields) and self._seen >= self._written_length
 
     @property
     def seen(self) -> int:
@@ -95,23 +95,27 @@ class Journal:
         answer = self._claimed
         fetched = [*answer["entries"]]
         while len(fetched) < answer["length"]:
-            answer = await self._ask({"do": "append", "claim": self._claimed["claim"], "seen": len(fetched)})
+            answer = await self._request(
+                {"do": "append", "claim": self._claimed["claim"], "seen": len(fetched)}
+            )
             if answer["is"] != "appended":
                 raise Gone
             fetched += answer["entries"]
-        past = await self._read_legacy(fetched) if fetched and fetched[0]["kind"] == "converted" else Legacy()
+        legacy = (
+            await self._read_legacy(fetched) if fetched and fetched[0]["kind"] == "converted" else Legacy()
+        )
         self._seen, self._is_open = len(fetched), True
         self._set_timer(answer)
         entries = [*map(Entry.from_json, fetched)]
         started = {entry.id for entry in entries if entry.kind == "timer"}
-        self._entries += (timer for timer in past.timers if timer.id not in started)
-        self._wake()
-        return past, entries
+        self._entries += (timer for timer in legacy.timers if timer.id not in started)
+        self._schedule_send()
+        return legacy, entries
 
     async def _read_legacy(self, fetched: Sequence[Mapping[str, Any]]) -> Legacy:
         items: list[Mapping[str, Any]] = []
         while True:
-            page = await self._ask({"do": "history", "offset": len(items)})
+            page = await self._request({"do": "history", "offset": len(items)})
             if page["is"] != "history":
                 raise Gone
             items += page["items"]
@@ -120,7 +124,7 @@ class Journal:
 
     def append(self, entry: Entry) -> None:
         self._entries.append(entry)
-        self._wake()
+        self._schedule_send()
 
     def is_queued(self, entry: Entry) -> bool:
         """Return whether an entry has not been sent yet."""
@@ -192,7 +196,7 @@ class Journal:
     def refresh(self) -> None:
         """Fetch new entries, acknowledge those already received, and fire any due timers."""
         self._is_stale = True
-        self._wake()
+        self._schedule_send()
 
     def close(self) -> None:
         self.is_closed = True
@@ -203,9 +207,9 @@ class Journal:
 
     def _send(self, **fields: Any) -> None:
         self._fields |= fields
-        self._wake()
+        self._schedule_send()
 
-    def _wake(self) -> None:
+    def _schedule_send(self) -> None:
         has_work = self._entries or self._fields or self._is_stale
         if has_work and self._is_open and not (self._is_sending or self.is_closed):
             self._is_sending = True
@@ -214,19 +218,19 @@ class Journal:
     async def _send_next(self) -> None:
         command = self._next_command()
         if is_write := "number" in command:
-            self._written = inf
-        answer = await self._ask(command)
+            self._written_length = inf
+        answer = await self._request(command)
         if is_write:
-            self._written = answer.get("length", 0)
+            self._written_length = answer.get("length", 0)
         self._is_sending = False
         if answer["is"] == "appended" and "halt" not in command:
             self._seen += len(answer["entries"])
             self._is_stale |= self._seen < answer["length"]
             self._set_timer(answer)
-            self._wake()
+            self._schedule_send()
             self._reader.receive([*map(Entry.from_json, answer["entries"])])
         elif answer["is"] == "error" and answer["status"] not in (404, 410) and "halt" not in command:
-            self._number -= "number" in command
+            self._append_number -= "number" in command
             self._entries.clear()
             for name in ("status", "restart", "rewound"):
                 self._fields.pop(name, None)
@@ -241,25 +245,26 @@ class Journal:
         entries: list[dict[str, Any]] = []
         size = 0
         while self._entries and len(entries) < ENTRIES_MAX:
-            size += _size_of(self._entries[0])
-            if entries and (size > BYTES_MAX or entries[-1]["kind"] == "unlock"):  # a new lock comes later
+            size += _estimate_size(self._entries[0])
+            # An unlock ends the command, so that a new lock goes in the next.
+            if entries and (size > BYTES_MAX or entries[-1]["kind"] == "unlock"):
                 break
             entries.append(self._entries.popleft().to_request())
         if entries:
             command["entries"] = entries
-        if "progress" in self._fields:  # a replay with a later entry does not publish it again
+        if "progress" in self._fields:  # send it now: a replay that finds a later entry skips it
             command["progress"] = self._fields.pop("progress")
         is_last = self._fields and not self._entries
         if is_last and (not entries or size + len(json.dumps(self._fields)) <= BYTES_MAX):
             command |= self._fields
             self._fields = {}
         if len(command) > 3:
-            self._number = command["number"] = self._number + 1
+            self._append_number = command["number"] = self._append_number + 1
             if self._awaited is not None and not self._entries and "awaited" not in self._fields:
                 command["awaited"], self._awaited = dict(islice(self._awaited.items(), AWAITED_MAX)), None
         return command
 
-    async def _ask(self, command: Mapping[str, Any]) -> Answer:
+    async def _request(self, command: Mapping[str, Any]) -> Answer:
         """Resend a command until it receives a definite response."""
         retries = 0
         while True:
@@ -284,7 +289,7 @@ class Journal:
             self._timer = asyncio.get_running_loop().call_later(delay_s, self.refresh, context=Context())
 
 
-def _size_of(entry: Entry) -> int:
+def _estimate_size(entry: Entry) -> int:
     """Return at least half an entry's size in a request. Results are ASCII, but other text may not be."""
     result = len(entry.data) if entry.kind == "done" else 0
     size = 200 + result + 6 * (entry.characters - result)

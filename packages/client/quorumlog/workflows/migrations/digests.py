@@ -10,10 +10,10 @@ The digest is still stored, because the previous release reads it. It omits:
 The remainder is hashed with the workflow id to 32 bits. Journals store these digests, so the rules must not
 change.
 
-`OldSteps` compares steps with such entries. Since a digest omits so much, concurrent steps with equal digests
-store hashes of their differing values in `Entry.sibling`: the first such step's id, the hashes unique to this
-step, and the hashes unique to the first step. The first step of a task may instead store a hash of its
-arguments in `Entry.data`.
+`OldSteps` compares steps with such entries. A digest omits so much that concurrent steps may have equal
+digests. Each such step therefore stores three things in `Entry.sibling`: the id of the first step with that
+digest, the value hashes unique to itself, and the value hashes unique to that first step. The first step of a
+task may instead store a hash of its arguments in `Entry.data`.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from ..._protocol.redaction import is_credential_name, is_secret_name
 from ...transactions import to_payload
 from ...values import NotStorable, is_model, parameters_of, to_exact_json
 from ...values.parts import field_names, has_default
-from ..introspection.functions import bound_to, closure_of, positional_defaults
+from ..introspection.functions import bound_objects, closure_of, positional_defaults
 
 type Field = tuple[type, str]
 """A class, and the name of one of its fields."""
@@ -58,7 +58,7 @@ _is_secret = lru_cache(1_024)(is_secret_name)
 _HASHES: Final = re.compile(r"([dpt])\d+\.([0-9a-f]{8})")
 """Matches the hash of one of a step's values: data, a credential that is in the journal, or a time."""
 _PLAIN_TYPES: Final = (str, bytes, Number, Enum, date, time, timedelta, PurePath, UUID)
-_BOUND_FROM: Final = 100
+_FIRST_BOUND_INDEX: Final = 100
 """The index at which a function's bound inputs start."""
 
 
@@ -229,15 +229,16 @@ class OldSteps:
     """The hashes that distinguish concurrent steps in entries without a fingerprint."""
 
     def __init__(self, recorded: Sequence[Entry]) -> None:
-        self._had: defaultdict[str, set[str]] = defaultdict(set)
+        self._stored: defaultdict[str, set[str]] = defaultdict(set)
+        """The value hashes of each recorded step, by step id."""
         self._times: set[str] = set()
         """The hashes of times, which may differ in a replay of the same step."""
         records = {e.id: e.sibling.split(":") for e in recorded if e.sibling.count(":") == 2}
         for first, _, only_first in records.values():
-            self._had[first] |= self._parse(only_first)
+            self._stored[first] |= self._parse(only_first)
         for step, (first, only_own, only_first) in records.items():
-            self._had[step] |= self._parse(only_own) | (self._had[first] - self._parse(only_first))
-        self._last: tuple[Digest, set[str]] | None = None
+            self._stored[step] |= self._parse(only_own) | (self._stored[first] - self._parse(only_first))
+        self._cache: tuple[Digest, set[str]] | None = None
 
     def _parse(self, text: str) -> set[str]:
         matches = _HASHES.findall(text)
@@ -260,28 +261,28 @@ class OldSteps:
 
     def is_exact(self, recorded: Entry, digest: Digest) -> bool:
         """Return whether a step with the same digest has all the values of a recorded one."""
-        return not self._had.get(recorded.id) or self._had[recorded.id] <= self._hashes_of(digest)
+        return not self._stored.get(recorded.id) or self._stored[recorded.id] <= self._hash_all(digest)
 
-    def may_be(self, recorded: Entry, digest: Digest) -> bool:
+    def could_match(self, recorded: Entry, digest: Digest) -> bool:
         """Return whether a step has all the values of a recorded one, apart from times."""
-        return not self._had.get(recorded.id) or self._had[recorded.id] - self._times <= self._hashes_of(
+        return not self._stored.get(recorded.id) or self._stored[recorded.id] - self._times <= self._hash_all(
             digest
         )
 
-    def closeness(self, recorded: Entry, digest: Digest) -> int:
-        return len(self._had[recorded.id] & self._hashes_of(digest)) if self._had.get(recorded.id) else 0
+    def similarity(self, recorded: Entry, digest: Digest) -> int:
+        return len(self._stored[recorded.id] & self._hash_all(digest)) if self._stored.get(recorded.id) else 0
 
-    def is_closest(self, lender: Entry, digest: Digest) -> bool:
-        """Return whether a lender had values besides times, and a step with the same digest has them all."""
-        return bool(self._had.get(lender.id, set()) - self._times) and self.may_be(lender, digest)
+    def matches_distinctly(self, recorded: Entry, digest: Digest) -> bool:
+        """Return whether a recorded step has values other than times, and `digest` contains all of them."""
+        return bool(self._stored.get(recorded.id, set()) - self._times) and self.could_match(recorded, digest)
 
-    def _hashes_of(self, digest: Digest) -> set[str]:
-        if self._last is None or self._last[0] is not digest:
-            self._last = digest, {*_value_hashes(digest)}
-        return self._last[1]
+    def _hash_all(self, digest: Digest) -> set[str]:
+        if self._cache is None or self._cache[0] is not digest:
+            self._cache = digest, {*_value_hashes(digest)}
+        return self._cache[1]
 
     def discard(self) -> None:
-        self._last = None
+        self._cache = None
 
 
 class OldWorkers:
@@ -317,7 +318,7 @@ def _task_hash(digest: Digest) -> str:
 def _value_hashes(digest: Digest) -> Iterator[str]:
     """Yield the hashes of a step's plain values. Large values and objects are omitted."""
     bound = (value for _, value in _keyed_parts(digest.function))
-    inputs = (*enumerate(digest.passed), *enumerate(bound, _BOUND_FROM))
+    inputs = (*enumerate(digest.passed), *enumerate(bound, _FIRST_BOUND_INDEX))
     pending: list[tuple[int, tuple[object, ...], Any]] = [(number, (), value) for number, value in inputs]
     for number, path, value in pending:
         if (parts := _keyed_parts(value)) and len(pending) < VALUES_MAX:
@@ -348,5 +349,5 @@ def _keyed_parts(value: Any) -> list[tuple[object, Any]]:
     if issubclass(kind, dict):
         return [(str(key), each) for key, each in [*value.items()]]
     if kind in (FunctionType, partial, CellType):
-        return [*enumerate(bound_to(value))]
+        return [*enumerate(bound_objects(value))]
     return [(0, value.__self__)] if hasattr(kind, "__self__") else []

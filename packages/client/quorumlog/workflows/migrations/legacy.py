@@ -60,7 +60,7 @@ def convert(items: Sequence[Mapping[str, Any]], converted: Mapping[str, Any], *,
     timers: dict[str, Entry] = {}
     events: dict[str, str] = {}
 
-    def end_sleeps(unix_ms: int, step_id: str = "", began_ms: int = 0) -> None:
+    def fire_elapsed_sleeps(unix_ms: int, step_id: str = "", began_ms: int = 0) -> None:
         for timer in [each for each in timers.values() if each.type == "sleep"]:
             is_concurrent = abs(began_ms - timer.began) <= _EARLY_MS  # as in `asyncio.gather(sleep, step)`
             if timer.deadline <= unix_ms or (_follows(step_id, timer.id) and not is_concurrent):
@@ -72,17 +72,17 @@ def convert(items: Sequence[Mapping[str, Any]], converted: Mapping[str, Any], *,
         elif item["op"] == "compensate":
             entries.append(Entry("undone", item["branch"]))
         else:
-            end_sleeps(item["ended"] + _EARLY_MS, item["branch"], item["began"])
+            fire_elapsed_sleeps(item["ended"] + _EARLY_MS, item["branch"], item["began"])
             entry = _outcome(item)
             if entry.kind == "timer":
                 timers[entry.id] = entry
             elif entry.type == "event":
-                timers.pop(_previous(entry.id), None)
+                timers.pop(_previous_step_id(entry.id), None)
                 if entry.data != "[]":
                     events[entry.name] = json.dumps(json.loads(entry.data)[0])
                     entries.append(Entry("event", name=entry.name, data=events[entry.name]))
             entries.append(entry._replace(seen=len(entries)))
-    end_sleeps(converted["at"] + (_CLOCK_SKEW_MS if is_aborting else 0))
+    fire_elapsed_sleeps(converted["at"] + (_CLOCK_SKEW_MS if is_aborting else 0))
     return Legacy(entries, [*timers.values()], events, has_run=converted["start"] > 0)
 
 
@@ -105,7 +105,7 @@ def _follows(step_id: str, earlier: str) -> bool:
     )
 
 
-def _previous(step_id: str) -> str:
+def _previous_step_id(step_id: str) -> str:
     branch, dot, number = step_id.rpartition(".")
     return f"{branch}{dot}{int(number) - 1:02}"
 
@@ -126,18 +126,18 @@ class LegacyReplay(Replay):
     def _position_after(self, seen: int) -> int:
         return seen + self._offset
 
-    def _index_entry(self, position: int, entry: Entry, asked_at: int) -> None:
+    def _index_entry(self, position: int, entry: Entry, requested_at: int) -> None:
         is_converted = position < self._offset
-        super()._index_entry(position, entry, entry.seen if is_converted else asked_at)
+        super()._index_entry(position, entry, entry.seen if is_converted else requested_at)
         if is_converted and (entry.kind == "fired" or entry.type == "timer"):
             self._has_result.add(entry.id)
 
     @property
-    def is_blank(self) -> bool:
-        return not self._has_run and super().is_blank
+    def is_fresh(self) -> bool:
+        return not self._has_run and super().is_fresh
 
-    def is_past(self, gid: str, next_place: Place, outer: Sequence[Place], scope: Scope) -> bool:
-        return self._has_run or super().is_past(gid, next_place, outer, scope)
+    def has_passed_call(self, gid: str, next_place: Place, outer: Sequence[Place], scope: Scope) -> bool:
+        return self._has_run or super().has_passed_call(gid, next_place, outer, scope)
 
     def _may_have_run_unrecorded(self, step_id: str) -> bool:
         return self._frontier.may_have_run(step_id)
@@ -148,10 +148,10 @@ class LegacyReplay(Replay):
         else:
             super()._close_when_due(scope)
 
-    def _hand_over(self, entry: Entry) -> None:
+    def _deliver(self, entry: Entry) -> None:
         if self.position >= self._offset and entry.kind in ("done", "refused", "failed", "fired", "wait"):
             self._frontier.note(entry.id)
-        super()._hand_over(entry)
+        super()._deliver(entry)
 
     def _cancel(self, operation: Operation) -> None:
         super()._cancel(operation)

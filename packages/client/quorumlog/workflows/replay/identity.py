@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 from ..._protocol.entries import ORIGINS_OF_CALLS, Entry
 from ..._protocol.redaction import redact
-from ..introspection.functions import look_up, names_in
+from ..introspection.functions import look_up, referenced_names
 from ..serialization.arguments import workflow_of
 
 NAMED: Final = "named"
@@ -33,7 +33,7 @@ def identify(function: Callable[..., Any], given_name: str = "") -> tuple[str, s
     if given_name:
         return given_name, NAMED
     if name == "<lambda>":
-        return name, _LAMBDA + " ".join(names_in(function))
+        return name, _LAMBDA + " ".join(referenced_names(function))
     if inspect.ismethod(function):
         owner = function.__self__
         kind = owner if isinstance(owner, type) else type(owner)
@@ -42,7 +42,7 @@ def identify(function: Callable[..., Any], given_name: str = "") -> tuple[str, s
     return name, f"{getattr(defined, '__module__', '')}:{defined.__qualname__}"
 
 
-def is_call_of_workflow(step: Entry) -> bool:
+def is_workflow_call(step: Entry) -> bool:
     """Return whether a step or call is simply a method of another workflow or of a client."""
     return step.kind == "call" or step.origin in ORIGINS_OF_CALLS
 
@@ -79,15 +79,15 @@ def _is_same_function(recorded: str, requested: str) -> bool:
     if recorded == requested or NAMED in (recorded, requested):
         return True
     if recorded.startswith(_LAMBDA):
-        before, now = ({*origin.removeprefix(_LAMBDA).split()} for origin in (recorded, requested))
-        return before <= now or now <= before
+        old_names, new_names = ({*origin.removeprefix(_LAMBDA).split()} for origin in (recorded, requested))
+        return old_names <= new_names or new_names <= old_names
     old_function = look_up(recorded)
     return old_function is None or old_function is look_up(requested)
 
 
 def describe(recorded: Entry, requested: Entry) -> tuple[str, str]:
     """Format two different steps for a message, including their origins if they have the same name."""
-    is_alike = (recorded.type, recorded.name) == (requested.type, requested.name)
-    form = "{0.type} {0.name} ({0.origin})" if is_alike else "{0.type} {0.name}"
-    before, now = form.format(recorded), form.format(requested)
-    return before, now
+    has_same_name = (recorded.type, recorded.name) == (requested.type, requested.name)
+    form = "{0.type} {0.name} ({0.origin})" if has_same_name else "{0.type} {0.name}"
+    old, new = form.format(recorded), form.format(requested)
+    return old, new

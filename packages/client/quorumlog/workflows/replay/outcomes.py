@@ -31,15 +31,19 @@ class Ended(NamedTuple):
         return ended._replace(may_be_committed=answer.get("may_be_committed"))
 
 
-def entry_of(gid: str, ended: Ended) -> Entry:
-    """Return the outcome of a step that awaited a workflow. A stop is a failure, as it may leave work."""
+def encode_ended(gid: str, ended: Ended) -> Entry:
+    """Convert a workflow's outcome to the journal entry of the step that awaited it.
+
+    A workflow that an operator stopped was not compensated, so the step counts as failed rather than refused.
+    """
     if ended.is_stopped:
         return Entry(**stopped_fields(Stopped(gid, ended.text)))
     kind: Kind = "done" if ended.succeeded else "refused"
     return Entry(kind, data=ended.text, may_be_committed=int(bool(ended.may_be_committed)))
 
 
-def ended_of(gid: str, outcome: Entry) -> Ended:
+def decode_ended(gid: str, outcome: Entry) -> Ended:
+    """Convert a step's journal entry back to the outcome of the workflow that it awaited."""
     if outcome.kind == "failed":
         return Ended(False, outcome.data.removeprefix(str(Stopped(gid, ""))), is_stopped=True)
     return Ended(
@@ -51,9 +55,9 @@ def stopped_fields(error: Stopped) -> dict[str, Any]:
     return {"kind": "failed", "data": str(error), "error": f"{Stopped.__module__}:Stopped", "unsure": 1}
 
 
-def outcome_of(step: Entry, ended: Entry) -> Entry:
+def to_step_outcome(step: Entry, ended: Entry) -> Entry:
     """Return the step outcome that the coordinator's `ended` entry represents."""
-    outcome = entry_of(ended.name, Ended(ended.type == "succeeded", ended.data, ended.type == "stopped"))
+    outcome = encode_ended(ended.name, Ended(ended.type == "succeeded", ended.data, ended.type == "stopped"))
     return step._replace(
         kind=outcome.kind,
         data=outcome.data,

@@ -24,10 +24,10 @@ from ..._protocol.entries import ASKED_KINDS, ELSEWHERE, OUTCOME_KINDS, Entry
 from ..signals import Halted
 from .identity import describe, is_same_step
 from .inbox import Inbox
-from .outcomes import outcome_of
+from .outcomes import to_step_outcome
 from .scopes import Operation, Place, Scope
 
-_RESUME = "A worker with the code that recorded the step can resume it"
+_RESUME_HINT = "A worker with the code that recorded the step can resume it"
 
 
 class Effects(Protocol):
@@ -45,7 +45,7 @@ class Effects(Protocol):
     def retry_now(self) -> None:
         """End the backoff of all steps, at an operator's request."""
 
-    def progressed(self) -> None:
+    def notify_progress(self) -> None:
         """Signal that entries were delivered."""
 
 
@@ -67,21 +67,21 @@ class Replay:
         self.is_paused = False
         """While true, no further steps start."""
         self.task_ids: set[str] = set()
-        """The first step ids of user tasks, which compete for them. The starts of these steps are recorded in
-        the background, so that a replay gives each id to the same task."""
+        """The id of each user task's first step. Tasks get ids in arrival order, so the starts of these steps
+        are recorded in the background, which lets a replay give each id to the same task."""
         self.displaced: set[str] = set()
-        """The ids given to tasks whose step matches no recorded step and whose own id was taken."""
+        """The spare ids given to tasks that match no recorded step, and whose default id was taken."""
         self.patches: dict[str, bool] = {}
         """The patches that the function has reached, and whether any branch took the new path."""
         self.calls = 0
         """The number of operations that are calls to other workflows."""
         self._effects = effects
-        self._unread = deque(recorded)
+        self._backlog = deque(recorded)
         self._recorded_length = len(recorded)
         self._is_scheduled = self._is_discarded = False
         self._ready: list[Operation] = []
         self.inbox = Inbox()
-        self._fired: dict[str, int] = {}
+        self._fired_positions: dict[str, int] = {}
         self._waits: dict[str, Operation] = {}
         """The event and message waits whose entries have been delivered."""
         self._closing: dict[str, Scope] = {}
@@ -89,42 +89,42 @@ class Replay:
         self._to_close: list[Scope] = []
         self._to_record: list[Scope] = []
         self._closures_in_flight = 0
-        self._deferred: dict[object, Operation] = {}
+        self._deferred_cancels: dict[object, Operation] = {}
         """The last operation awaited by each task whose cancellation is deferred."""
-        self._passed: set[str] = set()
+        self._passed_places: set[str] = set()
         """The places at which the function did something other than request a step."""
-        self._early: defaultdict[str, list[tuple[int, Entry]]] = defaultdict(list)
+        self._buffered: defaultdict[str, list[tuple[int, Entry]]] = defaultdict(list)
         """The entries already delivered for each call that the function has not yet requested."""
-        self._given_up_locks: list[tuple[str, Scope]] = []
+        self._abandoned_locks: list[tuple[str, Scope]] = []
         self._index(recorded)
 
     def _index(self, entries: Sequence[Entry]) -> None:
         self.recorded: dict[str, Entry] = {}
         """The first entry of each step that was in the journal at the time of the claim."""
-        self.children_ahead = {entry.name: entry for entry in entries if entry.kind == "child"}
+        self.unreached_children = {entry.name: entry for entry in entries if entry.kind == "child"}
         """The recorded waits for other workflows that the function has not reached yet, by workflow id."""
         self._has_result: set[str] = set()
         self._unlocked = {entry.id for entry in entries if entry.kind == "unlock"}
         self._attempts: dict[str, int] = {}
         self._recorded_branches: dict[str, Entry] = {}
         self._closures: dict[str, Entry] = {}
-        self._asked_at: defaultdict[int, list[Entry]] = defaultdict(list)
+        self._required_at: defaultdict[int, list[Entry]] = defaultdict(list)
         """For each position, the entries that the function must request before the replay can pass it."""
-        self._replayed_at, self._last_asked_at = 0, -1
+        self._replay_end, self._last_requested_at = 0, -1
         for position, entry in enumerate(entries):
             self._index_entry(position, entry, self._position_after(entry.seen))
 
-    def _index_entry(self, position: int, entry: Entry, asked_at: int) -> None:
+    def _index_entry(self, position: int, entry: Entry, requested_at: int) -> None:
         if entry.kind in ASKED_KINDS:
-            self._replayed_at = position + 1
+            self._replay_end = position + 1
             if self.recorded.setdefault(entry.id, entry) is entry:
-                self._asked_at[asked_at].append(entry)
-                self._last_asked_at = max(self._last_asked_at, asked_at)
+                self._required_at[requested_at].append(entry)
+                self._last_requested_at = max(self._last_requested_at, requested_at)
                 for branch in _branches_of(entry.id):
                     self._recorded_branches.setdefault(branch, entry)
         elif entry.kind == "closed":
             self._closures[entry.id] = entry
-            self._asked_at[asked_at].append(entry)
+            self._required_at[requested_at].append(entry)
         if entry.kind in ("begun", "attempt"):
             self._attempts[entry.id] = entry.attempts if entry.kind == "attempt" else 1
         if entry.kind in OUTCOME_KINDS:
@@ -138,7 +138,7 @@ class Replay:
     @property
     def is_replaying(self) -> bool:
         """Whether an earlier execution already reached the function's current position."""
-        return self.position < self._replayed_at
+        return self.position < self._replay_end
 
     @property
     def has_later_step(self) -> bool:
@@ -146,35 +146,35 @@ class Replay:
 
         A concurrent step's outcome is weaker evidence: it may have been stored before the function got here.
         """
-        return self.position <= self._last_asked_at
+        return self.position <= self._last_requested_at
 
     @property
     def has_rollback(self) -> bool:
         """Whether the journal contains the start of a rollback, even if it is not delivered yet."""
-        return self.rollback is not None or any(each.kind in ("cancel", "rollback") for each in self._unread)
+        return self.rollback is not None or any(each.kind in ("cancel", "rollback") for each in self._backlog)
 
     @property
-    def is_blank(self) -> bool:
+    def is_fresh(self) -> bool:
         """Whether no earlier execution recorded a step or could have started one that has a compensation."""
         return not self.recorded
 
     @property
     def is_caught_up(self) -> bool:
-        return not self._unread
+        return not self._backlog
 
     @property
     def blocker(self) -> Entry | None:
         """The recorded step or closure that the function must reach before the replay can continue."""
-        gate = self._asked_at.get(self.position)
-        while gate and self._is_asked(gate[-1]):
-            gate.pop()
-        return gate[-1] if gate else None
+        required = self._required_at.get(self.position)
+        while required and self._is_reached(required[-1]):
+            required.pop()
+        return required[-1] if required else None
 
-    def _is_asked(self, entry: Entry) -> bool:
+    def _is_reached(self, entry: Entry) -> bool:
         """Return whether the function has reached an entry, or has passed a call that a deploy removed."""
         if entry.id in self.operations or not (place := self.recorded.get(entry.id, entry).place):
             return entry.id in (self._closing if entry.kind == "closed" else self.operations)
-        return place in self.operations or place in self._passed
+        return place in self.operations or place in self._passed_places
 
     def has(self, step_id: str) -> bool:
         """Return whether the journal had any record of a step or branch with this id when it was claimed."""
@@ -188,8 +188,8 @@ class Replay:
         recorded = self._closures.get(scope.id)
         if recorded is None:
             return self.position >= self._recorded_length
-        inside = (each for each in self._asked_at[self.position] if each.id.startswith(scope.branches))
-        return self.position >= self._position_after(recorded.seen) and all(map(self._is_asked, inside))
+        inside = (each for each in self._required_at[self.position] if each.id.startswith(scope.branches))
+        return self.position >= self._position_after(recorded.seen) and all(map(self._is_reached, inside))
 
     # --- called by the workflow function --------------------------------------------------------------------
 
@@ -202,8 +202,8 @@ class Replay:
             operation.entry = operation.entry._replace(seen=self.seen)
             self._ready.append(operation)
         elif recorded.id != operation.id or not is_same_step(recorded, operation.entry):
-            before, now = describe(recorded, operation.entry)
-            raise Halted(f"nondeterminism: step {recorded.id} was {before}, and now it is {now}. {_RESUME}")
+            old, new = describe(recorded, operation.entry)
+            raise Halted(f"nondeterminism: step {recorded.id} was {old}, and now it is {new}. {_RESUME_HINT}")
         operation.may_have_run = (
             self._may_have_run_unrecorded(operation.id) if recorded is None else recorded.kind == "begun"
         )
@@ -211,24 +211,27 @@ class Replay:
         self.operations[operation.id] = operation.scope.waiting[operation.id] = operation
         operation.is_recorded = recorded is not None
         if operation.entry.kind == "call":
-            self._take_early(operation)
+            self._deliver_buffered(operation)
         if operation.scope.is_closed:
             self._cancel(operation)
-        if self.position < self._recorded_length or self._deferred:
+        if self.position < self._recorded_length or self._deferred_cancels:
             task = asyncio.current_task()
             operation.result.defer_cancel = partial(self._defer_cancel, task, operation)
-            if self._deferred.pop(task, None) and task and task.cancelling():
+            if self._deferred_cancels.pop(task, None) and task and task.cancelling():
                 operation.result.cancel()
         self.schedule()
 
-    def _take_early(self, call: Operation) -> None:
-        """Give a call the entries that arrived before it. A new or early call does not wait for others."""
+    def _deliver_buffered(self, call: Operation) -> None:
+        """Deliver the entries that were buffered before the function made this call.
+
+        If the call is new or earlier than recorded, the replay stops waiting for other calls at its place.
+        """
         self.calls += 1
         recorded = self.recorded.get(call.id)
         if recorded is None or self._position_after(recorded.seen) > self.position:
-            self._passed.add(call.entry.place)
-        for position, entry in self._early.pop(call.id, ()):
-            self._hand_to(call, position, entry)
+            self._passed_places.add(call.entry.place)
+        for position, entry in self._buffered.pop(call.id, ()):
+            self._deliver_to(call, position, entry)
 
     def id_for_task(self, next_id: str, matches: Callable[[Entry], bool] | None) -> str:
         """Return the id for a task's first step: `next_id`, unless the tasks arrive in a different order."""
@@ -257,15 +260,15 @@ class Replay:
         has_replayed = self.position >= self._recorded_length
         if has_replayed or operation.scope.is_closed or operation.id in self._closures:
             return False
-        self._deferred[task] = operation
+        self._deferred_cancels[task] = operation
         return True
 
     def was_patched(self, name: str, next_place: Place, outer: Sequence[Place]) -> bool:
         """Return whether a branch takes the new path of a patch.
 
-        It does, unless it already got further and the first entry from this place on lacks the patch. That
-        entry may be just a wait for a child. A branch leaves no record of its end, but its enclosing branches
-        record entries when they continue.
+        It takes the old path only if an earlier execution got past this place, and the first entry recorded
+        from here on lacks the patch. That entry may be a wait for a child. The end of a branch is not
+        recorded, so if the branch has no later entry, the next entry of an enclosing branch is used.
 
         Args:
             next_place: The place of the branch's next step.
@@ -276,16 +279,16 @@ class Replay:
             return not self._may_have_run_unrecorded(f"{next_place.prefix}{next_place.number:02}")
         return name in entry.patches.split() or (not in_branch and ELSEWHERE + name in entry.patches.split())
 
-    def is_past(self, gid: str, next_place: Place, outer: Sequence[Place], scope: Scope) -> bool:
+    def has_passed_call(self, gid: str, next_place: Place, outer: Sequence[Place], scope: Scope) -> bool:
         """Return whether an earlier execution passed a call to the workflow `gid` without recording it.
 
         The replay may then depend on the call's outcome, so the outcome cannot be appended to the journal.
         """
-        if gid in self.children_ahead:
+        if gid in self.unreached_children:
             return True
         if self.position >= self._recorded_length:
             return False
-        is_closed = any(each.id in self._closures for each in scope.outwards())
+        is_closed = any(each.id in self._closures for each in scope.lineage())
         steps = (each for each in self.recorded.values() if not self._is_undecided_race(each))
         return is_closed or self._next_entry(steps, next_place, outer)[0] is not None
 
@@ -298,7 +301,7 @@ class Replay:
     ) -> tuple[Entry | None, bool]:
         """Return the first recorded entry from `next_place` on, and whether it is in the same branch."""
         ahead = (each for each in steps if not (each.place and each.id in self.operations))
-        entries = [*ahead, *self.children_ahead.values()]
+        entries = [*ahead, *self.unreached_children.values()]
         for entry in entries:
             if next_place.precedes(entry.place or entry.id):
                 return entry, True
@@ -308,18 +311,18 @@ class Replay:
                 return entry, False
         return None, False
 
-    def check_unused(self, step_id: str, instead: str, *, may_be_a_branch: bool = False) -> None:
+    def check_unused(self, step_id: str, actual: str, *, may_be_a_branch: bool = False) -> None:
         """Raise Halted if the journal has a step with this id, although the function does something else."""
         if self.position < self._recorded_length:
-            self._passed.add(step_id)
+            self._passed_places.add(step_id)
             self.schedule()
         recorded = self.recorded.get(step_id) or (
             None if may_be_a_branch else self._recorded_branches.get(step_id)
         )
         if recorded is not None:
             raise Halted(
-                f"nondeterminism: step {recorded.id} was {recorded.type} {recorded.name}, and now {instead}"
-                f" without it. {_RESUME}"
+                f"nondeterminism: step {recorded.id} was {recorded.type} {recorded.name}, and now {actual}"
+                f" without it. {_RESUME_HINT}"
             )
 
     def close(self, scope: Scope, cause: int = -1) -> None:
@@ -335,7 +338,7 @@ class Replay:
         """Record that the function cancelled its wait for an operation, as `asyncio.wait_for` does."""
         operation.scope.waiting.pop(operation.id, None)
         scope = Scope(operation.id)
-        scope.is_left, scope.waiting = True, {operation.id: operation}
+        scope.is_exited, scope.waiting = True, {operation.id: operation}
         if operation.is_running:
             self._effects.stop(operation, interrupt=True)
         if operation.scope.is_closed:  # no step depends on this, and a replay may end the wait differently
@@ -343,13 +346,13 @@ class Replay:
         else:
             self.close(scope)
             if self.inbox.put_back(operation.id):  # the message arrived together with the cancellation
-                self._end_waits()
+                self._resolve_waits()
 
     # --- called by the execution ----------------------------------------------------------------------------
 
     def receive(self, entries: Sequence[Entry]) -> None:
         """Process the next journal entries."""
-        self._unread += entries
+        self._backlog += entries
         if entries and not self._is_scheduled:
             self._advance()
 
@@ -364,24 +367,24 @@ class Replay:
         for operation in self.operations.values():
             operation.scope.waiting.clear()
             operation.result.defer_cancel = None
-        for operations in (self.operations, self._waits, self._deferred, self._ready):
+        for operations in (self.operations, self._waits, self._deferred_cancels, self._ready):
             operations.clear()
 
     def record_closures(self) -> None:
         """Append the closures on which the next entry may depend."""
-        exited = [scope for scope in self._to_record if scope.is_left]
-        self._to_record = [scope for scope in self._to_record if not scope.is_left]
+        exited = [scope for scope in self._to_record if scope.is_exited]
+        self._to_record = [scope for scope in self._to_record if not scope.is_exited]
         for scope in exited:
             self._closures_in_flight += 1
             seen = self._seen_at(scope.closed_at)
             self._effects.append(Entry("closed", scope.id, seen=seen, data=str(scope.cause)))
             self._effects.drop_timers(scope.timers)
-        for lock_id, scope in [*self._given_up_locks]:
-            if scope.is_left:
-                self._given_up_locks.remove((lock_id, scope))
+        for lock_id, scope in [*self._abandoned_locks]:
+            if scope.is_exited:
+                self._abandoned_locks.remove((lock_id, scope))
                 self._effects.append(Entry("unlock", lock_id, name=scope.id))
 
-    def record_beginning(self, operation: Operation) -> None:
+    def record_start(self, operation: Operation) -> None:
         """Append an operation's first entry, unless it is already recorded."""
         if not operation.is_recorded:
             operation.is_recorded = True
@@ -404,16 +407,16 @@ class Replay:
             for scope in [*filter(self._is_due, self._to_close)]:
                 self._to_close.remove(scope)
                 self._close(scope)
-            for operation in [*self._deferred.values()]:
+            for operation in [*self._deferred_cancels.values()]:
                 operation.result.cancel()
             if self.blocker is not None:
                 break
-            if self._unread:
-                self._hand_over(self._unread.popleft())
+            if self._backlog:
+                self._deliver(self._backlog.popleft())
             else:
                 self._start_ready()
                 break
-        self._effects.progressed()
+        self._effects.notify_progress()
 
     def _start_ready(self) -> None:
         if not (self._is_scheduled or self.is_paused):  # a branch that has just been woken may close a scope
@@ -425,7 +428,7 @@ class Replay:
         """Start a step, or first record its start if required, as it always is after a closure."""
         if operation.result.done():
             return
-        if self._to_record or self._given_up_locks:
+        if self._to_record or self._abandoned_locks:
             self.record_closures()
         needs_entry = operation.needs_record or self._closures_in_flight > 0
         if needs_entry and not operation.is_begun:
@@ -436,20 +439,20 @@ class Replay:
             self._effects.start(operation)
             if (
                 operation.id in self.task_ids
-                or operation.is_recorded_at_once
+                or operation.records_start_eagerly
                 or operation.entry.kind == "call"
             ):
-                self.record_beginning(operation)
+                self.record_start(operation)
 
-    def _hand_over(self, entry: Entry) -> None:
+    def _deliver(self, entry: Entry) -> None:
         position, self.position = self.position, self.position + 1
         is_new = position >= self._recorded_length
         match entry.kind:
             case "begun" | "call" | "done" | "refused" | "failed" | "ended":
                 if entry.id in self.operations:
-                    self._hand_to(self.operations[entry.id], position, entry)
+                    self._deliver_to(self.operations[entry.id], position, entry)
                 else:
-                    self._early[entry.id].append((position, entry))
+                    self._buffered[entry.id].append((position, entry))
             case "attempt" if is_new:
                 self.operations[entry.id].attempts = entry.attempts
             case "pivot":
@@ -461,10 +464,10 @@ class Replay:
                 self._waits[entry.id] = self.operations[entry.id]
             case "event" | "message":
                 self.inbox.add(position, entry)
-            case "granted" if entry.id in self.operations:  # otherwise it predates `continue_as_new`
+            case "granted" if entry.id in self.operations:  # an unknown id is from before `continue_as_new`
                 self._resolve(self.operations[entry.id], entry)
             case "fired" if entry.id in self.operations:
-                self._fired.setdefault(entry.id, position)
+                self._fired_positions.setdefault(entry.id, position)
                 self._resolve(self.operations[entry.id], entry)
             case "closed":
                 self._closures_in_flight -= is_new
@@ -474,28 +477,29 @@ class Replay:
             case "retry" if is_new:
                 self._effects.retry_now()
         if entry.kind in ("wait", "event", "message", "fired"):
-            self._end_waits()
+            self._resolve_waits()
 
-    def _hand_to(self, operation: Operation, position: int, entry: Entry) -> None:
+    def _deliver_to(self, operation: Operation, position: int, entry: Entry) -> None:
         """Deliver a step's start or outcome. Only its first outcome counts."""
         if entry.kind in ("begun", "call"):
             operation.is_begun = True
             self._ready.append(operation)
             return
-        # The coordinator is unaware of closures, and a replay could not wait for entries it adds after one.
+        # The coordinator does not know about closed scopes, so it may still append a child's `ended` entry.
+        # Ignore that entry, since a replay could not wait for it.
         if entry.id in self.outcomes or (entry.kind == "ended" and operation.scope.is_closed):
             return
         if entry.kind == "ended":
-            entry = outcome_of(operation.entry, entry)
+            entry = to_step_outcome(operation.entry, entry)
             self._effects.stop(operation, interrupt=True)
         self.outcomes[entry.id] = position, entry
         operation.is_running = False
         self._resolve(operation, operation.twin or entry)
 
-    def _end_waits(self) -> None:
+    def _resolve_waits(self) -> None:
         """End each wait whose event, message or timer has arrived. The first in the journal wins."""
         for wait in [*self._waits.values()]:
-            timer, fired = wait.entry.timer, self._fired.get(wait.entry.timer)
+            timer, fired = wait.entry.timer, self._fired_positions.get(wait.entry.timer)
             has_ended = wait.result.done() or wait.id in self._closures
             data = None if has_ended else self.inbox.take(wait.entry, before=fired)
             if data is not None:
@@ -520,7 +524,7 @@ class Replay:
                 and operation.is_recorded
                 and operation.id not in self._unlocked
             ):
-                self._given_up_locks.append((operation.id, scope))
+                self._abandoned_locks.append((operation.id, scope))
             self._cancel(operation)
         if scope.id in self._closures:
             self._effects.drop_timers(scope.timers)
@@ -536,7 +540,7 @@ class Replay:
 
     def _resolve(self, operation: Operation, entry: Entry | None) -> None:
         operation.scope.waiting.pop(operation.id, None)
-        was_abandoned = operation.id in self._closures  # then the function will cancel its wait again
+        was_abandoned = operation.id in self._closures  # the replayed function will cancel this wait again
         if not (operation.result.done() or was_abandoned):
             operation.result.set_result(entry)
             self.schedule()

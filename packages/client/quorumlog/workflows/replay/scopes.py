@@ -84,7 +84,7 @@ class Operation:
         """The number of recorded attempts. Only a step with a limit records more than the first."""
         self.function: Callable[..., Any] | None = None
         """The function of a step or a transaction."""
-        self.is_recorded_at_once = False
+        self.records_start_eagerly = False
         """Whether its start is recorded immediately, although it runs without waiting for the write."""
         self.undo_needs_result = False
         self.twin: Entry | None = None
@@ -108,7 +108,7 @@ class Lock(NamedTuple):
 
     @property
     def is_given_up(self) -> bool:
-        return not self.token and any(scope.is_left or scope.is_closed for scope in self.scope.outwards())
+        return not self.token and any(scope.is_exited or scope.is_closed for scope in self.scope.lineage())
 
 
 class Scope:
@@ -125,7 +125,7 @@ class Scope:
         """The position in the journal at which it was closed."""
         self.cause = -1
         """The index of the branch whose failure closed the scope, or -1."""
-        self.is_left = False
+        self.is_exited = False
         """Whether the function has left the scope. Only then can anything depend on its closure."""
         self.timers: list[str] = []
         """The timers made obsolete by closing the scope."""
@@ -135,7 +135,7 @@ class Scope:
         if parent is not None:
             parent._inner[self] = None
 
-    def outwards(self) -> Iterator[Scope]:
+    def lineage(self) -> Iterator[Scope]:
         """Yield this scope and its enclosing scopes."""
         scope: Scope | None = self
         while scope is not None:

@@ -13,7 +13,7 @@ from weakref import WeakMethod
 
 from ...loops import start_loop
 from .completion_order import CLOCK
-from .environment import may_wait_for
+from .environment import bind_to_current_step
 from .workflow_threads import current_channel
 
 _FORK_CALLBACKS: Final[set[WeakMethod[Callable[[], None]]]] = set()
@@ -75,7 +75,7 @@ def call[Result](request: Coroutine[Any, Any, Result], *, awaits_workflow: bool 
 
 def submit[Result](request: Coroutine[Any, Any, Result]) -> Future[Result]:
     """Schedule a request that awaits a workflow. A step or a branch may then block on the future."""
-    return may_wait_for(begin(_as_external_wait(request) if current_channel() else request))
+    return bind_to_current_step(begin(_as_external_wait(request) if current_channel() else request))
 
 
 async def _as_external_wait[Result](request: Coroutine[Any, Any, Result]) -> Result:

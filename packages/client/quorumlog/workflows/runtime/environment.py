@@ -29,11 +29,11 @@ from ..execution.attempts import Attempts
 from ..execution.state import CALLER
 from ..signals import Gone
 
-AT_ONCE_MAX: Final = 32
+CONCURRENT_STEPS_MAX: Final = 32
 """The limit on concurrent steps. Most need a database connection, and databases limit connections."""
-STEP_S: Final = 5.0
+SLOT_TIMEOUT_S: Final = 5.0
 """A step that takes longer is assumed to be waiting, and gives up its slot."""
-IDLE_S: Final = 10.0
+IDLE_TIMEOUT_S: Final = 10.0
 """How long an idle thread lives."""
 
 REMEMBERED_WORKFLOWS_MAX: Final = 10_000
@@ -83,7 +83,7 @@ class StepThreads:
     """Runs the blocking step functions of one worker."""
 
     def __init__(self) -> None:
-        self._slots = asyncio.Semaphore(AT_ONCE_MAX)
+        self._slots = asyncio.Semaphore(CONCURRENT_STEPS_MAX)
         self._is_closed = False
         self._idle: list[SimpleQueue[Callable[[], None]]] = []
         """The queues of idle threads. Threads are reused because Django, for example, keeps a connection per
@@ -100,59 +100,59 @@ class StepThreads:
         A cancellation waits for the function and returns its result: a thread cannot be interrupted, and a
         compensation must not overtake it. A second cancellation abandons it.
         """
-        with _untimed() if self._slots.locked() else nullcontext():
+        with _pause_step_timeout() if self._slots.locked() else nullcontext():
             await self._slots.acquire()
         if self._is_closed:
             self._slots.release()
             raise Gone
         step = _Step(self._slots.release)
-        too_long = asyncio.get_running_loop().call_later(STEP_S, step.release_slot)
+        slot_timer = asyncio.get_running_loop().call_later(SLOT_TIMEOUT_S, step.release_slot)
         try:
-            ended = asyncio.wrap_future(self._begin(step, function))
+            outcome = asyncio.wrap_future(self._submit(step, function))
             try:
-                return await shield(ended)
+                return await shield(outcome)
             except asyncio.CancelledError:
                 step.cancel()
-                await asyncio.wait([ended])
-                return ended.result()
+                await asyncio.wait([outcome])
+                return outcome.result()
             finally:
-                ended.cancel()  # this loop may be closed before the function ends
+                outcome.cancel()  # this loop may be closed before the function ends
         finally:
-            too_long.cancel()
+            slot_timer.cancel()
             step.release_slot()
 
-    def _begin[Result](self, step: _Step, function: Callable[[], Result]) -> Future[Result]:
-        ended: Future[Result] = Future()
-        ended.set_running_or_notify_cancel()
+    def _submit[Result](self, step: _Step, function: Callable[[], Result]) -> Future[Result]:
+        outcome: Future[Result] = Future()
+        outcome.set_running_or_notify_cancel()
         context = copy_context()
 
         def run() -> None:
             _THREAD.step = step
             try:
-                ended.set_result(context.run(_call, function))
+                outcome.set_result(context.run(_call, function))
             except BaseException as error:
                 if not isinstance(error, Exception) or isinstance(error, StopIteration | CancelledError):
                     # This error would terminate the event loop or one of its coroutines.
                     error = RuntimeError(f"a step has raised {type(error).__name__}: {error}")
-                ended.set_exception(error)
+                outcome.set_exception(error)
 
         try:
-            work = self._idle.pop()
+            jobs = self._idle.pop()
         except IndexError:
-            work = SimpleQueue()
+            jobs = SimpleQueue()
             # The program may exit while steps are running. The next worker retries them.
-            Thread(target=self._work, args=[work], daemon=True, name="step").start()
-        work.put(run)
-        return ended
+            Thread(target=self._run_thread, args=[jobs], daemon=True, name="step").start()
+        jobs.put(run)
+        return outcome
 
-    def _work(self, work: SimpleQueue[Callable[[], None]]) -> None:
+    def _run_thread(self, jobs: SimpleQueue[Callable[[], None]]) -> None:
         while True:
             try:
-                work.get(timeout=IDLE_S)()
-                self._idle.append(work)
+                jobs.get(timeout=IDLE_TIMEOUT_S)()
+                self._idle.append(jobs)
             except Empty:
                 try:
-                    self._idle.remove(work)
+                    self._idle.remove(jobs)
                 except ValueError:  # a caller has just taken this thread
                     continue
                 close_connections()
@@ -164,7 +164,7 @@ def _call[Result](function: Callable[[], Result]) -> Result:
         return function()
 
 
-def _untimed() -> AbstractContextManager[None]:
+def _pause_step_timeout() -> AbstractContextManager[None]:
     """Exclude the wait for a thread from the step's timeout."""
     caller = CALLER.get()
     return caller.timeout.suspended() if isinstance(caller, Attempts) and caller.timeout else nullcontext()
@@ -183,7 +183,7 @@ class _Step:
         release, self._release_slot = self._release_slot, lambda: None
         release()
 
-    def waits_for(self, future: Future[Any]) -> None:
+    def track_wait(self, future: Future[Any]) -> None:
         self._loop.call_soon_threadsafe(self.release_slot)
         self._awaited.add(future)
         future.add_done_callback(self._awaited.discard)
@@ -203,13 +203,13 @@ class _ThreadState(local):
 _THREAD: Final = _ThreadState()
 
 
-def may_wait_for[Result](future: Future[Result]) -> Future[Result]:
+def bind_to_current_step[Result](future: Future[Result]) -> Future[Result]:
     """Return `future`, and tie it to the step that runs in this thread, if any.
 
     The step gives up its slot, and cancelling the step cancels the future.
     """
     if _THREAD.step is not None:
-        _THREAD.step.waits_for(future)
+        _THREAD.step.track_wait(future)
     return future
 
 

@@ -49,42 +49,42 @@ class Slots:
         return next(iter(self._awaited_queue or self._queue), "")
 
     @asynccontextmanager
-    async def one(self, gid: str) -> AsyncIterator[None]:
+    async def hold(self, gid: str) -> AsyncIterator[None]:
         """Wait for a slot, and hold it while the workflow `gid` runs in this task."""
-        turn = asyncio.Event()
+        admitted = asyncio.Event()
         queue = self._awaited_queue if gid in self._awaited else self._queue
-        queue[gid] = turn
-        self._advance()
+        queue[gid] = admitted
+        self._admit_waiters()
         try:
-            await turn.wait()
+            await admitted.wait()
             _RUNNING.set(gid)
             _IS_TRANSACTION.set(False)  # the context was copied from the starter
             yield
         finally:
             self._queue.pop(gid, None)
             self._awaited_queue.pop(gid, None)
-            self._free += turn.is_set()
-            self._advance()
+            self._free += admitted.is_set()
+            self._admit_waiters()
 
     @contextmanager
-    def lent(self, gid: str) -> Iterator[None]:
+    def lend(self, gid: str) -> Iterator[None]:
         """Lend the current workflow's slot, if there is one, while it waits for the workflow `gid`."""
         if _IS_TRANSACTION.get():
             raise WrongUse(
                 f"it must not wait for workflow {gid}, which may need what it has locked. Run that in a step"
                 " before, such as `run.step(pack.run, ...)`"
             )
-        waiting = _RUNNING.get()
-        if not waiting:
+        parent = _RUNNING.get()
+        if not parent:
             yield
             return
-        with _counted(self._waiting, waiting), _counted(self._awaited, gid):
+        with _increment(self._waiting, parent), _increment(self._awaited, gid):
             if gid in self._queue:
                 self._awaited_queue[gid] = self._queue.pop(gid)
-            self._advance()
+            self._admit_waiters()
             yield
 
-    def _advance(self) -> None:
+    def _admit_waiters(self) -> None:
         while self._awaited_queue and self._free + len(self._waiting) > 0:
             self._admit_first(self._awaited_queue)
         while self._queue and self._free > 0:
@@ -96,7 +96,7 @@ class Slots:
 
 
 @contextmanager
-def _counted(counter: Counter[str], gid: str) -> Iterator[None]:
+def _increment(counter: Counter[str], gid: str) -> Iterator[None]:
     counter[gid] += 1
     try:
         yield

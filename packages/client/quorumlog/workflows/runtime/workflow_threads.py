@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 class ThreadMessage(NamedTuple):
     """A message from the thread: an awaitable, or None once the thread has put its result in `answer`."""
 
-    waits_for: Awaitable[Any] | None
+    awaitable: Awaitable[Any] | None
     answer: Future[Any]
     context: Context
     next: Future[ThreadMessage]
@@ -35,15 +35,15 @@ class Channel:
     def __init__(self, first: Future[ThreadMessage]) -> None:
         self._next = first
 
-    def wait[Result](self, waits_for: Awaitable[Result]) -> Result:
+    def wait[Result](self, awaitable: Awaitable[Result]) -> Result:
         """Have the event loop await something, and block until its result is ready."""
         answer: Future[Result] = Future()
-        self.send(waits_for, answer)
+        self.send(awaitable, answer)
         return answer.result()
 
-    def send(self, waits_for: Awaitable[Any] | None, answer: Future[Any]) -> None:
+    def send(self, awaitable: Awaitable[Any] | None, answer: Future[Any]) -> None:
         message, self._next = self._next, Future()
-        message.set_result(ThreadMessage(waits_for, answer, copy_context(), self._next))
+        message.set_result(ThreadMessage(awaitable, answer, copy_context(), self._next))
 
 
 class _ThreadState(local):
@@ -58,7 +58,7 @@ def current_channel() -> Channel | None:
     return _THREAD.channel
 
 
-class _Mirror:
+class _ContextMirror:
     """Copies a thread's context variable changes to the current task."""
 
     def __init__(self) -> None:
@@ -81,7 +81,7 @@ async def in_thread[Result](
 ) -> Result:
     """Run a blocking function in a new thread, and return its result. `listen` awaits its next message."""
     first: Future[ThreadMessage] = Future()
-    channel, mirror = Channel(first), _Mirror()
+    channel, mirror = Channel(first), _ContextMirror()
 
     def run() -> None:
         _THREAD.channel = channel
@@ -101,24 +101,24 @@ async def in_thread[Result](
         try:
             message = await listen(next_message)
         except BaseException:  # this task is cancelled, so cancel whatever the thread does next
-            next_message.add_done_callback(_cancel)
+            next_message.add_done_callback(_cancel_remaining)
             raise
         next_message = message.next
-        if message.waits_for is None:
+        if message.awaitable is None:
             result: Result = message.answer.result()
             return result
         mirror.update(message.context)
         try:
-            message.answer.set_result(await message.waits_for)
+            message.answer.set_result(await message.awaitable)
         except BaseException as error:
             message.answer.set_exception(error)
 
 
-def _cancel(future: Future[ThreadMessage]) -> None:
+def _cancel_remaining(future: Future[ThreadMessage]) -> None:
     """Answer every further message with CancelledError, so that an abandoned thread exits."""
     message = future.result()
-    if message.waits_for is not None:
-        message.next.add_done_callback(_cancel)
-        if asyncio.iscoroutine(message.waits_for):
-            message.waits_for.close()
+    if message.awaitable is not None:
+        message.next.add_done_callback(_cancel_remaining)
+        if asyncio.iscoroutine(message.awaitable):
+            message.awaitable.close()
         message.answer.set_exception(asyncio.CancelledError())

@@ -76,11 +76,11 @@ def function_of(workflow: str | HasFunction | Callable[..., Any]) -> str | Calla
 
 def workflow_of(function: Callable[..., Any]) -> HasFunction | None:
     """Return the workflow that a method is bound to, such as `pack` for `pack.run`."""
-    owner = getattr(_method_of(function), "__self__", None)
+    owner = getattr(_unwrap_method(function), "__self__", None)
     return owner if isinstance(owner, HasFunction) else None
 
 
-def _method_of(function: Callable[..., Any]) -> Callable[..., Any]:
+def _unwrap_method(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return the bound method that a partial or a wrapper calls, if any."""
     while isinstance(function, partial) and not hasattr(function, "__wrapped__"):
         function = function.func
@@ -91,7 +91,7 @@ def _method_of(function: Callable[..., Any]) -> Callable[..., Any]:
 def step_result_type(function: Callable[..., Any]) -> Any:
     """Return the annotation of a step's result. For `child.run` and `child.result`, it is the child's."""
     workflow = workflow_of(function)
-    if workflow and _method_of(function).__name__ in ("run", "result"):
+    if workflow and _unwrap_method(function).__name__ in ("run", "result"):
         return result_type(workflow.function)
     return result_type(function)
 
@@ -179,7 +179,7 @@ def hashes_of_start(gid: str, name: str, function: Callable[..., Any], text: str
     def digest(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         return payload_digest(gid, [(name, json.dumps([blank_credentials(function, args), kwargs]))])
 
-    written, canonical = _normalized(function, text), canonical_arguments(function, text)
+    written, canonical = _normalize_arguments(function, text), canonical_arguments(function, text)
     fields = {"fingerprint": hash_arguments(*written), "payload_digest": digest(*written)}
     if (canonical_hash := hash_arguments(*canonical)) != fields["fingerprint"]:
         fields |= {CANONICAL_HASH: canonical_hash, CANONICAL_DIGEST: digest(*canonical)}
@@ -190,7 +190,7 @@ def canonical_arguments(function: Callable[..., Any], text: str) -> tuple[Sequen
     """Return encoded arguments in their canonical form, or as they were written if they have none."""
     with suppress(Exception):  # a validator or a comparison may raise anything
         return canonical_call(function, *_read_arguments(function, text, Argument.of))
-    return _normalized(function, text)
+    return _normalize_arguments(function, text)
 
 
 def blank_credentials(function: Callable[..., Any], args: Sequence[Any]) -> list[Any]:
@@ -199,7 +199,7 @@ def blank_credentials(function: Callable[..., Any], args: Sequence[Any]) -> list
     return [None if is_left_out(name) else value for value, name in zip(args, names, strict=False)]
 
 
-def _normalized(function: Callable[..., Any], text: str) -> tuple[Sequence[Any], Mapping[str, Any]]:
+def _normalize_arguments(function: Callable[..., Any], text: str) -> tuple[Sequence[Any], Mapping[str, Any]]:
     args, kwargs, *_ = json.loads(text)
     if kwargs:  # prefer positional, like a caller that knows only the function's name
         with suppress(TypeError):
@@ -256,8 +256,11 @@ class Argument(NamedTuple):
         value = decode(written)
         for keeps_tags in (False, True):
             with suppress(Exception):  # a validator, a serializer or a comparison may raise anything
-                form = _Writer(keeps_tags).write(value)
-                if form == written or decode(_Writer(keeps_tags, keeps_generated=True).write(value)) == value:
+                form = _Encoder(keeps_tags).write(value)
+                if (
+                    form == written
+                    or decode(_Encoder(keeps_tags, keeps_generated=True).write(value)) == value
+                ):
                     return cls(value, form)
         return cls(value, written)
 
@@ -265,7 +268,7 @@ class Argument(NamedTuple):
 def canonical_call(
     function: Callable[..., Any], args: Sequence[Argument], kwargs: Mapping[str, Argument]
 ) -> tuple[list[Any], dict[str, Any]]:
-    """Return positional and named forms. Optional parameters are named, since a deploy may insert others."""
+    """Return a call's canonical arguments. Optional ones go by name, since a deploy may shift them."""
     signature = signature_of(function)
     positional: list[Any] = []
     named: dict[str, Any] = {}
@@ -284,11 +287,12 @@ def canonical_call(
     return positional, named
 
 
-class _Writer(NamedTuple):
+class _Encoder(NamedTuple):
     keeps_tags: bool
     """Whether to keep `Literal` fields, which may be all that distinguishes the classes of a union."""
     keeps_generated: bool = False
-    """Whether to keep uncompared fields with a factory. Decoding would call it, and it may be a counter."""
+    """Whether to keep `compare=False` fields that have a default factory. Without them, decoding would call
+    the factory, which may have side effects such as advancing a counter."""
 
     def write(self, value: Any) -> Any:
         if value is None or type(value) in (str, int, bool):
@@ -319,11 +323,11 @@ class _Writer(NamedTuple):
             return self._reduce(value.root)
         if not (is_model(value) or dataclasses.is_dataclass(value)):
             return value
-        fields = {name: getattr(value, name) for name in field_names(kind) if self._keeps(value, name)}
+        fields = {name: getattr(value, name) for name in field_names(kind) if self._keeps_field(value, name)}
         form = self._reduce(fields | (getattr(value, "__pydantic_extra__", None) or {}))
         return form | _generated_fields(value) if self.keeps_generated else form
 
-    def _keeps(self, value: Any, name: str) -> bool:
+    def _keeps_field(self, value: Any, name: str) -> bool:
         field = _field(value, name)
         if not getattr(field, "compare", True):  # keep a required field, since the form must decode
             return field.default is field.default_factory is dataclasses.MISSING

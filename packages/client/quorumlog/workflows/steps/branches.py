@@ -102,7 +102,7 @@ class Branch:
         self._calls[key] += 1
         call_id, replay = f"{self._prefix}@{key}{self._calls[key]:02}", execution.replay
         if call_id not in replay.recorded:
-            is_past = replay.is_past(entry.name, branch._next_place, branch._outer, self.scope)
+            is_past = replay.has_passed_call(entry.name, branch._next_place, branch._outer, self.scope)
             if is_past or replay.calls >= CALLS_MAX:
                 return None
         if execution.is_terminated or (execution.has_ended and call_id not in replay.recorded):
@@ -187,7 +187,7 @@ class Branch:
 
     async def wait_for_child[Result](self, waiting: Awaitable[Result]) -> Result:
         self.execution.awaited_children += 1
-        self.execution.progressed()
+        self.execution.notify_progress()
         try:
             return await self.scope.unless_closed(waiting)
         finally:

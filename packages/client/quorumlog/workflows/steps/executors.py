@@ -59,17 +59,17 @@ class Jobs:
             raise asyncio.CancelledError
         if executor is None:  # the loop does not expose its default executor, but it uses threads
             job: Future[Any] = Future()
-            result = run_in_executor(None, _run_as, job, function)
+            result = run_in_executor(None, _run_tracked, job, function)
             result.add_done_callback(lambda _: job.cancel())  # no effect once the job has started
         else:
-            recorder = _Recorder(executor)
+            recorder = _RecordingExecutor(executor)
             result = run_in_executor(recorder, function)
             if recorder.job is None:  # a test loop, which does not use executors
                 return result
             job = recorder.job
         self._jobs[job] = result
         job.add_done_callback(self._jobs.pop)
-        return result if self._step is None else _Deferring(result, partial(self._defer_cancel, job))
+        return result if self._step is None else _DeferringFuture(result, partial(self._defer_cancel, job))
 
     def _defer_cancel(self, job: Future[Any], result: asyncio.Future[Any]) -> bool:
         """Defer the step's cancellation to its next `await`, unless it has cleanup code pending."""
@@ -93,7 +93,7 @@ async def wait_for_jobs(jobs: list[Future[Any]]) -> None:
     await asyncio.gather(*map(asyncio.wrap_future, jobs), return_exceptions=True)
 
 
-def _run_as(job: Future[None], function: Callable[[], Any]) -> Any:
+def _run_tracked(job: Future[None], function: Callable[[], Any]) -> Any:
     if not job.set_running_or_notify_cancel():
         return None
     try:
@@ -102,7 +102,7 @@ def _run_as(job: Future[None], function: Callable[[], Any]) -> Any:
         job.set_result(None)
 
 
-class _Recorder(Executor):
+class _RecordingExecutor(Executor):
     """Forwards one job to an executor, and keeps its future."""
 
     def __init__(self, executor: Executor) -> None:
@@ -114,7 +114,7 @@ class _Recorder(Executor):
         return self.job
 
 
-class _Deferring(asyncio.Future[Any]):
+class _DeferringFuture(asyncio.Future[Any]):
     """A proxy for another future. It forwards a cancellation unless `defer` returns true."""
 
     def __init__(self, inner: asyncio.Future[Any], defer: Callable[[asyncio.Future[Any]], bool]) -> None:

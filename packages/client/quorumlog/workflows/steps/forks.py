@@ -55,15 +55,15 @@ class Fork[Result]:
 
     def leave(self) -> None:
         """Prevent the branches from executing further steps. Running steps are allowed to finish."""
-        if not (self._scope.is_left or self._execution.is_terminated):
-            self._scope.is_left = True
+        if not (self._scope.is_exited or self._execution.is_terminated):
+            self._scope.is_exited = True
             self._execution.replay.close(self._scope)
 
     async def join(self, failed: int = -1) -> tuple[Result, ...]:
         """Wait for all branches, and return their results.
 
-        Raises the error of the first branch to fail, unless that is a refusal and another branch has a bug. A
-        race has its own order, and passes the index of its first failure as `failed`.
+        Raises the error of the first branch to fail, unless that is a refusal and another branch has a bug.
+        `as_finished` records its own order, so it passes the index of its first failure as `failed`.
         """
         await self.wait()
         errors = [asyncio.CancelledError() if task.cancelled() else task.exception() for task in self.tasks]
@@ -83,7 +83,7 @@ class Fork[Result]:
         except asyncio.CancelledError:
             self.cancel()
             raise
-        self._scope.is_left = True
+        self._scope.is_exited = True
         self._scope.forget()
 
     def cancel(self) -> None:

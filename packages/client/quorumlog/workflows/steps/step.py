@@ -34,7 +34,7 @@ from ...values import (
 )
 from ..determinism.mutations import MutationWatch
 from ..execution.execution import Execution
-from ..introspection.shared_state import SharedObjects, other_roots, shared_among
+from ..introspection.shared_state import SharedObjects, find_shared, other_roots
 from ..introspection.snapshots import SCALARS, Snapshot, are_constant
 from ..introspection.tasks import start_task
 from ..options import StepOptions
@@ -49,8 +49,8 @@ KIND: Final = "workflow"
 RERUN: Final = "run again by an operator"
 """The `reason` passed to a compensation outside a rollback. Other reasons come from the journal."""
 
-NEAR_VISITS_MAX: Final = 5_000
-"""The limit for the first search for changed objects in shared state, which stops once it finds them all."""
+QUICK_SEARCH_VISITS_MAX: Final = 5_000
+"""How many objects a first, quick search visits to decide whether the changed objects are shared state."""
 
 
 class Step(NamedTuple):
@@ -60,20 +60,20 @@ class Step(NamedTuple):
     id: str
     options: StepOptions
 
-    def of_function(
+    def build_call(
         self, function: Callable[..., Any], arguments: Sequence[Any], undo: Callable[..., Any] | None
     ) -> tuple[Entry, Work]:
         call = self.execution.environment.call
-        return self._of_code("step", function, arguments, undo, lambda bound, *_: call(bound))
+        return self._build_step("step", function, arguments, undo, lambda bound, *_: call(bound))
 
-    def of_transaction(
+    def build_transaction(
         self,
         connect: Source,
         work: Callable[..., Any],
         arguments: Sequence[Any],
         undo: Callable[..., Any] | None,
     ) -> tuple[Entry, Work]:
-        entry, base = self._of_code("transaction", work, arguments, undo, partial(self._transact, connect))
+        entry, base = self._build_step("transaction", work, arguments, undo, partial(self._transact, connect))
 
         def look_up() -> Awaitable[object]:
             barrier = self._barrier(entry, "action", action_done=True)
@@ -93,7 +93,7 @@ class Step(NamedTuple):
         params |= execution.lost_steps.parameters(entry)
         return params | execution.redelivery.parameters(execution.replay.operations.get(self.id), op)
 
-    def _of_code(
+    def _build_step(
         self,
         kind: str,
         function: Callable[..., Any],
@@ -103,27 +103,27 @@ class Step(NamedTuple):
     ) -> tuple[Entry, Work]:
         """Describe a step that calls user code, through `call(function, barrier, returns)`."""
         options, returns = self.options, step_result_type(function)
-        bind = partial if kind == "step" else _after_handle
+        bind = partial if kind == "step" else _bind_trailing
         entry = Entry(
             "begun", self.id, kind, *identify(function, options.name), undo=identify(undo)[0] if undo else ""
         )
 
-        def act() -> Awaitable[Any]:
+        def action() -> Awaitable[Any]:
             return call(bind(function, *arguments), self._barrier(entry, "action"), returns)
 
-        invocation = Invocation(self.execution, entry, function, arguments, act)
+        invocation = Invocation(self.execution, entry, function, arguments, action)
         if undo is not None:
-            invocation.keep_arguments()
+            invocation.snapshot_arguments()
             if kind == "step" and wants_result(undo):
                 invocation.keep_result(returns)
 
         def compensate(undo: Callable[..., Any], data: str, is_done: bool) -> Awaitable[Any]:
             barrier = self._barrier(entry, "compensate", action_done=is_done)()
-            kept = arguments_of_undo(function, undo, invocation.arguments_for(undo))
+            args = undo_arguments(function, undo, invocation.arguments_for(undo))
             rollback = self.execution.replay.rollback
             reason = RERUN if rollback is None else rollback.data
 
-            def named(late_result: str) -> dict[str, Any]:
+            def keywords_for(late_result: str) -> dict[str, Any]:
                 keywords: dict[str, Any] = {"reason": reason} if _wants_reason(undo) else {}
                 if wants_result(undo):
                     result = data if is_done else late_result
@@ -131,10 +131,12 @@ class Step(NamedTuple):
                 return keywords
 
             def in_transaction(handle: Any) -> Any:
-                return undo(handle, *kept, **named(barrier.action_result))
+                return undo(handle, *args, **keywords_for(barrier.action_result))
 
             bound = (
-                partial(undo, *kept, **named(invocation.late_result)) if kind == "step" else in_transaction
+                partial(undo, *args, **keywords_for(invocation.late_result))
+                if kind == "step"
+                else in_transaction
             )
             return call(bound, lambda: barrier, UNKNOWN)
 
@@ -158,12 +160,12 @@ class Step(NamedTuple):
                 await call(lambda: create_table(connect))
                 return await call(apply)
 
-    def of_post(self, url: str, content: str, undo: str, returns: Any) -> tuple[Entry, Work]:
+    def build_post(self, url: str, content: str, undo: str, returns: Any) -> tuple[Entry, Work]:
         """Describe a call to a service. The HTTP client applies the timeout to both action and undo."""
         timeout_s, retry, name = self.options
         assert timeout_s is not None
-        identity = (name, NAMED) if name else (_without_query(url), "")
-        entry = Entry("begun", self.id, "post", *identity, undo=undo and _without_query(undo))
+        identity = (name, NAMED) if name else (_strip_query(url), "")
+        entry = Entry("begun", self.id, "post", *identity, undo=undo and _strip_query(undo))
 
         async def call(url: str, op: str, *, action_done: bool = False) -> Json:
             params = self._parameters(entry, op, action_done=action_done)
@@ -191,9 +193,9 @@ class Step(NamedTuple):
         def compensate(data: str, is_done: bool) -> Awaitable[Any]:
             return call(undo, "compensate", action_done=is_done)
 
-        act = partial(call, url, "action")
-        look_up = partial(act, action_done=True)
-        return entry, Work(act, returns, compensate if undo else None, retry=retry, look_up=look_up)
+        action = partial(call, url, "action")
+        look_up = partial(action, action_done=True)
+        return entry, Work(action, returns, compensate if undo else None, retry=retry, look_up=look_up)
 
 
 def check_call(function: Callable[..., Any], arguments: Sequence[Any], *, is_undo: bool = False) -> None:
@@ -209,7 +211,7 @@ def check_call(function: Callable[..., Any], arguments: Sequence[Any], *, is_und
         raise TypeError(f"the {role} {identify(function)[0]} cannot take these arguments: {error}") from None
 
 
-def arguments_of_undo(
+def undo_arguments(
     function: Callable[..., Any], undo: Callable[..., Any], arguments: Sequence[Any]
 ) -> Sequence[Any]:
     """Return the arguments for a step's compensation. These are the step's own arguments, except that a
@@ -232,12 +234,12 @@ def _wants_reason(undo: Callable[..., object]) -> bool:
     return reason is not None and reason.kind is reason.KEYWORD_ONLY and reason.default is reason.empty
 
 
-def _after_handle(work: Callable[..., Any], /, *arguments: Any, **named: Any) -> Callable[[Any], Any]:
+def _bind_trailing(work: Callable[..., Any], /, *arguments: Any, **named: Any) -> Callable[[Any], Any]:
     """Bind all arguments but the first, which is the cursor, connection or session."""
     return lambda handle: work(handle, *arguments, **named)
 
 
-def _without_query(url: str) -> str:
+def _strip_query(url: str) -> str:
     return urlsplit(url)._replace(query="", fragment="").geturl()
 
 
@@ -258,32 +260,32 @@ class Invocation:
         self.late_result = "null"
         """The result of an attempt that succeeded after its timeout, as JSON."""
         self._execution, self._arguments, self._attempt = execution, arguments, attempt
-        self._kept: Snapshot | None = None
-        self._is_kept_current = False
-        """Whether the arguments cannot have changed since `_kept` was recorded."""
+        self._snapshot: Snapshot | None = None
+        self._is_snapshot_current = False
+        """Whether the arguments cannot have changed since `_snapshot` was recorded."""
         self._keeps_result, self._returns = False, Any
         self._change: str | None = None
         """A description of the workflow object that an attempt changed, such as "a dict"."""
 
-    def keep_arguments(self) -> None:
+    def snapshot_arguments(self) -> None:
         if not SCALARS.issuperset(map(type, self._arguments)):
-            self._kept = Snapshot(self._arguments, SharedObjects(self._execution.function, self.function))
-            self._is_kept_current = self._execution.activity.has_one_task
+            self._snapshot = Snapshot(self._arguments, SharedObjects(self._execution.function, self.function))
+            self._is_snapshot_current = self._execution.activity.has_one_task
 
     def keep_result(self, returns: Any) -> None:
         self._keeps_result, self._returns = True, returns
 
     def arguments_for(self, undo: Callable[..., Any]) -> Sequence[Any]:
         """Return the arguments without the changes that the workflow has made since the step."""
-        if self._kept is None:
+        if self._snapshot is None:
             return self._arguments
         workflow = self._execution.function
-        return self._kept.restore(lambda ids: shared_among(ids, [workflow], [self.function, undo]))
+        return self._snapshot.restore(lambda ids: find_shared(ids, [workflow], [self.function, undo]))
 
     async def __call__(self) -> Any:
         watch, has_succeeded = None, False
         if not are_constant(self.function, self._arguments):
-            watch = MutationWatch(self._execution.activity, self._record, self._note_changes)
+            watch = MutationWatch(self._execution.activity, self._take_snapshots, self._on_changes)
         jobs = Jobs(Invocation.__call__ if self._keeps_result else None)
         try:
             with jobs:
@@ -291,10 +293,10 @@ class Invocation:
             has_succeeded = True
         finally:
             if running := jobs.unfinished(has_succeeded=has_succeeded):
-                ending = start_task(wait_for_jobs(running), Context())
+                jobs_finished = start_task(wait_for_jobs(running), Context())
                 if not has_succeeded:
-                    ending.add_done_callback(lambda _: self._end_watch(watch, is_done=False))
-                self._execution.note_overdue(ending, self.step.name)
+                    jobs_finished.add_done_callback(lambda _: self._end_watch(watch, is_done=False))
+                self._execution.track_overdue(jobs_finished, self.step.name)
             if has_succeeded or not running:
                 self._end_watch(watch, is_done=has_succeeded)
         if self._keeps_result and (task := asyncio.current_task()) and task.cancelling():
@@ -304,31 +306,31 @@ class Invocation:
                 self._execution.unusable_results.lost.add(self.step.id)
         return result
 
-    def _record(self) -> list[Snapshot]:
+    def _take_snapshots(self) -> list[Snapshot]:
         """Snapshot everything that the function can reach, reusing the undo's snapshot if it is current."""
-        kept, shared_objects = self._kept, SharedObjects(self._execution.function, self.function)
-        reused = [kept] if kept is not None and (self._is_kept_current or not kept.changed()) else []
-        self._is_kept_current = False
+        saved, shared_objects = self._snapshot, SharedObjects(self._execution.function, self.function)
+        reused = [saved] if saved is not None and (self._is_snapshot_current or not saved.changed()) else []
+        self._is_snapshot_current = False
         unrecorded = reused[0].unrecorded.values() if reused else self._arguments
         snapshot = Snapshot([self.function, *unrecorded], shared_objects, is_deep=True)
         self.opaque |= snapshot.unrecorded
         return [*reused, snapshot]
 
-    def _note_changes(self, snapshot: Snapshot, changed: dict[int, object], is_certain: bool) -> None:
+    def _on_changes(self, snapshot: Snapshot, changed: dict[int, object], is_certain: bool) -> None:
         if not is_certain or self._execution.journal.is_closed:
             self.opaque |= changed
-        elif not self._change and (local := self._local_among(snapshot, {*changed})):
+        elif not self._change and (local := self._filter_workflow_local(snapshot, {*changed})):
             kind = type(next(value for key, value in changed.items() if key in local))
             self._change = "a variable" if kind is CellType else f"an object ({kind.__name__})"
 
-    def _local_among(self, snapshot: Snapshot, changed: set[int]) -> set[int]:
+    def _filter_workflow_local(self, snapshot: Snapshot, changed: set[int]) -> set[int]:
         """Return the ids of the changed objects that a replay recreates."""
         workflow, steps = self._execution.function, [self.function]
         if arguments := changed.intersection(map(id, self._execution.arguments)):
             return arguments  # even if the step also stored them in shared state
-        if local := changed - shared_among(changed, [workflow], steps, NEAR_VISITS_MAX):
-            paths = snapshot.with_containers(local)  # the step may have moved them out of shared state
-            local &= snapshot.reached_through(paths - shared_among(paths, [workflow, other_roots()], steps))
+        if local := changed - find_shared(changed, [workflow], steps, QUICK_SEARCH_VISITS_MAX):
+            paths = snapshot.with_ancestors(local)  # the step may have moved them out of shared state
+            local &= snapshot.reachable_via(paths - find_shared(paths, [workflow, other_roots()], steps))
         return local
 
     def _end_watch(self, watch: MutationWatch | None, *, is_done: bool) -> None:
@@ -337,4 +339,4 @@ class Invocation:
         if self._change:
             unusable = self._execution.unusable_results
             unusable.changed.add(self.step.id)
-            self._execution.halt(unusable.halt_for(self.step, self._change, is_done=is_done))
+            self._execution.halt(unusable.mutation_error(self.step, self._change, is_done=is_done))

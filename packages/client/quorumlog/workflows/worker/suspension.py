@@ -26,14 +26,14 @@ from typing import Final
 from ..calls.service_client import Results
 from ..execution.execution import Execution
 from ..execution.state import CALLER
-from ..introspection.shared_state import shared_among
+from ..introspection.shared_state import find_shared
 from ..introspection.tasks import (
     blocked_threads,
-    cleanup_of,
     context_of,
+    find_cleanup,
     gathered_by,
+    is_waiting_in,
     pending_timers,
-    waits_in,
 )
 from ..replay.scopes import Scope
 from ..runtime.workflow_threads import Channel, in_thread
@@ -46,11 +46,12 @@ SWEEP_S: Final = 0.2
 WAITING_MAX: Final = 200
 """If a worker has more waiting workflows, it suspends the oldest early."""
 DOUBLING_ENTRIES: Final = 1_000
-"""Replay time grows with the journal. At this many entries, the next timer must be twice as far away."""
-OUTSIDE_S_MAX: Final = 5.0
+"""A workflow whose timer is due soon is not suspended. Long journals replay slowly, so "soon" grows with the
+journal, and has doubled at this many entries."""
+BETWEEN_STEPS_S_MAX: Final = 5.0
 """A function that spends this long between two steps stays in memory, since each replay would be as slow."""
 
-_OWN_WAITS: Final = (Execution.perform, Fork.wait, Race.asend, Results.wait, Scope.unless_closed)
+_ENGINE_WAITS: Final = (Execution.perform, Fork.wait, Race.asend, Results.wait, Scope.unless_closed)
 """The functions in which a task waits for the journal, a child, or other tasks of its workflow."""
 
 logger = logging.getLogger("quorumlog.workflows")
@@ -84,7 +85,7 @@ class Suspender:
     def note_progress(self, execution: Execution) -> None:
         if execution not in self._changed:
             now_s = self._loop.time()
-            if now_s > self._working.get(execution, inf) + OUTSIDE_S_MAX:
+            if now_s > self._working.get(execution, inf) + BETWEEN_STEPS_S_MAX:
                 execution.may_suspend = False
             self.forget(execution)
             self._changed[execution] = None
@@ -132,7 +133,7 @@ class Suspender:
             self._suspend_or_keep(due)
 
     def _suspend_or_keep(self, due: dict[Execution, None]) -> None:
-        for execution in with_external_waits(due.keys()):
+        for execution in find_external_waiters(due.keys()):
             execution.may_suspend = False  # permanently, since a replay would repeat the external wait
             del due[execution]
         risks = suspension_risks(
@@ -148,20 +149,20 @@ class Suspender:
         return execution.journal.timer_s < self._after_s * (1 + execution.journal.seen / DOUBLING_ENTRIES)
 
 
-def with_external_waits(executions: Collection[Execution]) -> set[Execution]:
+def find_external_waiters(executions: Collection[Execution]) -> set[Execution]:
     """Return the executions whose function has an asyncio timer or a task waiting outside the engine."""
     timers = pending_timers()
     if timers is None:
         return set(executions)
-    owners = {*map(_owner_of, timers)}
+    owners = {*map(_find_owner, timers)}
     for task in asyncio.all_tasks():
-        owner = _owner_of(task)
-        if owner in executions and not (waits_in(task, _OWN_WAITS) or _gathers_tasks(task)):
+        owner = _find_owner(task)
+        if owner in executions and not (is_waiting_in(task, _ENGINE_WAITS) or _gathers_tasks(task)):
             owners.add(owner)
     return {execution for execution in executions if execution in owners}
 
 
-def _owner_of(task_or_timer: object) -> Execution | None:
+def _find_owner(task_or_timer: object) -> Execution | None:
     """Return the execution whose function created a task or timer. Steps do not count."""
     caller = context_of(task_or_timer).get(CALLER)
     return caller.execution if isinstance(caller, Branch) else None
@@ -169,29 +170,29 @@ def _owner_of(task_or_timer: object) -> Execution | None:
 
 def _gathers_tasks(task: asyncio.Task[object]) -> bool:
     """Return whether a task waits in `asyncio.gather`, and only for tasks of its workflow."""
-    children, owner = gathered_by(task), _owner_of(task)
+    children, owner = gathered_by(task), _find_owner(task)
     return children is not None and all(
-        each.done() or (isinstance(each, asyncio.Task) and _owner_of(each) is owner) for each in children
+        each.done() or (isinstance(each, asyncio.Task) and _find_owner(each) is owner) for each in children
     )
 
 
 def suspension_risks(executions: Collection[Execution]) -> dict[Execution, str]:
     """Return the executions whose result a suspension might change, each with the reason."""
-    _note_opaque_objects([each for each in executions if not each.replay_risk])
+    _flag_opaque_objects([each for each in executions if not each.replay_risk])
     risks = {each: each.replay_risk for each in executions if each.replay_risk}
     threads = blocked_threads(Channel.wait)
     for task in asyncio.all_tasks():
-        owner = _owner_of(task)
+        owner = _find_owner(task)
         if owner is not None and owner in executions and owner not in risks:
-            if cleanup := cleanup_of(task, in_thread, threads):
+            if cleanup := find_cleanup(task, in_thread, threads):
                 risks[owner] = f"{cleanup} would run early"
     return risks
 
 
-def _note_opaque_objects(executions: Collection[Execution]) -> None:
+def _flag_opaque_objects(executions: Collection[Execution]) -> None:
     """Assume that steps changed every object that cannot be compared, unless it is shared state."""
     steps = [(each, step) for each in executions for step in _invocations(each) if step.opaque]
-    shared = shared_among(
+    shared = find_shared(
         [key for _, step in steps for key in step.opaque],
         {execution.function for execution, _ in steps},
         [step.function for _, step in steps],

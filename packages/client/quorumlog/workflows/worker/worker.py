@@ -25,7 +25,7 @@ from ..._protocol.trace_context import read_trace
 from ...errors import Rejected, TransactionError
 from ...tracing import resume_trace
 from ...values import result_type
-from ..calls.service_client import ServiceClient, take_turns
+from ..calls.service_client import ServiceClient, rotate_batch
 from ..execution.execution import Execution
 from ..execution.rollback import CancelChild
 from ..execution.state import Environment
@@ -40,10 +40,10 @@ from .suspension import Suspender
 
 HEARTBEAT_INTERVAL_S: Final = 1.0
 POLL_DELAY_S: Final = 0.05
-"""The delay between heartbeats, which return as soon as there are hints. Skipped if they brought work."""
+"""The delay between heartbeats, which return as soon as there are hints. Skipped if a claim was granted."""
 STABLE_S_MAX: Final = 5.0
-"""A worker claims suspects only after it has been up for this long, or for its heartbeat timeout. If workers
-die sooner even without suspects, something else is killing them."""
+"""A *suspect* is a workflow that lost several workers in a row. A worker claims none until it has been up for
+this long, or for its heartbeat timeout if shorter, so that unrelated early crashes are not blamed on them."""
 PROBATION_S_MAX: Final = 60.0
 """How long other suspects wait for a suspect whose step is still running."""
 GRACE_S: Final = 3.0
@@ -137,8 +137,8 @@ class Worker(ServiceClient):
             execution.abandon()
         await super().close()
         self._suspender.close()
-        if ending := [*self._tasks, *steps]:
-            _, pending = await asyncio.wait(ending, timeout=CANCEL_S_MAX)
+        if tasks := [*self._tasks, *steps]:
+            _, pending = await asyncio.wait(tasks, timeout=CANCEL_S_MAX)
             if pending:  # a function in a thread may never end
                 logger.warning("%d steps are abandoned at shutdown, and will be retried", len(pending))
             for task in pending:
@@ -158,7 +158,7 @@ class Worker(ServiceClient):
             if loop.time() >= check_at:  # an operator may have stopped a workflow that waits or hangs
                 check_at = loop.time() + HEARTBEAT_INTERVAL_S
                 old_s = loop.time() - HEARTBEAT_INTERVAL_S
-                owned = [gid for gid in take_turns(self.executions) if self.executions[gid].began_s < old_s]
+                owned = [gid for gid in rotate_batch(self.executions) if self.executions[gid].began_s < old_s]
                 self._flag_if_full(loop.time())
             try:
                 claims = self._apply_hints(await self._heartbeat(interval_s, owned))
@@ -202,7 +202,7 @@ class Worker(ServiceClient):
         if settings.hide_values:
             body["hide_values"] = settings.hide_values
         hints = await self.connection.heartbeat(body)
-        ended = {gid for gid in owned if gid not in self.executions}  # most just ended here
+        ended = {gid for gid in owned if gid not in self.executions}  # their hints are stale
         return {**hints, "changed": [gid for gid in hints["changed"] if gid not in ended]}
 
     def _capacity(self) -> int:
@@ -235,7 +235,7 @@ class Worker(ServiceClient):
         claims = [claim for gid in hints["free"] if (claim := self._claim(gid))]
         if asyncio.get_running_loop().time() >= self._stable_at:
             self._suspects = hints["suspects"][::-1]
-            self._try_a_suspect()
+            self._claim_next_suspect()
         return claims
 
     # --- claims ---------------------------------------------------------------------------------------------
@@ -263,7 +263,7 @@ class Worker(ServiceClient):
         self._claiming.add(gid)
         return self._spawn(claim())
 
-    def _try_a_suspect(self) -> None:
+    def _claim_next_suspect(self) -> None:
         """Run suspects one at a time, so that a workflow that kills workers does not implicate the others."""
         while self._suspects and not self._on_probation:
             gid = self._suspects.pop()
@@ -274,7 +274,7 @@ class Worker(ServiceClient):
     def _end_probation(self, gid: str) -> None:
         if self._on_probation == gid:
             self._on_probation = ""
-            self._try_a_suspect()
+            self._claim_next_suspect()
 
     def _accept(self, gid: str, answer: Answer) -> None:
         """Run a workflow if the response is a claim that this worker is not using yet."""
@@ -309,7 +309,7 @@ class Worker(ServiceClient):
             if earlier is not None:  # let its steps in threads finish first
                 await asyncio.wait([earlier])
             self._inherit_overdue(execution)
-            async with self._slots.one(gid):
+            async with self._slots.hold(gid):
                 execution.health.flag("full", "")
                 outcome = await run_workflow(execution, self._settings, partial(self._cancel_child, gid))
         except Gone:
@@ -329,14 +329,15 @@ class Worker(ServiceClient):
                 self._results.wake(gid, outcome)
                 self._end_probation(gid)
         if outcome is None and not (execution.is_suspending or gid in self.executions):
-            self._claim(gid)  # it continues as new, or it still counts as this worker's after a restore
+            # It continued as new, or a restored cluster still lists this worker as its owner.
+            self._claim(gid)
 
     def _inherit_overdue(self, execution: Execution) -> None:
         """Take over the attempts that timed out here under an earlier claim. A rollback waits for them."""
         earlier = self._overdue.get(execution.gid)
         if earlier is not None and earlier.claimed.get("generation") == execution.claimed.get("generation"):
             for attempt, name in earlier.overdue.items():
-                execution.note_overdue(attempt, name)
+                execution.track_overdue(attempt, name)
 
     # --- children -------------------------------------------------------------------------------------------
 
@@ -354,7 +355,7 @@ class Worker(ServiceClient):
                         is_missing=bool(answer.get("missing")),
                     )
                 self.refresh(gid)
-                with self._slots.lent(gid):
+                with self._slots.lend(gid):
                     if ended := await self.wait(gid):
                         return ended
             except Exception as error:  # the coordinator is down, or the child has halted and needs attention
@@ -387,11 +388,11 @@ def run_workflow(execution: Execution, settings: Settings, cancel_child: CancelC
         try:
             args, kwargs = decode_arguments(function, claimed["arguments"])
         except (TypeError, ValueError) as error:
-            if execution.replay.has_rollback and execution.replay.is_blank:  # nothing to compensate
+            if execution.replay.has_rollback and execution.replay.is_fresh:  # nothing to compensate
                 raise Cancelled from None
             execution.fail(Halted(f"an argument that it was started with is {error}"))
         execution.arguments = (*args, *kwargs.values())
-        branch = Branch(execution, execution.replay.root, _prefix(claimed.get("generation", 0)))
+        branch = Branch(execution, execution.replay.root, _step_id_prefix(claimed.get("generation", 0)))
         return await branch.run(lambda: function(Run(branch), *args, **kwargs))
 
     return execution.run(call, result_type(function or call), cancel_child)
@@ -403,6 +404,6 @@ async def _any_granted(claims: Sequence[asyncio.Task[bool]], timeout_s: float) -
     return any(not claim.cancelled() and claim.result() for claim in done)
 
 
-def _prefix(generation: int) -> str:
+def _step_id_prefix(generation: int) -> str:
     """Return the step id prefix, which lets barriers distinguish the runs of `continue_as_new`."""
     return f"g{generation}-" if generation else ""
