@@ -14,8 +14,6 @@ from typing import NamedTuple
 
 
 class Verdict(StrEnum):
-    """The result of an ack barrier."""
-
     MET = "met"
     DEGRADED = "degraded"
     """A majority has the writes, and the policy has degraded to majority acknowledgement."""

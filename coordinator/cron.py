@@ -50,7 +50,7 @@ _FIELDS: Final = {
 }
 _TERM: Final = re.compile(r"(\*|(\d\d?|[a-z]{3})(-(\d\d?|[a-z]{3}))?)(/\d+)?")
 """What crontab(5) allows between two commas. cronsim also takes `L` and `#`, which are refused."""
-_UNTIL_SUNDAY: Final = re.compile(r"\b(0?[1-7]|mon|tue|wed|thu|fri|sat)-(00?|sun)\b", re.I)
+_RANGE_ENDING_SUNDAY: Final = re.compile(r"\b(0?[1-7]|mon|tue|wed|thu|fri|sat)-(00?|sun)\b", re.I)
 _EPOCH: Final = datetime(1970, 1, 1)
 
 
@@ -58,7 +58,7 @@ def normalize(text: str) -> str:
     """Return an expression as it is stored: without synonyms, and with 7 for a Sunday that ends a range."""
     words = text.split()
     if len(words) == len(_FIELDS):
-        words[-1] = _UNTIL_SUNDAY.sub(r"\1-7", words[-1])
+        words[-1] = _RANGE_ENDING_SUNDAY.sub(r"\1-7", words[-1])
     return " ".join(_SYNONYMS.get(word.lower(), word) for word in words)
 
 
@@ -76,7 +76,7 @@ def parse(text: str, zone: str) -> Times:
         if not 1 <= seconds <= INTERVAL_S_MAX or seconds % 1:
             raise ValueError(f"{text!r}: an interval has whole seconds, at least one, and at most a year")
         return _Interval(int(seconds))
-    _check_form(text, fields)
+    _check_field_count(text, fields)
     for name, field in zip(_FIELDS, fields, strict=True):
         for term in field.split(","):
             _check_term(term, name)
@@ -87,7 +87,7 @@ def parse(text: str, zone: str) -> Times:
     return _Cron(frozenset(parsed.minutes), frozenset(parsed.hours), " ".join(fields[2:]), time_zone)
 
 
-def _check_form(text: str, fields: Sequence[str]) -> None:
+def _check_field_count(text: str, fields: Sequence[str]) -> None:
     """Raise ValueError unless there are five fields. A line of a crontab may have more than the times."""
     first = fields[0] if fields else ""
     if first.startswith(("tz=", "cron_tz=")):
@@ -158,11 +158,11 @@ class _Cron:
         today = datetime.combine(datetime.fromtimestamp(unix_s, self.zone).date(), time())
         start = today + timedelta(1 if reverse else -2)  # exclusive
         for midnight in CronSim(f"0 0 {self.dates}", start, reverse=reverse):
-            yield _times_of(self, midnight.date())
+            yield _run_times(self, midnight.date())
 
 
 @lru_cache(maxsize=64)  # a per-minute schedule has 1,440 times a day
-def _times_of(cron: _Cron, day: date) -> Sequence[int]:
+def _run_times(cron: _Cron, day: date) -> Sequence[int]:
     clocks = (time(hour, minute) for hour in cron.hours for minute in cron.minutes)
     naive = (datetime.combine(day, clock) for clock in clocks)
     if len(cron.hours) < 24:

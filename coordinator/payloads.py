@@ -19,7 +19,7 @@ from collections.abc import Iterator, Mapping
 from itertools import groupby
 from typing import Any, Final
 
-from coordinator.models.orders import sequential, steps_before
+from coordinator.models.orders import sequential, transitive_dependencies
 from coordinator.transaction import Transaction
 from quorumlog._protocol import strict_json
 from quorumlog._protocol.grpc_calls import method_of
@@ -47,12 +47,12 @@ def check(transaction: Transaction) -> None:
     orders = options.orders if options.concurrent else sequential(len(branches))
     bits = {branch.branch_id: 1 << step for step, branch in enumerate(branches)}
     # A check-back that reports a success supplies the result in place of the action.
-    over_grpc = {
+    grpc_branches = {
         each.branch_id
         for each in branches
         if any(map(method_of, (each.urls.get("action", ""), each.check_back)))
     }
-    for branch, earlier in zip(branches, steps_before(orders, len(branches)), strict=True):
+    for branch, dependencies in zip(branches, transitive_dependencies(orders, len(branches)), strict=True):
         if isinstance(branch.payload, bytes):
             continue
         where = f"the payload of step {branch.branch_id}"
@@ -61,13 +61,13 @@ def check(transaction: Transaction) -> None:
         except ValueError as error:
             raise ValueError(f"{where} is not JSON: {error}") from None
         if branch.urls.get("compensate"):
-            earlier |= bits[branch.branch_id]
+            dependencies |= bits[branch.branch_id]
         elif "then" in branch.urls:  # it runs after all steps, concurrently with other `then` calls
-            earlier = sum(bits[step.branch_id] for step in branches if "then" not in step.urls)
+            dependencies = sum(bits[step.branch_id] for step in branches if "then" not in step.urls)
         for reference in _references(branch.payload):
-            if not earlier & bits.get(_branch_id(reference), 0):
+            if not dependencies & bits.get(_branch_id(reference), 0):
                 raise ValueError(f"{where} refers to {reference}, and no earlier step has that id")
-            if _branch_id(reference) in over_grpc:
+            if _branch_id(reference) in grpc_branches:
                 raise ValueError(
                     f"{where} refers to {reference}, but the result of a gRPC method is not kept"
                 )
@@ -83,7 +83,6 @@ def _referenced_branches(transaction: Transaction) -> set[str]:
 
 
 def has_reference(payload: Payload) -> bool:
-    """Return whether a payload contains a `$result` reference."""
     return next(_references(payload), None) is not None
 
 
@@ -136,11 +135,11 @@ def _look_up(reference: str, answer: Any) -> str:
         for name in reference.split("/")[1:]:
             answer = answer[int(name) if isinstance(answer, list) else name]
     except KeyError, IndexError, TypeError, ValueError:
-        answer = _NOTHING
-    if answer is _NOTHING:
+        answer = _MISSING
+    if answer is _MISSING:
         raise MissingResult(f"the payload refers to {reference}, which is in no answer that can be read")
     try:
-        text = _write(answer)
+        text = _serialize(answer)
         text.encode()
     except ValueError, RecursionError:
         problem = "an unpaired surrogate, NaN, or too much nesting"
@@ -148,7 +147,7 @@ def _look_up(reference: str, answer: Any) -> str:
     return text
 
 
-_NOTHING: Final = object()
+_MISSING: Final = object()
 
 
 class _Number(str):
@@ -158,19 +157,18 @@ class _Number(str):
 
 
 def _parse(answer: str) -> Any:
-    """Return the value of an answer; _NOTHING if that is not JSON, or is nested too deeply."""
+    """Parse a response body. Return `_MISSING` if it is not JSON, or is nested too deeply."""
     try:
         return json.loads(answer.removeprefix("\ufeff"), parse_int=_Number, parse_float=_Number)
     except ValueError, RecursionError:
-        return _NOTHING
+        return _MISSING
 
 
-def _write(value: Any) -> str:
-    """Return a value from `_parse` as JSON."""
+def _serialize(value: Any) -> str:
     if isinstance(value, _Number):
         return value
     if isinstance(value, dict):
-        return f"{{{', '.join(f'{_write(name)}: {_write(item)}' for name, item in value.items())}}}"
+        return f"{{{', '.join(f'{_serialize(name)}: {_serialize(item)}' for name, item in value.items())}}}"
     if isinstance(value, list):
-        return f"[{', '.join(map(_write, value))}]"
+        return f"[{', '.join(map(_serialize, value))}]"
     return json.dumps(value, ensure_ascii=False, allow_nan=False)

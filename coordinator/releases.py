@@ -41,9 +41,11 @@ class Releases:
     def __init__(self, monotonic_s: Callable[[], float]) -> None:
         self._monotonic_s = monotonic_s
         self._has_caught_up = asyncio.Event()
-        """Until this is set, heartbeats may be replayed from the log, and their senders may be long gone."""
+        """Set once this node has caught up. Before that, heartbeats may be replayed from the log, long after
+        their senders have exited."""
         self._incompatible: dict[int, tuple[int, float]] = {}
-        """By the number of an executor: its release, and when its last heartbeat arrived."""
+        """The release of each incompatible executor and the time of its last heartbeat, by executor
+        number."""
         self._next_log_s = -inf
 
     def check_worker(self, worker: str, release: int, journal_format: int) -> None:
@@ -55,7 +57,7 @@ class Releases:
             raise BadRequest(text)
 
     async def listen(self, kv: KV) -> None:
-        """Catch up with the store, so that heartbeats count from then on."""
+        """Catch up with the store. Heartbeats that arrive before this completes are ignored."""
         if not self._has_caught_up.is_set():
             with suppress(KVUnavailable):
                 await kv.catch_up()

@@ -18,11 +18,11 @@ from ngrpc.sockets.listener import descriptors_max
 logger = logging.getLogger("quorumlog.serve")
 
 DESCRIPTORS_MAX: Final = 1 << 20
-"""A higher limit would only waste system memory."""
-DESCRIPTORS_FEW: Final = 1024
+"""The cap on the raised limit. A higher one would only waste system memory."""
+DESCRIPTORS_WARNING_THRESHOLD: Final = 1024
 
-KEPT_MAX: Final = 2048
-"""LevelDB alone may have a thousand files open."""
+RESERVED_MAX: Final = 2048
+"""The most descriptors to reserve. LevelDB alone may have a thousand files open."""
 
 
 def raise_limit() -> None:
@@ -45,7 +45,7 @@ def reserved_descriptors() -> int:
 
     This is more than other listeners leave, so that members can still connect when clients cannot.
     """
-    return min(descriptors_max() // 2, KEPT_MAX)
+    return min(descriptors_max() // 2, RESERVED_MAX)
 
 
 def with_limit_advice(message: str) -> str:
@@ -58,9 +58,9 @@ def with_limit_advice(message: str) -> str:
     )
 
 
-def warn_if_few() -> None:
+def warn_if_limit_low() -> None:
     allowed = descriptors_max()
-    if allowed < DESCRIPTORS_FEW:
+    if allowed < DESCRIPTORS_WARNING_THRESHOLD:
         logger.warning(
             "this member may have %d files and connections open, and clients get half of them. Raise its "
             "hard limit (ulimit -Hn, LimitNOFILE=)",

@@ -21,9 +21,10 @@ from raft import LogEntry, Membership
 
 KEY_BYTES_MAX: Final = 60
 BATCH_READ_MAX: Final = 8
-"""The number of txns in a batch that are searched for one that is not bookkeeping."""
+"""How many writes of a batch are searched for one that is not bookkeeping."""
 CALLS_MAX: Final = 2
-"""One write of a transaction usually records the result of one call, and the start of the next."""
+"""The most calls in a description. A write usually records the result of one call and the start of the
+next."""
 
 _RECORDS: Final = keys.PREFIX.encode()
 _STATUSES: Final = {"succeed": "succeeded", "failed": "rolled back", "aborting": "rolling back"}
@@ -71,20 +72,20 @@ def _command(command: bytes) -> Description:
             return _put(rpc_pb2.PutRequest.FromString(body))
         case CommandKind.PUTS:
             puts = command_pb2.PutsRequest.FromString(body).puts
-            return _first_of([_put(rpc_pb2.PutRequest.FromString(puts[0]))], len(puts))
+            return _summarize_batch([_put(rpc_pb2.PutRequest.FromString(puts[0]))], len(puts))
         case CommandKind.DELETE_RANGE:
             return _delete(rpc_pb2.DeleteRangeRequest.FromString(body))
         case CommandKind.TXN | CommandKind.OVERLAPPING_TXN:
             return _txn(rpc_pb2.TxnRequest.FromString(body))
         case CommandKind.TXNS:
             txns = command_pb2.TxnsRequest.FromString(body).txns
-            return _first_of(
+            return _summarize_batch(
                 [_txn(rpc_pb2.TxnRequest.FromString(t)) for t in txns[:BATCH_READ_MAX]], len(txns)
             )
         case CommandKind.WRITES:
             writes = command_pb2.WritesRequest.FromString(body).commands
             supported = [each for each in writes[:BATCH_READ_MAX] if each[0] <= CommandKind.TXN]
-            return _first_of([_command(each) for each in supported], len(writes))
+            return _summarize_batch([_command(each) for each in supported], len(writes))
         case CommandKind.LEASE:
             action = command_pb2.LeaseCommand.FromString(body).WhichOneof("command")
             return Description(f"lease {action}", is_bookkeeping=action in ("renew", "time"))
@@ -102,7 +103,7 @@ def _command(command: bytes) -> Description:
     return Description(f"command of kind {command[0]}")
 
 
-def _first_of(descriptions: Sequence[Description], count: int) -> Description:
+def _summarize_batch(descriptions: Sequence[Description], count: int) -> Description:
     """Describe `count` writes by the first significant one. Raises IndexError if there is none."""
     first = next((each for each in descriptions if not each.is_bookkeeping), descriptions[0])
     return first._replace(text=f"{first.text} and {count - 1} more") if count > 1 else first
@@ -126,7 +127,7 @@ def _txn(txn: rpc_pb2.TxnRequest) -> Description:
     first = _put(writes[0].request_put) if is_put else _delete(writes[0].request_delete_range)
     if first.is_bookkeeping and (step := next(_transaction_steps(txn), None)):
         return step
-    return first._replace(text=f"txn: {_first_of([first], len(writes)).text}")
+    return first._replace(text=f"txn: {_summarize_batch([first], len(writes)).text}")
 
 
 def _transaction_steps(txn: rpc_pb2.TxnRequest) -> Iterator[Description]:

@@ -1,8 +1,9 @@
-"""Compatibility with old data directories: a directory without a marker file ignores the ETCD_* variables.
+"""Keeps old data directories working: a member whose directory has no marker file ignores the ETCD_*
+variables.
 
-Its member has always run without them. If they are set for an etcd on the same machine, they must not move
-the member to another directory or port. Only a new directory therefore gets the empty marker, before its
-identity; a restart never adds it.
+Such a member was created by a release that did not read these variables. They may be set for an etcd on the
+same machine, and must not suddenly move the member to another directory or port. The empty marker file is
+therefore created only in a new directory, before its identity file, and never on a restart.
 """
 
 from __future__ import annotations

@@ -81,7 +81,7 @@ class Access:
         """Set a request's `caller` and `scope`, and return the caller. A `role` of None admits everyone.
         Raises Unauthenticated, Forbidden."""
         headers = request.headers
-        token = self._token_of(request) if self._needs_token else None
+        token = self._find_token(request) if self._needs_token else None
         if token is not None:
             request.caller, request.scope, request.has_token = token.name, token.scope, True
         if "x-quorumlog-epoch" in headers:
@@ -108,7 +108,6 @@ class Access:
 
     @property
     def follows_store(self) -> bool:
-        """Whether the store's state decides who is admitted."""
         return self._store_requires is not None
 
     def check_store(self, request: Request) -> None:
@@ -119,7 +118,7 @@ class Access:
                 "none. Restart it with --coordinator-token-file: see `quorumlog manual security`"
             )
 
-    def _token_of(self, request: Request) -> Token | None:
+    def _find_token(self, request: Request) -> Token | None:
         digest = sha256(_bearer_token(request.headers.get("authorization", ""))).digest()
         matched = None
         for token in self._tokens:  # compare all of them, so that timing reveals nothing

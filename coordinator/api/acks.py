@@ -17,25 +17,30 @@ from coordinator.errors import AlreadyDecided, CoordinatorError, PolicyUnmet, Un
 
 JSON_RPC: Final = "/api/json-rpc"
 
-_WITHOUT_BARRIER: Final = frozenset(
+_EXEMPT_PATHS: Final = frozenset(
     (
         "/api/dtmsvr/newGid",  # stores nothing
         *("/v1/workflows/journals", "/v1/workflows/last_restore"),  # likewise
         *(f"/v1/workflows/{name}" for name in ("poll", "await", "leave")),  # these return only hints
-        JSON_RPC,  # reports errors in the body, and passes the barrier itself
+        JSON_RPC,  # waits at the barrier itself, since it reports errors in the body
     )
 )
 _WORKER_BATCH: Final = "/v1/workflows/batch"
-"""The workers' route. Its response lets a worker execute steps, so it fails only if the ack policy also
-blocks calls to participants. The response carries the verdict for the workflows that the batch starts."""
-_MET: Final = {Verdict.MET: "yes", Verdict.DEGRADED: "no", Verdict.UNMET: "no", Verdict.UNKNOWN: "unknown"}
+"""The route on which workers send their commands. A successful response allows a worker to execute steps, so
+it is treated like a call to a participant (`Ack.allows_calls`). The response still includes the verdict,
+which applies to any workflows that the batch starts."""
+_ACK_MET_HEADER_VALUES: Final = {
+    Verdict.MET: "yes",
+    Verdict.DEGRADED: "no",
+    Verdict.UNMET: "no",
+    Verdict.UNKNOWN: "unknown",
+}
 
 
-def behind_barrier(route: Route, barrier: AckBarrier) -> Route:
-    """Make a mutating route's responses wait for the ack policy."""
-    if route.role in (None, Role.READ) or route.path in _WITHOUT_BARRIER:
+def with_ack_barrier(route: Route, barrier: AckBarrier) -> Route:
+    if route.role in (None, Role.READ) or route.path in _EXEMPT_PATHS:
         return route
-    handler, is_of_workers = route.handler, route.path == _WORKER_BATCH
+    handler, is_worker_batch = route.handler, route.path == _WORKER_BATCH
 
     async def handle(request: Request) -> Response:
         try:
@@ -46,18 +51,19 @@ def behind_barrier(route: Route, barrier: AckBarrier) -> Route:
         if ack is None:
             return response
         is_refused = isinstance(request.failure, AlreadyDecided)
-        if not (is_refused or (ack.allows_calls if is_of_workers else ack.allows_success)):
-            request.failure = await unmet(ack, request)
+        if not (is_refused or (ack.allows_calls if is_worker_batch else ack.allows_success)):
+            request.failure = await withdraw_and_explain(ack, request)
             response = answer_error(request.failure, request)
         return with_ack(response, ack)
 
     return route._replace(handler=handle)
 
 
-async def unmet(ack: Ack, request: Request) -> CoordinatorError:
-    """Return the error for an under-replicated request, after withdrawing the request if possible.
+async def withdraw_and_explain(ack: Ack, request: Request) -> CoordinatorError:
+    """Try to undo the write of a request that did not meet the ack policy, and return the error to report.
 
-    A prepare left in place would time out during the outage, and its id could never be reused.
+    If a prepared transaction stayed in the store, it would time out during the outage, and the client could
+    never retry with the same id.
     """
     can_write = ack.verdict is Verdict.UNMET and not ack.is_before_apply
     if can_write and request.withdraw and await request.withdraw():
@@ -75,7 +81,7 @@ def describe(ack: Ack | None) -> dict[str, object]:
 def headers(ack: Ack) -> dict[str, str]:
     """Return the ack headers, which match the trailers of a write to the store."""
     return {
-        "quorumlog-ack-met": _MET[ack.verdict],
+        "quorumlog-ack-met": _ACK_MET_HEADER_VALUES[ack.verdict],
         "quorumlog-acked": str(ack.acked),
         "quorumlog-ack-needed": str(ack.needed),
         "quorumlog-ack-state": ack.state,
@@ -87,7 +93,8 @@ def with_ack(response: Response, ack: Ack) -> Response:
     body = response.body
     if field := describe(ack):
         assert isinstance(body, bytes)
-        # The body may be large, and encoding it again would undo the escapes that DTM's clients need.
+        # Splice the field into the encoded body. The body may be large, and re-encoding it would undo the
+        # escapes that DTM's clients need.
         separator = b"" if body == b"{}" else b", "
         body = body[:-1] + separator + json.dumps(field).encode()[1:]
     return Response(body, response.status, response.media_type, {**response.headers, **headers(ack)})

@@ -20,7 +20,7 @@ from coordinator.api.fields import Fields, parse
 from coordinator.api.messages import Request
 from coordinator.errors import BadRequest
 from coordinator.models import MODELS
-from coordinator.models.orders import Cycle, simplified
+from coordinator.models.orders import Cycle, transitive_reduction
 from coordinator.participants.protocol import check_query, is_json_rpc
 from coordinator.transaction import DEFAULT_OPTIONS, TWO_PHASE, Branch, Options, Status, Transaction
 from quorumlog._protocol import fingerprints
@@ -73,7 +73,6 @@ class _Step(NamedTuple):
 
 
 def read_body(request: Request) -> Fields:
-    """Return the JSON object in the body of a request."""
     compression = request.headers.get("content-encoding", "identity")
     if compression.lower() != "identity":
         raise BadRequest(f"the body is compressed ({plain(compression)}): send it without Content-Encoding")
@@ -124,7 +123,6 @@ def read_transaction(body: Fields, check_url: CheckUrl) -> Transaction:
 
 
 def read_branch(body: Fields, model: str, check_url: CheckUrl) -> Branch:
-    """Return the branch that a request registers for a TCC or an XA transaction."""
     branch_id = body.text("branch_id")
     if not _BRANCH_ID.fullmatch(branch_id):
         raise BadRequest("branch_id must be 1 to 64 letters, digits, dots, hyphens and underscores")
@@ -133,7 +131,7 @@ def read_branch(body: Fields, model: str, check_url: CheckUrl) -> Branch:
     # An XA branch uses one URL for both operations.
     names = {op: "url" if model == "xa" else op for op in (back, forward)}
     urls = {op: read_url(body, name, check_url, call | {"op": op}) for op, name in names.items()}
-    if model == "xa" and not urls[forward]:  # otherwise its database would hold the locks forever
+    if model == "xa" and not urls[forward]:  # without a URL, the branch would hold its locks forever
         raise BadRequest("url is missing: the coordinator calls it to commit or roll back the branch")
     return Branch(branch_id, urls, _payload(body.get("data"), body.path("data"), urls.values()))
 
@@ -150,7 +148,6 @@ def _payload(value: object, where: str, urls: Iterable[str]) -> Payload:
 
 
 def _branches(body: Fields, call: Mapping[str, str], protocol: str, check_url: CheckUrl) -> list[Branch]:
-    """Return the steps. `call` has the parameters that all calls of the transaction share."""
     model = call["trans_type"]
     steps = body.items("steps")
     if model in TWO_PHASE:
@@ -181,20 +178,20 @@ def _cached_steps(steps: list[object], model: str, check_url: CheckUrl) -> Seque
         return ()
     try:
         text = orjson.dumps(steps)
-        # Not cacheable: a query string is checked against the gid, `data` differs in every request, and
-        # orjson writes 1e999 as null.
+        # Skip the cache if the steps have a query string (it is validated against the gid), `data` (it
+        # differs in every request), or a null (orjson also writes 1e999 as null).
         if len(text) > CACHED_BYTES_MAX or b"?" in text or b'"data"' in text or b"null" in text:
             return ()
-        found, urls = _steps_in(text, model)
+        parsed_steps, urls = _parse_steps_json(text, model)
         for url in urls:
             check_url(url)
     except orjson.JSONEncodeError, BadRequest, ValueError:
         return ()
-    return found
+    return parsed_steps
 
 
 @lru_cache(maxsize=256)
-def _steps_in(text: bytes, model: str) -> tuple[Sequence[_Step], Sequence[str]]:
+def _parse_steps_json(text: bytes, model: str) -> tuple[Sequence[_Step], Sequence[str]]:
     """Return the parsed steps and their URLs. The caller checks the URLs, since the allow list may change."""
     urls: list[str] = []
     return _read_steps(orjson.loads(text), {"trans_type": model}, urls.append), urls
@@ -205,7 +202,7 @@ def _read_steps(steps: Sequence[object], call: Mapping[str, str], check_url: Che
     parsed: list[_Step] = []
     for position in range(len(steps)):
         fields = _step(steps, position)
-        ops, names = _ops_of(fields, model), fields.names
+        ops, names = _step_operations(fields, model), fields.names
         allowed_fields = {*ops, "data", "check_back"}
         if not names <= allowed_fields:  # a misspelt `compensate` would silently drop the compensation
             raise BadRequest(
@@ -231,8 +228,8 @@ def _step(steps: Sequence[object], position: int) -> Fields:
     return Fields(steps[position], f"steps[{position}]")
 
 
-def _ops_of(step: Fields, model: str) -> tuple[str, ...]:
-    """Return the names of the URLs that a step has."""
+def _step_operations(step: Fields, model: str) -> tuple[str, ...]:
+    """Return the names of a step's URL fields."""
     if model != "saga":
         return ("action",)
     if step.text("then"):
@@ -257,7 +254,6 @@ def read_url(fields: Fields, name: str, check_url: CheckUrl, call: Mapping[str, 
 
 
 def read_options(body: Fields) -> Options:
-    """Return the options that all kinds of transactions have."""
     return _options(body, _NO_CUSTOM_DATA, ())
 
 
@@ -294,7 +290,7 @@ def _orders(custom: Fields, steps: int) -> Mapping[int, tuple[int, ...]]:
             raise BadRequest(f"custom_data.orders.{name} must have numbers from 0 to {steps - 1}")
         orders[numbers[name]] = {*earlier}
     try:
-        return simplified(orders, steps)
+        return transitive_reduction(orders, steps)
     except Cycle as error:
         raise BadRequest(f"custom_data.orders lets steps wait for each other: {error}") from None
 
@@ -328,7 +324,7 @@ def check_limits(branches: Sequence[Branch]) -> None:
         raise BadRequest(f"steps and payloads have {size} bytes together, over {REQUEST_BYTES_MAX}")
 
 
-def names_topic(branch: Branch) -> bool:
+def targets_topic(branch: Branch) -> bool:
     return branch.urls["action"].startswith(TOPIC_SCHEME)
 
 
@@ -336,7 +332,7 @@ def expand_topics(branches: Iterable[Branch], topics: Mapping[str, Iterable[str]
     """Return the steps of a message with its topics replaced by URLs. `topics` has the URLs by name."""
     resolved = []
     for branch in branches:
-        if not names_topic(branch):
+        if not targets_topic(branch):
             resolved.append(branch)
             continue
         name = branch.urls["action"].removeprefix(TOPIC_SCHEME)

@@ -38,7 +38,7 @@ from coordinator.errors import (
     NotFound,
     StoreUnavailable,
 )
-from coordinator.models.workflow import CALLED
+from coordinator.models.workflow import CALLBACK_BRANCH_ID
 from coordinator.scope import Scope
 from coordinator.storage import digests
 from coordinator.storage.digests import digest
@@ -72,9 +72,9 @@ times."""
 WAITS_MAX: Final = 5_000
 """The limit on waiting responses per node. Beyond it, a request immediately reports that its transaction is
 still running."""
-WAIT_SHARE: Final = 0.8
-"""The share of a shorter `request_timeout` that a response may take. The Go client also uses that setting as
-its own timeout."""
+WAIT_FRACTION: Final = 0.8
+"""If the client sets a short `request_timeout`, wait only this fraction of it. The Go client also uses that
+setting as its own timeout."""
 ERROR_CHARACTERS_MAX: Final = 100
 """How much of a failing participant's response to quote. Some return a whole HTML page."""
 
@@ -97,7 +97,7 @@ class Transactions:
         self._coordinator = coordinator
         self._check_url = check_url
         self._workflows = DtmWorkflows(coordinator, check_url)
-        self._waits = 0
+        self._waiting_requests = 0
         self.operations: dict[str, Operation] = {
             "prepare": self._prepare,
             "submit": self._submit,
@@ -119,7 +119,7 @@ class Transactions:
             Route("GET", f"{BASE}/newGid", Role.SUBMIT, Rule.NO_SERVICE, _new_gid),
             Route("POST", PREPARE_WORKFLOW, Role.SUBMIT, Rule.IN_HANDLER, self._workflows.prepare),
             *(
-                Route("POST", f"{BASE}/{name}", Role.SUBMIT, Rule.IN_HANDLER, _over_http(operation))
+                Route("POST", f"{BASE}/{name}", Role.SUBMIT, Rule.IN_HANDLER, _http_handler(operation))
                 for name, operation in {**self.operations, **aliases}.items()
             ),
         ]
@@ -132,7 +132,7 @@ class Transactions:
             raise BadRequest(
                 "query_prepared is missing: the coordinator asks there whether the sender has committed"
             )
-        await self._complete(transaction, request)
+        await self._fill_in(transaction, request)
         accepts_digest = body.flag(redeliveries.ACCEPTS_DIGEST_FIELD)
         if new := await self._coordinator.prepare(transaction, request.scope, accepts_digest=accepts_digest):
             request.withdraw = partial(self._coordinator.withdraw, new)
@@ -147,7 +147,7 @@ class Transactions:
             return await self._workflows.submit(body, request.scope)
         began_s = self._loop.time()
         transaction = bodies.read_transaction(body, self._check_url)
-        await self._complete(transaction, request)
+        await self._fill_in(transaction, request)
         committed = payload_digests.read_given(body, redeliveries.COMMITTED_FIELD)
         await self._coordinator.submit(transaction, request.scope, committed)
         if transaction.options.wait_result:
@@ -178,12 +178,15 @@ class Transactions:
         await self._coordinator.register(gid, model, branch, request.scope)
         return {}
 
-    async def _complete(self, transaction: Transaction, request: Request) -> None:
-        """Add the request's digest and trace context, and expand a message's topics to their subscribers. If
-        the message is already stored and expansion is impossible or unnecessary, omit its steps."""
+    async def _fill_in(self, transaction: Transaction, request: Request) -> None:
+        """Add the request's digest and trace context, and replace a message's topics with their subscribers.
+
+        If the message is already stored, the steps are cleared so that the stored ones apply. They are kept
+        only for a prepared message whose retry has different steps, provided that those can be expanded.
+        """
         transaction.digest, transaction.trace = digest(transaction), read_trace(request.headers)
         branches = transaction.branches
-        if transaction.model != "msg" or (branches and not any(map(bodies.names_topic, branches))):
+        if transaction.model != "msg" or (branches and not any(map(bodies.targets_topic, branches))):
             return
         stored = await self._coordinator.get(transaction.gid)
         if stored is None:
@@ -191,7 +194,7 @@ class Transactions:
             return
         steps = []
         if stored.status is Status.PREPARED and stored.digest != transaction.digest:
-            with suppress(BadRequest):  # the stored attempt may have committed, which a retry must learn
+            with suppress(BadRequest):  # a retry must still learn if the stored attempt committed
                 steps = await self._resolved_steps(transaction)
         transaction.branches = steps
 
@@ -213,15 +216,17 @@ class Transactions:
     async def _wait(self, wait_limit: WaitLimit | None, transaction: Transaction, spent_s: float) -> None:
         """Return once the transaction has succeeded, though `then` calls may still follow. Raises RolledBack,
         or Ongoing before the client times out. `spent_s` is how long the client has waited already."""
-        wait_s = min(WAIT_S, WAIT_SHARE * (transaction.options.request_timeout_s or WAIT_S / WAIT_SHARE))
+        wait_s = min(
+            WAIT_S, WAIT_FRACTION * (transaction.options.request_timeout_s or WAIT_S / WAIT_FRACTION)
+        )
         left_s = max(0.0, wait_s - spent_s)
-        if self._waits >= WAITS_MAX:
+        if self._waiting_requests >= WAITS_MAX:
             left_s, wait_limit = 0.0, None
-        self._waits += 1
+        self._waiting_requests += 1
         try:
             outcome = await self._outcome(transaction.gid, left_s, wait_limit)
         finally:
-            self._waits -= 1
+            self._waiting_requests -= 1
         if outcome.status is Status.FAILED:
             reason = outcome.rollback_reason or "the transaction was rolled back"
             raise RolledBack(reason, outcome._replace(rollback_reason=reason))
@@ -255,7 +260,7 @@ class Transactions:
         return f", and will retry {redact_url(where)} ({last.result}: {detail})"
 
 
-def _over_http(operation: Operation) -> Handler:
+def _http_handler(operation: Operation) -> Handler:
     async def handle(request: Request) -> Response:
         fields = await operation(bodies.read_body(request), request)
         return dtm_answer({"dtm_result": "SUCCESS", **fields}) if fields else SUCCESS
@@ -295,17 +300,17 @@ class DtmWorkflows:
         transaction.trace = read_trace(request.headers)
         with suppress(AlreadyDecided):  # the response carries its outcome
             await self._coordinator.prepare(transaction, request.scope)
-        known = await self._coordinator.get(transaction.gid)
-        if known is None:
+        stored = await self._coordinator.get(transaction.gid)
+        if stored is None:
             raise NotFound(f"there is no transaction {transaction.gid}")
-        result, steps = await self._coordinator.workflows.dtm.progress(known)
+        result, steps = await self._coordinator.workflows.dtm.progress(stored)
         return dtm_answer(
             {
                 "dtm_result": "SUCCESS",
                 "transaction": {
-                    "gid": known.gid,
-                    "status": known.status.value,
-                    "rollback_reason": known.rollback_reason,
+                    "gid": stored.gid,
+                    "status": stored.status.value,
+                    "rollback_reason": stored.rollback_reason,
                     "result": result,
                 },
                 "progresses": [
@@ -326,9 +331,9 @@ class DtmWorkflows:
         gid, custom_data = bodies.read_gid(body), body.text("custom_data")
         custom = Fields(parse_object(custom_data or "{}", "custom_data"), "custom_data")
         name = custom.text("name") or "workflow"
-        called = {"gid": gid, "trans_type": "workflow", "branch_id": CALLED, "op": name}
+        called = {"gid": gid, "trans_type": "workflow", "branch_id": CALLBACK_BRANCH_ID, "op": name}
         url = bodies.read_url(body, "query_prepared", self._check_url, called)
-        data = _decoded(custom, "data")
+        data = _decode_base64(custom, "data")
         transaction = Transaction(
             gid=gid,
             model="workflow",
@@ -336,13 +341,13 @@ class DtmWorkflows:
             began=0,
             created_unix_ms=0,
             options=bodies.read_options(body),
-            branches=[Branch(CALLED, {name: url}, data)] if url else [],
+            branches=[Branch(CALLBACK_BRANCH_ID, {name: url}, data)] if url else [],
             custom_data=custom_data,
             protocol=body.text("protocol"),
             tags=(name[:TAG_CHARACTERS_MAX],),
         )
-        same = replace(transaction, branches=[], custom_data=json.dumps([name, data]))
-        transaction.digest = digests.digest(same)
+        identity = replace(transaction, branches=[], custom_data=json.dumps([name, data]))
+        transaction.digest = digests.digest(identity)
         return transaction
 
     async def register(self, body: Fields, scope: Scope) -> dict[str, Any]:
@@ -364,7 +369,7 @@ class DtmWorkflows:
         return {}
 
 
-def _decoded(fields: Fields, name: str) -> str:
+def _decode_base64(fields: Fields, name: str) -> str:
     try:
         return b64decode(fields.text(name), validate=True).decode("utf-8", "surrogateescape")
     except ValueError:
@@ -398,13 +403,13 @@ class JsonRpc:
         if method not in self._operations:
             return _rpc_error(call_id, _METHOD_NOT_FOUND, f"there is no method {method!r}")
         try:
-            return await self._carry_out(call_id, self._operations[method], params, request)
+            return await self._execute(call_id, self._operations[method], params, request)
         except CoordinatorError as error:
             if isinstance(error, Denied):
                 request.denial = error
             return _rpc_refusal(call_id, error)
 
-    async def _carry_out(
+    async def _execute(
         self, call_id: str, operation: Operation, params: Fields, request: Request
     ) -> Response:
         result: dict[str, object] = {}
@@ -417,7 +422,7 @@ class JsonRpc:
             failure = error
         ack = await self._ack_barrier()
         if ack is not None and not (ack.allows_success or isinstance(failure, AlreadyDecided)):
-            failure = await acks.unmet(ack, request)
+            failure = await acks.withdraw_and_explain(ack, request)
         response = (
             _rpc_refusal(call_id, failure)
             if failure

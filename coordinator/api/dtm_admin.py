@@ -26,7 +26,7 @@ from quorumlog._text.words import plain
 PAGE_MAX: Final = 1_000
 TIME_MAX: Final = 10**15
 """Unix time in milliseconds: about 30,000 years."""
-DISTANT_S: Final = 105
+RESET_S: Final = 105
 """DTM's `resetCronTime` skips transactions due sooner than this, which is three times its default timeout."""
 
 TOPIC_CHARACTERS_MAX: Final = 128
@@ -118,7 +118,7 @@ class Admin:
         """Immediately retry the transactions that are in a long backoff. Intended for use after an outage."""
         params = Params(request)
         limit = params.limit(100, PAGE_MAX)
-        latest = time.time_ns() // 1_000_000 + params.number("timeout", DISTANT_S, largest=TIME_MAX) * 1000
+        latest = time.time_ns() // 1_000_000 + params.number("timeout", RESET_S, largest=TIME_MAX) * 1000
         count = 0
         async for transaction in find_unfinished(self._coordinator, request.scope):
             if self._coordinator.unix_ms(transaction.due) <= latest:

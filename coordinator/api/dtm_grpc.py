@@ -219,7 +219,7 @@ class GrpcServer:
         request.wait_limit = wait_limit = WaitLimit()
         if self._is_closing:
             wait_limit.end()
-        task = asyncio.create_task(self._carry_out(request, handler, context))
+        task = asyncio.create_task(self._execute(request, handler, context))
         self._running[task] = wait_limit
         self._http.bodies_bytes += len(request.body)
         task.add_done_callback(partial(self._release, len(request.body)))
@@ -244,7 +244,7 @@ class GrpcServer:
         except DecodeError:
             raise BadRequest("the request is not the protobuf message that this method takes") from None
         request = method.head(message)
-        _add_sender(request, context)
+        _copy_call_metadata(request, context)
         handler = self._http.begin(request)
         if len(self._running) >= CALLS_MAX or self._http.bodies_bytes + len(data) > BODIES_BYTES_MAX:
             raise TooMany("too many requests are being answered")
@@ -252,13 +252,13 @@ class GrpcServer:
             fields = method.body(message)
             fields |= _fingerprint(fields["gid"], request.headers)
             request.fields, request.body = Fields(fields, ""), encode(fields)
-            if len(request.body) > REQUEST_BYTES_MAX:  # it is stored in about this form
+            if len(request.body) > REQUEST_BYTES_MAX:  # the store holds it in roughly this form
                 raise TooLarge(
                     f"the request has more than {REQUEST_BYTES_MAX} bytes as JSON, with payloads in base64"
                 )
         return request, handler
 
-    async def _carry_out(self, request: Request, handler: Handler, context: ngrpc.ServerContext) -> Response:
+    async def _execute(self, request: Request, handler: Handler, context: ngrpc.ServerContext) -> Response:
         """Return the response. If the request has failed, also set its `failure`."""
         try:
             return await handler(request)
@@ -276,8 +276,7 @@ class GrpcServer:
         self._http.bodies_bytes -= body_bytes
 
 
-def _add_sender(request: Request, context: ngrpc.ServerContext) -> None:
-    """Copy the call's metadata and peer information into the request."""
+def _copy_call_metadata(request: Request, context: ngrpc.ServerContext) -> None:
     headers: dict[str, str] = {}
     repeated = []
     for name, value in context.invocation_metadata() or ():
@@ -295,14 +294,14 @@ async def _fail(
 ) -> NoReturn:
     """Abort a call with an error's status. The trailers carry the error's machine-readable fields."""
     code = _CODES.get(status_of(error), "INTERNAL")
-    facts: dict[str, str] = {_APPLIED: error.applied}
+    details: dict[str, str] = {_APPLIED: error.applied}
     if isinstance(error, IdTaken):
-        facts["quorumlog-reason"] = ID_TAKEN
+        details["quorumlog-reason"] = ID_TAKEN
     if isinstance(error, AlreadyDecided):
-        facts["quorumlog-status"] = str(error.outcome.status)
-        facts["quorumlog-may-be-committed"] = "true" if error.outcome.may_be_committed else "false"
+        details["quorumlog-status"] = str(error.outcome.status)
+        details["quorumlog-may-be-committed"] = "true" if error.outcome.may_be_committed else "false"
         if error.outcome.is_stopped:
-            facts["quorumlog-stopped"] = "true"
+            details["quorumlog-stopped"] = "true"
         if error.outcome.status in (Status.ABORTING, Status.FAILED):
             code = "ABORTED"
-    await context.abort(ngrpc.StatusCode[code], str(error), (*trailers.items(), *facts.items()))
+    await context.abort(ngrpc.StatusCode[code], str(error), (*trailers.items(), *details.items()))

@@ -27,10 +27,10 @@ from quorumlog._protocol.redaction import redact_url
 from quorumlog._protocol.refusals import Refusal
 
 _FOLLOW_UPS: Final = ("then", "instead")
-_NAMED_MAX: Final = 5
+_LISTED_CALLS_MAX: Final = 5
 """The most calls that a sentence names."""
-_THEN_RETRY: Final = "Once it works, a retry skips the backoff."
-_ROLLED_BACK: Final = {
+_RETRY_HINT: Final = "Once it works, a retry skips the backoff."
+_ROLLBACK_SUMMARIES: Final = {
     "tcc": "every reservation was cancelled",
     "xa": "every database has rolled back",
     "msg": "its initiator decided against it, and nothing was sent",
@@ -42,15 +42,17 @@ COMPENSATIONS: Final = ("compensate", "cancel", "rollback")
 SKIPPED: Final = "skipped"
 DONE_BY_HAND: Final = "done by hand"
 SKIPPED_OR_DONE: Final = "skipped or done by hand"
-"""For some operations only the timeline distinguishes the two, and it does not keep every entry."""
+"""The state of a repaired call if the kind of repair is unknown. For some operations only the timeline
+records which repair it was, and long timelines drop entries."""
 
 _REPAIRS: Final = {"skip": SKIPPED, "done": DONE_BY_HAND}
-_FIRST_PHASE: Final = {"tcc": "reserved", "xa": "prepared, with its locks"}
+_PHASE_ONE_STATES: Final = {"tcc": "reserved", "xa": "prepared, with its locks"}
 """The state of a branch before the decision."""
 
 
 class Next(NamedTuple):
-    """What happens next. The time, if there is one, completes the sentence."""
+    """A sentence that describes the transaction's next event. If `unix_ms` is set, it is shown after the
+    text."""
 
     text: str
     unix_ms: int = 0
@@ -108,7 +110,7 @@ def progress(situation: Situation, steps: Sequence[Step]) -> str:
     if not transaction.status.is_final:
         return "; ".join([_progress_so_far(situation, steps), *omitted])
     is_clean = transaction.status is Status.FAILED and not transaction.may_be_committed
-    return "; ".join(omitted) or (_ROLLED_BACK.get(transaction.model, "") if is_clean else "")
+    return "; ".join(omitted) or (_ROLLBACK_SUMMARIES.get(transaction.model, "") if is_clean else "")
 
 
 def _progress_so_far(situation: Situation, steps: Sequence[Step]) -> str:
@@ -165,7 +167,7 @@ def awaited_calls(transaction: Transaction, at: int) -> Sequence[CallKey]:
     first."""
     if transaction.status.is_final:
         return ()
-    return MODELS[transaction.model].next_calls(_advanced(transaction, at), at)
+    return MODELS[transaction.model].next_calls(_project_state(transaction, at), at)
 
 
 def next_attempts(situation: Situation, awaited: Sequence[CallKey]) -> dict[CallKey, int]:
@@ -177,9 +179,9 @@ def next_attempts(situation: Situation, awaited: Sequence[CallKey]) -> dict[Call
     }
 
 
-def _advanced(transaction: Transaction, at: int) -> Transaction:
-    """Return a copy advanced to `at`, as the executor would see it. The stored state may predate a
-    timeout."""
+def _project_state(transaction: Transaction, at: int) -> Transaction:
+    """Return a copy of the transaction as the executor would see it at time `at`. The stored state may not
+    yet reflect a timeout."""
     calls = {key: call if call.has_run else copy(call) for key, call in transaction.calls.items()}
     later = replace(transaction, calls=calls)
     MODELS[later.model].advance(later, at)
@@ -192,7 +194,7 @@ def _timeout(situation: Situation) -> int:
     deadline = MODELS[transaction.model].deadline(transaction, situation.now)
     if deadline is None or deadline <= situation.now or transaction.status is Status.ABORTING:
         return NEVER
-    is_rolled_back = _advanced(transaction, deadline).status in (Status.ABORTING, Status.FAILED)
+    is_rolled_back = _project_state(transaction, deadline).status in (Status.ABORTING, Status.FAILED)
     return deadline if is_rolled_back else NEVER
 
 
@@ -203,12 +205,12 @@ def next_event(situation: Situation, awaited: Sequence[CallKey]) -> Next:
     if situation.obstacle:
         return Next(f"nothing: {situation.obstacle}")
     if situation.location:
-        return Next(_next_of_workflow(situation, situation.location))
+        return Next(_next_workflow_event(situation, situation.location))
     if Refusal.parse(situation.attention).is_id_reused:
         return Next("waits for an operator")
     if running := [str(key) for key in transaction.running() if not transaction.call(key).is_write_ahead]:
-        more = f" and {len(running) - _NAMED_MAX} more" if len(running) > _NAMED_MAX else ""
-        return Next(f"waits for the answer of {', '.join(running[:_NAMED_MAX])}{more}")
+        more = f" and {len(running) - _LISTED_CALLS_MAX} more" if len(running) > _LISTED_CALLS_MAX else ""
+        return Next(f"waits for the answer of {', '.join(running[:_LISTED_CALLS_MAX])}{more}")
     if not awaited:
         return _next_without_call(situation)
     attempts = next_attempts(situation, awaited)
@@ -231,14 +233,14 @@ def _next_without_call(situation: Situation) -> Next:
     if transaction.model == "workflow":  # run by a DTM client, since our workflows have a location
         return Next("runs in its service" + (", which is called back" if deadline else ""), deadline)
     if transaction.status is Status.PREPARED:
-        otherwise = "asks it" if transaction.model == "msg" else "times out"
-        return Next(f"waits for its initiator to submit or abort, and {otherwise}", deadline)
+        on_timeout = "asks it" if transaction.model == "msg" else "times out"
+        return Next(f"waits for its initiator to submit or abort, and {on_timeout}", deadline)
     if transaction.model == "msg" and deadline:
         return Next("is sent after its delay,", deadline)
     return Next("continues", situation.unix_ms(situation.now))
 
 
-def _next_of_workflow(situation: Situation, location: Location) -> str:
+def _next_workflow_event(situation: Situation, location: Location) -> str:
     if situation.has_reason(*REASONS_AFTER_RESTORE):
         return "held after a restore, until an operator decides"
     command = "accept" if situation.has_reason(DIFFERS) else "retry"
@@ -273,10 +275,10 @@ def advice(situation: Situation, awaited: Sequence[CallKey], expected: str) -> A
     if situation.obstacle:
         return Advice("an operator of the cluster")
     if situation.location:
-        return _advice_on_workflow(situation, situation.location, expected)
+        return _advice_for_workflow(situation, situation.location, expected)
     failing = failing_call(transaction, awaited)
     if situation.attention:
-        return _advice_on_calls(situation, failing or next(iter(awaited), None))
+        return _advice_for_calls(situation, failing or next(iter(awaited), None))
     if transaction.model == "workflow":
         return Advice("nobody: the service continues by itself")
     if transaction.status is Status.PREPARED:
@@ -285,7 +287,7 @@ def advice(situation: Situation, awaited: Sequence[CallKey], expected: str) -> A
     return Advice(f"nobody{yet}: the coordinator continues by itself")
 
 
-def _advice_on_calls(situation: Situation, worst: CallKey | None) -> Advice:
+def _advice_for_calls(situation: Situation, blocking_call: CallKey | None) -> Advice:
     transaction, participant = situation.transaction, situation.participant
     refusal = Refusal.parse(situation.attention)
     if refusal.is_conflict:
@@ -294,23 +296,23 @@ def _advice_on_calls(situation: Situation, worst: CallKey | None) -> Advice:
         return Advice("an operator: no retry can make the participant do the work")
     if refusal.is_lost_branch:
         return Advice("whoever runs the participant's database: no retry can bring the branch back")
-    if worst is None:
+    if blocking_call is None:
         return Advice("an operator")
-    url = transaction.url(worst)
+    url = transaction.url(blocking_call)
     if participant and participant.failing_since_unix_ms and not transaction.attention():
         url = participant.address
     address = address_of(url) or redact_url(url)
-    if transaction.call(worst).last_result is Result.FORBIDDEN:
+    if transaction.call(blocking_call).last_result is Result.FORBIDDEN:
         rule = f"Start all nodes with a --participant-allow rule for {address}."
         return Advice("an operator of the cluster", rule)
-    return _repair(address)
+    return _repair_advice(address)
 
 
-def _repair(address: str) -> Advice:
-    return Advice(f"whoever runs {address}", f"Repair {address}. {_THEN_RETRY}")
+def _repair_advice(address: str) -> Advice:
+    return Advice(f"whoever runs {address}", f"Repair {address}. {_RETRY_HINT}")
 
 
-def _advice_on_workflow(situation: Situation, location: Location, expected: str) -> Advice:
+def _advice_for_workflow(situation: Situation, location: Location, expected: str) -> Advice:
     owner = f"whoever runs the service {location.service}"
     if situation.has_reason(*REASONS_AFTER_RESTORE, WENT_ON, DIFFERS):
         return Advice("an operator, as the reason for attention says")
@@ -328,10 +330,10 @@ def _advice_on_workflow(situation: Situation, location: Location, expected: str)
     if step is None:
         return Advice(owner)
     if address := address_of(step.replace("***@", "")):
-        return _repair(address)
+        return _repair_advice(address)
     return Advice(
         f"whoever can repair the step {step}",
-        f"Find the cause in the errors of {step}: its code, or something that it calls. {_THEN_RETRY}",
+        f"Find the cause in the errors of {step}: its code, or something that it calls. {_RETRY_HINT}",
     )
 
 
@@ -439,8 +441,8 @@ def left_standing(transaction: Transaction, steps: Sequence[Step]) -> Iterator[t
             yield step, step.state
         elif step.call.status is CallStatus.PREPARED and step.call.attempts:
             yield step, "called, perhaps done"
-        elif transaction.model in _FIRST_PHASE:
-            yield step, _FIRST_PHASE[transaction.model]
+        elif transaction.model in _PHASE_ONE_STATES:
+            yield step, _PHASE_ONE_STATES[transaction.model]
 
 
 def pending_compensations(transaction: Transaction, steps: Sequence[Step]) -> list[Step]:

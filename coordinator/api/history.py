@@ -94,30 +94,30 @@ class HistoryRoutes:
 class _View:
     """Turns a workflow's history into JSON. Every value passes through `_value`, `_text` or `_traceback`."""
 
-    def __init__(self, found: Inspection) -> None:
-        self._found = found
-        self._secrets = found.transaction.secrets()
+    def __init__(self, inspection: Inspection) -> None:
+        self._inspection = inspection
+        self._secrets = inspection.transaction.secrets()
         self._undone = {
             step.key.branch_id
-            for step in found.history.steps
+            for step in inspection.history.steps
             if step.key.op == "compensate" and step.state is State.DONE
         }
 
     def head(self, location: Location | None) -> Json:
-        found, transaction = self._found, self._found.transaction
+        inspection, transaction = self._inspection, self._inspection.transaction
         return {
             "gid": transaction.gid,
             "status": transaction.status.value,
             "service": transaction.service or None,
-            "function": found.function or None,
+            "function": inspection.function or None,
             "worker": location.process if location and location.process else None,
             "host": location.host if location and location.host else None,
-            "generation": found.generation,
-            "values_hidden": found.is_hidden,
-            "arguments": self._value(found.arguments),
-            "progress": self._value(found.progress),
-            "result": self._value(found.result),
-            "failures": [*map(self._failure, found.history.failures)],
+            "generation": inspection.generation,
+            "values_hidden": inspection.is_hidden,
+            "arguments": self._value(inspection.arguments),
+            "progress": self._value(inspection.progress),
+            "result": self._value(inspection.result),
+            "failures": [*map(self._failure, inspection.history.failures)],
         }
 
     def waits(self, location: Location | None, running_children: Sequence[str]) -> Iterator[Json]:
@@ -127,14 +127,14 @@ class _View:
         if location.waits_for == "operator":
             yield _wait("operator")
         elif location.waits_for == "turn":
-            yield _wait("slot", self._found.function)
+            yield _wait("slot", self._inspection.function)
         elif not (location.process or location.waits_for):
-            yield _wait("worker", self._found.function)
-        for step in open_steps(self._found.history.steps):
+            yield _wait("worker", self._inspection.function)
+        for step in open_steps(self._inspection.history.steps):
             if step.state is State.WAITING:
                 kind = "timer" if step.type == "sleep" else step.type
-                behind = location.blocked_by if kind == "lock" else ()
-                yield _wait(kind, step.name, step.key, step.until, behind)
+                blocked_by = location.blocked_by if kind == "lock" else ()
+                yield _wait(kind, step.name, step.key, step.until, blocked_by)
             elif step.failures:
                 yield _wait("retry", redact(step.name), step.key, step.failures[-1].retry_unix_ms)
             # `as_finished` waits for its branches, which have steps of their own.
@@ -188,19 +188,19 @@ class _View:
         }
 
     def _value(self, data: str | None) -> str | None:
-        return None if self._found.is_hidden or not data else redact_json(split_stored(data)[0])
+        return None if self._inspection.is_hidden or not data else redact_json(split_stored(data)[0])
 
     def _text(self, text: str) -> str | None:
-        return None if self._found.is_hidden or not text else redact(text, self._secrets)
+        return None if self._inspection.is_hidden or not text else redact(text, self._secrets)
 
     def _traceback(self, text: str) -> str | None:
         """Return a redacted traceback. If values are hidden, keep only the file and line of each frame."""
-        shown = "\n".join(_FRAME.findall(text)) if self._found.is_hidden else text
+        shown = "\n".join(_FRAME.findall(text)) if self._inspection.is_hidden else text
         return redact(shown) or None
 
 
 def _wait(
-    kind: str, name: str = "", step: CallKey | None = None, until: int = 0, behind: Sequence[str] = ()
+    kind: str, name: str = "", step: CallKey | None = None, until: int = 0, blocked_by: Sequence[str] = ()
 ) -> Json:
     return {
         "type": kind,
@@ -208,7 +208,7 @@ def _wait(
         "step": step and step.branch_id,
         "op": step and step.op,
         "until": _time(until),
-        "behind": [*behind],
+        "behind": [*blocked_by],
     }
 
 

@@ -21,7 +21,7 @@ from coordinator.api.fields import Fields, parse_object
 from coordinator.api.messages import Request, Response
 from coordinator.api.routes import Route
 from coordinator.errors import BadRequest
-from coordinator.models.orders import sequential, steps_before
+from coordinator.models.orders import sequential, transitive_dependencies
 from coordinator.participants.allowed import parse_participant_url
 from coordinator.participants.grpc_protocol import check_metadata
 from coordinator.transaction import Options, Transaction
@@ -88,11 +88,11 @@ def late_refusals(body: Fields, options: Options) -> list[str]:
         return []
     orders = options.orders if options.concurrent else sequential(len(steps))
     warnings = []
-    for position, before in enumerate(steps_before(orders, len(steps))):
-        # Step 0 is the lowest bit.
-        others = (1 << len(steps)) - 1 & ~before & ~(1 << position)
-        if others and _lacks_compensation(steps[position]):
-            other = steps[(others & -others).bit_length() - 1]
+    for position, dependencies in enumerate(transitive_dependencies(orders, len(steps))):
+        # A bit mask of the steps that may run after this one, with step 0 as the lowest bit.
+        later_steps = (1 << len(steps)) - 1 & ~dependencies & ~(1 << position)
+        if later_steps and _lacks_compensation(steps[position]):
+            other = steps[(later_steps & -later_steps).bit_length() - 1]
             warnings.append(
                 f"{steps[position].path('action')} has no compensate, and would stay done if"
                 f" {other.path('')[:-1]} refused. Give it one, or let it follow the steps as `then`. If it"
@@ -144,30 +144,29 @@ omitted, because only our library uses it."""
 
 
 def misspelt_fields(body: Fields, known: frozenset[str] = DTM_FIELDS) -> list[str]:
-    """Return a warning for each field of a request that is probably misspelt."""
     names = body.names
     warnings = [] if known.issuperset(names) else _warnings(body, known)
     if "custom_data" in names and isinstance(text := body.get("custom_data"), str):
-        warnings += (_in_cached_custom_data if len(text) <= CACHED_CHARACTERS_MAX else _in_custom_data)(text)
+        warnings += (_check_cached if len(text) <= CACHED_CHARACTERS_MAX else _check_custom_data)(text)
     return warnings
 
 
-def _in_custom_data(text: str) -> tuple[str, ...]:
+def _check_custom_data(text: str) -> tuple[str, ...]:
     try:
         return tuple(_warnings(Fields(parse_object(text, "custom_data"), "custom_data"), _CUSTOM_DATA))
     except BadRequest:  # TCC and XA allow arbitrary text in custom_data
         return ()
 
 
-_in_cached_custom_data: Final = lru_cache(maxsize=256)(_in_custom_data)
+_check_cached: Final = lru_cache(maxsize=256)(_check_custom_data)
 
 
 def _warnings(fields: Fields, known: frozenset[str]) -> list[str]:
     unknown = [name for name in fields.names if name not in known and len(name) <= NAME_CHARACTERS_MAX]
     return [
-        f"the unknown field {fields.path(name)!r} is ignored: did you mean {meant!r}?"
+        f"the unknown field {fields.path(name)!r} is ignored: did you mean {suggestion!r}?"
         for name in unknown[:UNKNOWN_MAX]
-        if (meant := _likely_field(name, known)) and meant not in fields.names
+        if (suggestion := _likely_field(name, known)) and suggestion not in fields.names
     ]
 
 

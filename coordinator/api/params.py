@@ -15,7 +15,8 @@ from quorumlog._text.times import time
 from quorumlog._text.words import plain
 
 _UNIX_SECONDS: Final = re.compile(r"(?!(?:19|20)([0-9]{2}){1,3}$)[0-9]{1,11}(\.[0-9]{1,9})?")
-"""Excludes 2026, 202601 and 20260131, which are dates. As seconds they would fall in 1970."""
+"""Matches Unix time in seconds, but not 2026, 202601 or 20260131. Those are meant as dates, and would fall in
+1970 if read as seconds."""
 
 
 class Params:

@@ -31,7 +31,7 @@ class Rule(Enum):
     """Like `GID_IN_PATH`, with the id in the field `gid`."""
     SERVICE_IN_BODY = auto()
     """The field `service` must name the token's service. The handler must touch only keys of that service,
-    or get its workflow from `Workflows.of_service`."""
+    or get its workflow from `Workflows.get_workflow`."""
     IN_HANDLER = auto()
     """The handler applies `Request.scope`. Required for listings, and for handlers that create a transaction,
     since another service could take the id between a separate check and the write."""
@@ -66,8 +66,6 @@ async def _check_transaction(gid: str, request: Request, coordinator: Coordinato
 
 
 class Route(NamedTuple):
-    """An endpoint and its access rules."""
-
     method: str
     path: str
     """{NAME} matches any non-empty segment."""

@@ -17,7 +17,7 @@ from coordinator.errors import BadRequest
 from coordinator.storage.workflows import Schedule
 from quorumlog._protocol.commands import read_arguments, read_limits, read_name
 
-ONE: Final = "/v1/schedules/{name}"
+ITEM_PATH: Final = "/v1/schedules/{name}"
 CRON_CHARACTERS_MAX: Final = 256
 """Enough to list every minute and every hour."""
 
@@ -36,7 +36,7 @@ class Schedules:
             Route("POST", "/v1/workflows/unschedule", Role.SUBMIT, Rule.SERVICE_IN_BODY, self.withdraw),
             Route("GET", "/v1/schedules", Role.READ, Rule.IN_HANDLER, self.show),
             *(
-                Route("POST", f"{ONE}/{action}", Role.OPERATE, Rule.IN_HANDLER, self._changing(action))
+                Route("POST", f"{ITEM_PATH}/{action}", Role.OPERATE, Rule.IN_HANDLER, self._handler(action))
                 for action in CHANGES
             ),
         ]
@@ -67,7 +67,7 @@ class Schedules:
         by_name = await self._schedules.all(request.scope)
         return answer({"schedules": [view(name, schedule) for name, schedule in by_name.items()]})
 
-    def _changing(self, action: str) -> Handler:
+    def _handler(self, action: str) -> Handler:
         async def change(request: Request) -> Response:
             name = request.path_params["name"]
             if action == "pause":

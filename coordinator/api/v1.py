@@ -35,10 +35,10 @@ from quorumlog._protocol.limits import REASON_CHARACTERS_MAX
 PAGE_MAX: Final = 1_000
 EXPORT_MAX: Final = 10**9
 """In effect, no limit."""
-LARGE_BRANCHES: Final = 20
+YIELD_ABOVE_BRANCHES: Final = 20
 """Explaining a transaction takes time per branch, so a listing yields to the event loop after a transaction
 with more branches than this."""
-ONE: Final = "/v1/transactions/{gid}"
+ITEM_PATH: Final = "/v1/transactions/{gid}"
 
 PURGE_FILTERS: Final = ("tag", "status", "type", "service", "function", "since", "until")
 PURGE_PAGE_MAX: Final = 200
@@ -50,18 +50,18 @@ class V1:
         self._coordinator = coordinator
         self._check_url = check_url
         self._version = version
-        self._actions = WorkflowActions(coordinator, self._changed)
+        self._actions = WorkflowActions(coordinator, self._show_after_action)
 
     def routes(self) -> list[Route]:
         read, operate = Role.READ, Role.OPERATE
         return [
             Route("GET", "/v1/transactions", read, Rule.IN_HANDLER, self.find),
-            Route("GET", ONE, read, Rule.GID_IN_PATH, self.show),
-            Route("POST", f"{ONE}/retry", operate, Rule.GID_IN_PATH, self.retry),
-            Route("POST", f"{ONE}/rollback", operate, Rule.GID_IN_PATH, self.roll_back),
-            Route("POST", f"{ONE}/stop", operate, Rule.GID_IN_PATH, self.stop),
+            Route("GET", ITEM_PATH, read, Rule.GID_IN_PATH, self.show),
+            Route("POST", f"{ITEM_PATH}/retry", operate, Rule.GID_IN_PATH, self.retry),
+            Route("POST", f"{ITEM_PATH}/rollback", operate, Rule.GID_IN_PATH, self.roll_back),
+            Route("POST", f"{ITEM_PATH}/stop", operate, Rule.GID_IN_PATH, self.stop),
             *(
-                Route("POST", f"{ONE}/{how}", operate, Rule.GID_IN_PATH, self._repairing(how))
+                Route("POST", f"{ITEM_PATH}/{how}", operate, Rule.GID_IN_PATH, self._repair_handler(how))
                 for how in REPAIRS
             ),
             *self._actions.routes(),
@@ -80,7 +80,7 @@ class V1:
         summaries = []
         for each in page.transactions:
             summaries.append(views.summary(await for_operators(flows, each), context))
-            if len(each.branches) > LARGE_BRANCHES:
+            if len(each.branches) > YIELD_ABOVE_BRANCHES:
                 await asyncio.sleep(0)
         short = {"is_short": True} if page.is_short else {}
         return answer({"transactions": summaries, "next_cursor": page.next_cursor, **short})
@@ -93,19 +93,19 @@ class V1:
     async def retry(self, request: Request) -> Response:
         gid = request.path_params["gid"]
         await self._coordinator.retry(gid, request.caller, _reason(request))
-        return await self._changed(gid, request.scope)
+        return await self._show_after_action(gid, request.scope)
 
     async def roll_back(self, request: Request) -> Response:
         gid = request.path_params["gid"]
         await self._coordinator.roll_back(gid, request.caller, _reason(request))
-        return await self._changed(gid, request.scope)
+        return await self._show_after_action(gid, request.scope)
 
     async def stop(self, request: Request) -> Response:
         gid = request.path_params["gid"]
         await self._coordinator.stop(gid, request.caller, _reason(request))
-        return await self._changed(gid, request.scope)
+        return await self._show_after_action(gid, request.scope)
 
-    def _repairing(self, how: str) -> Handler:
+    def _repair_handler(self, how: str) -> Handler:
         """Return the handler for one of the repairs. All need the step, such as 02/action, and a reason."""
 
         async def repair(request: Request) -> Response:
@@ -132,7 +132,7 @@ class V1:
                 except ValueError as error:
                     raise BadRequest(f"url: {error}") from None
             await self._coordinator.repair(gid, CallKey(branch_id, op), how, request.caller, reason, url)
-            return await self._changed(gid, request.scope)
+            return await self._show_after_action(gid, request.scope)
 
         return repair
 
@@ -164,7 +164,7 @@ class V1:
     async def export(self, request: Request) -> Response:
         """Send each transaction as a line of JSON, as soon as it is found."""
         query = read_query(Params(request, FILTERS), request.scope, limit=EXPORT_MAX, limit_max=EXPORT_MAX)
-        lines = self._lines(query)
+        lines = self._export_lines(query)
         first = await anext(lines, b"")  # an error before the first line still gets its HTTP status
 
         async def export() -> AsyncGenerator[bytes]:
@@ -174,15 +174,15 @@ class V1:
 
         return Response(export(), media_type="application/x-ndjson")
 
-    async def _lines(self, query: Query) -> AsyncGenerator[bytes]:
+    async def _export_lines(self, query: Query) -> AsyncGenerator[bytes]:
         async for transaction in find_all(self._coordinator, query, query.limit):
             with suppress(Unreadable):  # left out, as in a search
-                yield json.dumps(await self._with_timeline(transaction, query.scope)).encode() + b"\n"
+                yield json.dumps(await self._render_details(transaction, query.scope)).encode() + b"\n"
 
     async def status(self, request: Request) -> Response:
         coordinator, scope = self._coordinator, request.scope
         if scope.service:  # omit corrupt records, whose service is unknown
-            return answer(views.state(await ServiceView(coordinator).state_of(scope), self._version, {}))
+            return answer(views.state(await ServiceView(coordinator).scoped_state(scope), self._version, {}))
         return answer(views.state(coordinator.state(), self._version, await coordinator.unreadable()))
 
     async def ready(self, request: Request) -> Response:
@@ -200,11 +200,10 @@ class V1:
     def _context(self, scope: Scope) -> views.Context:
         return ServiceView(self._coordinator) if scope.service else self._coordinator
 
-    async def _changed(self, gid: str, scope: Scope) -> Response:
-        """Show a transaction after an operator's action on it."""
+    async def _show_after_action(self, gid: str, scope: Scope) -> Response:
         try:
             return answer(await self._details(gid, scope))
-        except Unreadable as error:  # for example a timeline entry, which the action did not need
+        except Unreadable as error:  # the action succeeded, but e.g. a timeline entry is corrupt
             error.applied = "yes"
             raise
 
@@ -212,9 +211,9 @@ class V1:
         transaction = await self._coordinator.get(gid)
         if transaction is None:
             raise NotFound(f"there is no transaction {gid}")
-        return await self._with_timeline(transaction, scope, with_payloads=with_payloads)
+        return await self._render_details(transaction, scope, with_payloads=with_payloads)
 
-    async def _with_timeline(
+    async def _render_details(
         self, transaction: Transaction, scope: Scope, *, with_payloads: bool = False
     ) -> views.Json:
         timeline = await self._coordinator.timeline(transaction.gid)

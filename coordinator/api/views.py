@@ -107,7 +107,6 @@ def dtm_branches(transaction: Transaction) -> list[Json]:
 
 
 def dtm_steps(workflow: Transaction, steps: Iterable[Step]) -> list[Json]:
-    """Return the finished steps of a workflow, which DTM lists as branches."""
     rows = (
         _Row(key, "", outcome.data, Call(outcome.status, ended_unix_ms=outcome.ended_unix_ms))
         for key, outcome, *_ in steps
@@ -115,9 +114,9 @@ def dtm_steps(workflow: Transaction, steps: Iterable[Step]) -> list[Json]:
     return _dtm_branches(workflow, rows)
 
 
-def _dtm_branches(transaction: Transaction, found: Iterable[_Row]) -> list[Json]:
+def _dtm_branches(transaction: Transaction, calls: Iterable[_Row]) -> list[Json]:
     rows: list[Json] = []
-    for number, (key, url, payload, call) in enumerate(found, 1):
+    for number, (key, url, payload, call) in enumerate(calls, 1):
         ended = rfc3339(call.ended_unix_ms)
         fields = {
             "url": url,
@@ -147,7 +146,6 @@ def dtm_topic(topic: Topic) -> Json:
 
 
 def summary(transaction: Transaction, context: Context) -> Json:
-    """Return the fields that a list of transactions shows."""
     situation = _situation(transaction, context)
     awaited = explanations.awaited_calls(transaction, situation.now)
     return _summary(situation, context) | {"explanation": _explanation(situation, awaited)}
@@ -359,7 +357,7 @@ class ServiceView:
         text, participant = self._coordinator.attention(transaction), self._coordinator.waits_for(transaction)
         return text.replace(participant.reason, HIDDEN_REASON) if participant and participant.reason else text
 
-    async def state_of(self, scope: Scope) -> State:
+    async def scoped_state(self, scope: Scope) -> State:
         """Return the state with only a service's transactions, and the participants for which they wait.
 
         Suspended workflows are counted without being read, since there may be millions.

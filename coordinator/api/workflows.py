@@ -87,7 +87,7 @@ class Workflows:
             start = start._replace(run=holds.impose_resent(start.run))
             start.transaction.last_error = holds.resent_reason(gid)
         arguments: Any = parse(json_text(body, "arguments"), "arguments")
-        if not start.digest:  # the sender is not our library, and may write the same JSON differently
+        if not start.digest:  # a client other than our library, which may format the same JSON differently
             hashed = starts.hash_arguments(*arguments[:2])
             start.transaction.canonical_digest = _digest(client.service, start.run.function, hashed)
         with TRANSLATING_ERRORS:
@@ -112,7 +112,8 @@ class Workflows:
         return answer(fields | {"now_unix_s": self._coordinator.workflows.deps.unix_ms() // 1000})
 
     async def _check_known_restore(self, request: Request) -> None:
-        """Raise Conflict if a relay has not yet reopened the messages that the last restore lost."""
+        """Raise Conflict if the request comes from an outbox relay that is unaware of the last restore. The
+        relay must first reopen the messages that the restore lost."""
         known = request.parameters().get(holds.RESTORED_PARAMETER) if request.query else None
         if known and known[0] != str((await self._coordinator.last_restore()).unix_s):
             raise Conflict(holds.UNKNOWN_RESTORE)
@@ -120,7 +121,8 @@ class Workflows:
     async def send(self, request: Request) -> Response:
         body = bodies.read_body(request)
         data, event = read_data(body), read_event_name(body)
-        # The library names its own service here, and has always been able to send to another one.
+        # Do not check `service`. The library puts the sender's service there, and the target workflow may
+        # belong to another one.
         await self._coordinator.workflows.send(await self._own_gid(request, None), event, data)
         return answer({})
 
@@ -139,7 +141,7 @@ class Workflows:
         """Return the request's workflow id, after checking that the workflow belongs to the token's service
         or, for an unbound token, to `service` if given."""
         gid = bodies.read_gid(bodies.read_body(request))
-        await self._coordinator.workflows.of_service(gid, _bound_service(request) or service)
+        await self._coordinator.workflows.get_workflow(gid, _bound_service(request) or service)
         return gid
 
 

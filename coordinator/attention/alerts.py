@@ -1,7 +1,7 @@
 """Notifies recipients of transactions that need attention: once per cause, escalating if the cause persists.
 
 Thousands of transactions may wait for the same participant, so they are grouped by cause
-(`cause_of`). For each cause, the store records when it was first seen and who has been notified.
+(`failure_cause`). For each cause, the store records when it was first seen and who has been notified.
 Delivery is at least once:
 
     the executor dies                      what happens
@@ -37,7 +37,7 @@ from quorumlog._protocol.redaction import redact
 logger = logging.getLogger(__name__)
 
 SCAN_INTERVAL_S: Final = 15.0
-SCANNED_MAX: Final = 500
+SCAN_TRANSACTIONS_MAX: Final = 500
 """The limit on transactions read per scan. If more need attention, a scan reads the newest ones plus the next
 page of the rest."""
 CAUSES_MAX: Final = 50
@@ -128,7 +128,7 @@ class Alerts:
         self._unix_ms = unix_ms
         self._cursor = ""
         """Where the next scan resumes among the older transactions; empty if the last pass is complete."""
-        self._pass_ms = self._complete_pass_ms = 0
+        self._pass_started_ms = self._last_complete_pass_ms = 0
         """When the current pass over all transactions began, and when the last complete pass began."""
         self._backoffs: dict[tuple[str, Recipient], _Backoff] = {}
         """The backoffs of the notices that were not delivered, by cause and recipient."""
@@ -149,11 +149,11 @@ class Alerts:
         now = self._unix_ms()
         item = await self._kv.get(keys.ALERTS)
         stored: dict[str, dict[str, Any]] = encoding.decode(item.value) if item else {}
-        by_cause = self._causes(await self._transactions(now))
+        by_cause = self._group_by_cause(await self._next_transactions(now))
         for cause in by_cause:
             stored.setdefault(cause, {"since": now, "told": []})["seen"] = now
-        over_ms = min(now - RESOLVED_AFTER_MS, self._complete_pass_ms - 1)
-        active = {cause: entry for cause, entry in stored.items() if entry["seen"] > over_ms}
+        resolved_before_ms = min(now - RESOLVED_AFTER_MS, self._last_complete_pass_ms - 1)
+        active = {cause: entry for cause, entry in stored.items() if entry["seen"] > resolved_before_ms}
         self._backoffs = {key: backoff for key, backoff in self._backoffs.items() if key[0] in active}
         if not by_cause and active == stored:
             return
@@ -165,7 +165,7 @@ class Alerts:
         for cause, transactions in by_cause.items():
             entry = active[cause]
             for recipient in self._recipients:
-                name = _name(recipient)
+                name = _recipient_id(recipient)
                 if name not in entry["told"] and now - entry["since"] >= recipient.after_ms:
                     notice = self._notice(cause, entry["since"], transactions, name)
                     if await self._send(recipient, notice):
@@ -192,12 +192,12 @@ class Alerts:
     async def _store(self, known: Mapping[str, Any], revision: int) -> int | None:
         return await self._kv.write(Write({keys.ALERTS: revision}, {keys.ALERTS: encoding.encode(known)}))
 
-    async def _transactions(self, now: int) -> Iterable[Transaction]:
+    async def _next_transactions(self, now: int) -> Iterable[Transaction]:
         """Return the newest transactions that need attention, plus the next page of the rest, oldest first.
         Thousands of transactions blocked on one participant thus cannot hide another cause for long."""
         if not self._cursor:
-            self._pass_ms = now
-        query = Query(needs_attention=True, limit=SCANNED_MAX // 2)
+            self._pass_started_ms = now
+        query = Query(needs_attention=True, limit=SCAN_TRANSACTIONS_MAX // 2)
         newest = await self._coordinator.find(query)
         by_id = {transaction.gid: transaction for transaction in newest.transactions}
         self._cursor, cursor = "", self._cursor
@@ -206,13 +206,13 @@ class Alerts:
             by_id |= {transaction.gid: transaction for transaction in others.transactions}
             self._cursor = others.next_cursor
         if not self._cursor:
-            self._complete_pass_ms = self._pass_ms
+            self._last_complete_pass_ms = self._pass_started_ms
         return by_id.values()
 
-    def _causes(self, transactions: Iterable[Transaction]) -> Mapping[str, list[Transaction]]:
+    def _group_by_cause(self, transactions: Iterable[Transaction]) -> Mapping[str, list[Transaction]]:
         by_cause: dict[str, list[Transaction]] = {}
         for transaction in transactions:
-            cause = cause_of(transaction, self._coordinator.waits_for(transaction))
+            cause = failure_cause(transaction, self._coordinator.waits_for(transaction))
             has_capacity = cause in by_cause or len(by_cause) < CAUSES_MAX
             by_cause.setdefault(cause if has_capacity else OTHER_CAUSES, []).append(transaction)
         return by_cause
@@ -224,12 +224,12 @@ class Alerts:
         return Notice(notice_id, cause, reason, since, len(transactions), examples)
 
 
-def _name(recipient: Recipient) -> str:
+def _recipient_id(recipient: Recipient) -> str:
     """Return a hash that identifies a recipient in the store. Its URL may contain a secret."""
     return sha256(f"{recipient.after_ms} {recipient.target}".encode()).hexdigest()[:16]
 
 
-def cause_of(transaction: Transaction, participant: Participant | None) -> str:
+def failure_cause(transaction: Transaction, participant: Participant | None) -> str:
     """Return the cause of a transaction that needs attention. `participant` is the one that it waits for.
 
     Failures share a cause if and only if the same repair fixes them:

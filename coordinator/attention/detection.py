@@ -28,7 +28,7 @@ from coordinator.storage import encoding, keys, records
 from coordinator.storage.kv import KV, Change, Item, prefix_end
 from coordinator.transaction import Transaction
 
-FAILING_MS: Final = 300_000
+FAILURE_THRESHOLD_MS: Final = 300_000
 """A participant needs attention after failing this long. A transaction whose own calls fail needs attention
 after about the same time."""
 CHECK_INTERVAL_S: Final = 1.0
@@ -63,14 +63,12 @@ def why(transaction: Transaction, participant: Participant | None, unix_ms: int)
     if participant is None or not participant.failing_since_unix_ms:
         return ""
     failing_ms = unix_ms - participant.failing_since_unix_ms
-    if failing_ms < FAILING_MS:
+    if failing_ms < FAILURE_THRESHOLD_MS:
         return ""
     return f"{participant.address} has been failing for {failing_ms // 60_000} minutes: {participant.reason}"
 
 
 class Attention:
-    """This node's view of the transactions that need attention."""
-
     def __init__(
         self, kv: KV, timers: TimerQueue, unix_ms: Callable[[], int], why: Callable[[Transaction], str]
     ) -> None:
@@ -82,14 +80,15 @@ class Attention:
         self._indexed: set[str] = set()
         """The keys of the index in the store."""
         self._blocked: dict[str, str] = {}
-        """The transactions blocked by a long-failing participant: each id with its would-be index key."""
+        """Maps the id of each transaction that is blocked by a long-failing participant to the key that it
+        would have in the index."""
         self._blocked_keys: list[str] = []
         """The values of `_blocked`, sorted."""
         self._failing_since: dict[str, int] = {}
         """The failing addresses and routes, with the Unix time of their first failure."""
-        self._failing: set[str] = set()
-        """The addresses and routes that have been failing for at least `FAILING_MS`."""
-        self._changed: set[str] = set()
+        self._long_failing: set[str] = set()
+        """The addresses and routes that have been failing for at least `FAILURE_THRESHOLD_MS`."""
+        self._dirty: set[str] = set()
         """The transactions to check next."""
         self._wake = asyncio.Event()
 
@@ -109,12 +108,12 @@ class Attention:
 
     def receive_states(self, changes: Iterable[Change]) -> None:
         """Mark changed transactions for a check. The timer queue must have received the changes first."""
-        if not (self._failing or self._blocked):
+        if not (self._long_failing or self._blocked):
             return
         for change in changes:
             gid = keys.gid_of_state(change.key)
             if gid in self._timers:
-                self._changed.add(gid)
+                self._dirty.add(gid)
                 self._wake.set()
             else:
                 self._set_blocked(gid, None)
@@ -122,46 +121,46 @@ class Attention:
     def receive_participants(self, participants: Iterable[Participant]) -> None:
         known = {each.address: each.failing_since_unix_ms for each in participants}
         self._failing_since = {address: since for address, since in known.items() if since}
-        if self._failing_since or self._failing:
+        if self._failing_since or self._long_failing:
             self._wake.set()
 
     def _check_all(self) -> None:
-        self._changed.update(self._blocked)
-        if self._failing:
-            self._changed.update(self._timers)
+        self._dirty.update(self._blocked)
+        if self._long_failing:
+            self._dirty.update(self._timers)
 
     async def run(self) -> None:
         """Check transactions again whenever they or their participants change, until cancelled."""
         now_s = asyncio.get_running_loop().time
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(self._next_s()):
+                async with asyncio.timeout(self._time_to_threshold_s()):
                     await self._wake.wait()
             await asyncio.sleep(CHECK_INTERVAL_S)
             self._wake.clear()
-            failing = {address for address, since in self._failing_since.items() if self._is_long(since)}
-            if failing != self._failing:
-                self._failing = failing
+            failing = {address for address, since in self._failing_since.items() if self._is_prolonged(since)}
+            if failing != self._long_failing:
+                self._long_failing = failing
                 self._check_all()
             began_s = now_s()
-            while self._changed:
-                await self._check(self._changed.pop())
+            while self._dirty:
+                await self._check(self._dirty.pop())
                 if now_s() - began_s > TIME_SLICE_S:
                     await asyncio.sleep(SLEEP_S)
                     began_s = now_s()
 
-    def _is_long(self, since_unix_ms: int) -> bool:
-        return self._unix_ms() - since_unix_ms >= FAILING_MS
+    def _is_prolonged(self, since_unix_ms: int) -> bool:
+        return self._unix_ms() - since_unix_ms >= FAILURE_THRESHOLD_MS
 
-    def _next_s(self) -> float | None:
-        """Return the seconds until the next participant has been failing for `FAILING_MS`; None if never."""
-        times = [since for since in self._failing_since.values() if not self._is_long(since)]
-        return (min(times) + FAILING_MS - self._unix_ms()) / 1000 if times else None
+    def _time_to_threshold_s(self) -> float | None:
+        """Return the seconds until the next participant has been failing for too long; None if never."""
+        times = [since for since in self._failing_since.values() if not self._is_prolonged(since)]
+        return (min(times) + FAILURE_THRESHOLD_MS - self._unix_ms()) / 1000 if times else None
 
     async def _check(self, gid: str) -> None:
         key = None
-        if self._failing and gid in self._timers:
-            with suppress(encoding.UnknownVersion, Unreadable):  # newer nodes, or `doctor`, report it
+        if self._long_failing and gid in self._timers:
+            with suppress(encoding.UnknownVersion, Unreadable):  # reported by newer nodes or `doctor`
                 stored = await records.read(self._kv, gid)
                 if stored is not None and gid in self._timers and self.why(stored.transaction):
                     key = keys.ATTENTION + keys.position(stored.transaction)

@@ -20,10 +20,11 @@ from typing import Final, NamedTuple
 EXTRAPOLATION_MS_MAX: Final = 5_000
 """How far the clock extrapolates without a new stored value. This tolerates a few late heartbeats."""
 LEAD_MS_MAX: Final = 500
-"""How far a node may stay ahead of the stored clock after an outage: a value takes time to arrive."""
-CURRENT_MS_MAX: Final = 1_000
-"""While there is work, an up-to-date node's last value is younger than this."""
-STOP_MS_MIN: Final = 100
+"""How far a node's clock may stay ahead of the stored clock after an outage. This allows for the time that a
+stored value takes to reach the node."""
+FRESH_AGE_MS_MAX: Final = 1_000
+"""While there is work, the last stored value that an up-to-date node has seen is younger than this."""
+PAUSE_MS_MIN: Final = 100
 """A smaller change in the offset from the steady clock counts as jitter, not as a pause."""
 
 TOLERANCE_MS: Final = 1_000
@@ -44,64 +45,67 @@ class Clock:
         self.steady = SteadyClock(monotonic_s)
         """The clock for waits that an outage must not extend."""
         self.last_stored = 0
-        """The last value from the store. The clocks of nodes differ a little, but this is a lower bound for
-        the clock of every node that reads what this node writes now."""
-        self._last = self._floor = 0
-        self._seen_s = monotonic_s()
+        """The last clock value read from the store. Nodes' clocks differ slightly, but any node that reads a
+        write that this node makes now has a clock of at least this value."""
+        self._base = self._floor = 0
+        self._observed_s = monotonic_s()
         self._stored_stopped_ms = 0
         """How far the last value from the store was behind the steady clock of its writer."""
         self._written_steady_ms: int | None = None
         """The steady time at which the last value was written, if a steady reading arrived with it."""
 
     def now(self) -> int:
-        silence_ms = int((self.monotonic_s() - self._seen_s) * 1000)  # inlined: called 8 times per saga
-        now = self._last + (silence_ms if silence_ms < EXTRAPOLATION_MS_MAX else EXTRAPOLATION_MS_MAX)
+        silence_ms = int((self.monotonic_s() - self._observed_s) * 1000)  # inlined: called 8 times per saga
+        now = self._base + (silence_ms if silence_ms < EXTRAPOLATION_MS_MAX else EXTRAPOLATION_MS_MAX)
         return now if now > self._floor else self._floor
 
-    def at_most(self) -> int:
-        """Return the start time for a new deadline. This is later than `now` if the last value arrived late,
-        since the other nodes have been extrapolating from it in the meantime."""
+    def deadline_start(self) -> int:
+        """Return the time from which to count a new deadline. It is later than `now` if the last stored value
+        reached this node late, since the other nodes have been extrapolating from that value for longer."""
         return max(self.now(), self.last_stored + min(self._age_ms(), EXTRAPOLATION_MS_MAX))
 
     @property
     def is_current(self) -> bool:
         """Whether the last value is known to be recent. If not, the cluster is idle or this node is
         lagging."""
-        return self.steady.is_synchronized and self._age_ms() < CURRENT_MS_MAX
+        return self.steady.is_synchronized and self._age_ms() < FRESH_AGE_MS_MAX
 
     def _age_ms(self) -> int:
-        """Return the time since the last value was written."""
         written_ms = self._written_steady_ms
         return self.silence_ms() if written_ms is None else self.steady.now() - written_ms
 
     @property
     def is_ahead(self) -> bool:
         """Whether the clock is paused until the stored clock catches up."""
-        return self._floor > self._last + self.silence_ms()
+        return self._floor > self._base + self.silence_ms()
 
     def silence_ms(self) -> int:
-        """Return the time since the last value from the store."""
-        return int((self.monotonic_s() - self._seen_s) * 1000)
+        return int((self.monotonic_s() - self._observed_s) * 1000)
 
     def stopped_ms(self, since: int, since_steady_ms: int) -> int:
-        """Return how long this clock has been stopped since a moment, given by both clocks. Negative if this
-        node has extrapolated further than the node that took the readings."""
+        """Return how long this clock has been stopped since the moment when it read `since` and the steady
+        clock read `since_steady_ms`. Negative if this node has extrapolated further than the node that took
+        those readings."""
         elapsed_ms = self.steady.at_least() - since_steady_ms
         return max(elapsed_ms - (self.now() - since), -EXTRAPOLATION_MS_MAX)
 
     def observe(self, value: int, age_ms: int = 0) -> None:
         """Synchronize with a value that was written to the store `age_ms` ago, without going backwards."""
-        before, age_ms = self._last + min(self.silence_ms(), EXTRAPOLATION_MS_MAX), max(age_ms, 0)
-        self.last_stored, self._last = value, max(value, before - min(age_ms, EXTRAPOLATION_MS_MAX))
-        self._seen_s, self._written_steady_ms = self.monotonic_s() - age_ms / 1000, None
+        extrapolated, age_ms = self._base + min(self.silence_ms(), EXTRAPOLATION_MS_MAX), max(age_ms, 0)
+        self.last_stored, self._base = value, max(value, extrapolated - min(age_ms, EXTRAPOLATION_MS_MAX))
+        self._observed_s, self._written_steady_ms = self.monotonic_s() - age_ms / 1000, None
 
     def observe_steady(self, steady_ms: int) -> None:
-        """Record the steady clock reading that was stored with the last value. If it shows that the stored
-        clock paused, give up any lead. Otherwise a lagging value was merely delayed."""
+        """Record the steady clock reading that was stored together with the last clock value.
+
+        If the stored clock has fallen further behind the steady clock, it was stopped, and this node pauses
+        its own clock until the stored one catches up. If not, a value that seems to lag was only delivered
+        late.
+        """
         self._written_steady_ms = steady_ms
-        before_ms, self._stored_stopped_ms = self._stored_stopped_ms, steady_ms - self.last_stored
-        if self._stored_stopped_ms - before_ms >= STOP_MS_MIN:
-            self._floor, self._last = self.now(), min(self._last, self.last_stored + LEAD_MS_MAX)
+        previous_ms, self._stored_stopped_ms = self._stored_stopped_ms, steady_ms - self.last_stored
+        if self._stored_stopped_ms - previous_ms >= PAUSE_MS_MIN:
+            self._floor, self._base = self.now(), min(self._base, self.last_stored + LEAD_MS_MAX)
 
 
 class Reading(NamedTuple):
@@ -131,7 +135,7 @@ class SteadyClock:
     def __init__(self, monotonic_s: Callable[[], float]) -> None:
         self._monotonic_s = monotonic_s
         self._is_started = self.is_synchronized = False
-        self._offset = self._least_offset = 0
+        self._offset = self._min_offset = 0
         """What to add to the monotonic clock for `now`, and for `at_least`."""
         self._previous: tuple[int, int] | None = None
         """When the last reading arrived, and the offset that it implied."""
@@ -142,19 +146,19 @@ class SteadyClock:
 
     def at_least(self) -> int:
         """Return a time that has certainly been reached. Compare deadlines with this."""
-        return self._monotonic_ms() + self._least_offset
+        return self._monotonic_ms() + self._min_offset
 
     def wait_ms(self, deadline: int) -> int:
         """Return how long to wait before comparing a deadline again."""
         left_ms = max(deadline - self.at_least(), 0)
-        return min(left_ms, POLL_MS) if self._offset > self._least_offset else left_ms
+        return min(left_ms, POLL_MS) if self._offset > self._min_offset else left_ms
 
     def start(self, unix_ms: int, stored: Reading | None) -> None:
         """Continue from the reading in the store, if there is one. Only the first call has an effect."""
         if not self._is_started:
             self._is_started, stored = True, stored or Reading(unix_ms, unix_ms)
-            self._least_offset = stored.steady_ms - self._monotonic_ms()
-            self._offset = self._least_offset + max(unix_ms - stored.unix_ms, 0)
+            self._min_offset = stored.steady_ms - self._monotonic_ms()
+            self._offset = self._min_offset + max(unix_ms - stored.unix_ms, 0)
 
     def follow(self, steady_ms: int) -> None:
         """Adjust to a reading just received from the primary. Only live readings can set the clock back."""
@@ -163,14 +167,14 @@ class SteadyClock:
         (last_at, last_offset), self._previous = self._previous or (at, offset), (at, offset)
         is_live = at - last_at >= LIVE_INTERVAL_MS_MIN and abs(offset - last_offset) <= LIVE_JITTER_MS_MAX
         if is_live and (not self.is_synchronized or offset < self._offset - TOLERANCE_MS):
-            self._offset = self._least_offset = offset
+            self._offset = self._min_offset = offset
             self.is_synchronized = True
         else:
-            self._offset, self._least_offset = max(self._offset, offset), max(self._least_offset, offset)
+            self._offset, self._min_offset = max(self._offset, offset), max(self._min_offset, offset)
 
     def lead(self) -> None:
         """Make this node's estimate the time of the cluster, because it is the primary."""
-        self._least_offset, self.is_synchronized = self._offset, True
+        self._min_offset, self.is_synchronized = self._offset, True
 
     def _monotonic_ms(self) -> int:
         return round(self._monotonic_s() * 1000)

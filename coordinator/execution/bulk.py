@@ -29,12 +29,12 @@ async def write_all(writes: Iterable[Write], kv: KV, epoch: Epoch | None) -> lis
     others.
     """
     rejected = await asyncio.gather(*(_write(group, kv, epoch) for group in groups(writes)))
-    return [write for some in rejected for write in some]
+    return [write for group_rejected in rejected for write in group_rejected]
 
 
 async def try_write(writes: Iterable[Write], kv: KV, epoch: Epoch | None) -> bool | None:
-    """Apply writes together, and return whether their conditions held; None if the store has rejected them
-    although it is available."""
+    """Apply writes in one txn, and return whether their conditions held. Return None if the store is
+    available but rejected the txn."""
     fence = Write({REGISTRY: epoch.revision} if epoch else {})
     try:
         return await kv.write(combined([fence, *writes])) is not None

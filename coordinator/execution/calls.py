@@ -25,7 +25,7 @@ from quorumlog._protocol.trace_context import with_trace
 
 REQUEST_TIMEOUT_S: Final = 3
 """DTM's default."""
-ENDED_MAX: Final = 36
+RESULTS_MAX: Final = 36
 """The most results stored in one write. Each changes up to three keys, and etcd allows 128 changes."""
 BODIES_CHARACTERS_MAX: Final = 400_000
 """The most response text in one write. The store accepts 1.5 MiB, and a character may take three bytes."""
@@ -49,8 +49,6 @@ class _Call(NamedTuple):
 
 
 class Calls:
-    """The calls in flight of one transaction."""
-
     def __init__(self, deps: Dependencies, epoch: Epoch, notify: Callable[[], None]) -> None:
         """`notify` is called whenever a call ends."""
         self._deps = deps
@@ -68,7 +66,7 @@ class Calls:
         """Start these calls in the background. Each releases its slot when it ends."""
         for key, slot in slots.items():
             answer = asyncio.create_task(self._call(transaction, key, slot))
-            answer.add_done_callback(partial(self._ended, slot))
+            answer.add_done_callback(partial(self._on_call_done, slot))
             self._calls[key] = _Call(transaction.call(key).number, self._deps.unix_ms(), answer)
 
     async def make(self, transaction: Transaction, key: CallKey, slot: Slot) -> EndedAttempt:
@@ -90,7 +88,7 @@ class Calls:
             if is_full([*unsaved, *ended]):
                 self._notify()  # the rest is collected after the write
                 break
-            answer = self._lost(call) if call.answer.cancelled() else call.answer.result()
+            answer = self._lost_answer(call) if call.answer.cancelled() else call.answer.result()
             ended.append(EndedAttempt(key, call.number, call.started_unix_ms, answer))
             del self._calls[key]
         return ended
@@ -100,11 +98,11 @@ class Calls:
         for call in self._calls.values():
             call.answer.cancel()
 
-    def _lost(self, call: _Call) -> Answer:
+    def _lost_answer(self, call: _Call) -> Answer:
         took_ms = self._deps.unix_ms() - call.started_unix_ms
         return Answer(Result.LOST, None, "this node was stopped during the call", took_ms, "")
 
-    def _ended(self, slot: Slot, _: asyncio.Task[Answer]) -> None:
+    def _on_call_done(self, slot: Slot, _: asyncio.Task[Answer]) -> None:
         slot.release()  # no-op if the call released it with its result
         self._notify()
 
@@ -119,19 +117,20 @@ class Calls:
             return Answer(Result.REFUSED, None, str(error), 0, "")
         check_back, now_s = _check_back_url(transaction, key), asyncio.get_running_loop().time
         deadline_s = now_s() + timeout_s
-        answer, is_from_elsewhere = await self._send(request, check_back if request.attempt > 1 else None)
+        answer, is_from_other_address = await self._send(request, check_back if request.attempt > 1 else None)
         if answer.was_stale and check_back is not None and (left_s := deadline_s - now_s()) > 0:
-            # The participant has probably not failed, so do not wait for the retry interval.
+            # The connection was stale, which says nothing about the participant, so retry immediately.
             request = replace(request, timeout_s=left_s, needs_new_connection=True)
-            answer, is_from_elsewhere = await self._send(request, check_back)
+            answer, is_from_other_address = await self._send(request, check_back)
         answer.digest = request.digest
         self._deps.metrics.calls[answer.result] += 1
-        slot.release(None if is_from_elsewhere else answer, timeout_s)
+        slot.release(None if is_from_other_address else answer, timeout_s)
         return answer
 
     async def _send(self, request: Request, check_back: str | None) -> tuple[Answer, bool]:
-        """Send the request, unless `check_back` reports an earlier attempt or fails. Return the answer, and
-        whether it came from a different address than the request's."""
+        """Send the request. If `check_back` is given, query that URL first, and send the request only if the
+        participant has seen no earlier attempt. Return the answer, and whether it came from an address other
+        than the request's."""
         if check_back is not None:
             answer = await self._check_back(request, check_back)
             if (answer.status, answer.detail) != (404, NEVER_CAME):
@@ -142,10 +141,10 @@ class Calls:
     async def _check_back(self, request: Request, check_back: str) -> Answer:
         """Ask the participant for the result of earlier attempts, within half of the call's timeout."""
         timeout_s = request.timeout_s / 2
-        question = replace(
+        check_back_request = replace(
             request, url=check_back, payload="", protocol="", timeout_s=timeout_s, is_idempotent=True
         )
-        return await self._deps.participants.call(question)
+        return await self._deps.participants.call(check_back_request)
 
     def _request(self, transaction: Transaction, key: CallKey, timeout_s: int) -> Request:
         branch = transaction.branch(key.branch_id)
@@ -172,7 +171,8 @@ class Calls:
             transaction.fingerprint_hash,
         )
         request.is_idempotent = not (branch and branch.check_back)
-        # If a retry hit a stale connection, the check-back could report an earlier attempt's refusal.
+        # Retry a non-idempotent call on a new connection. If the retry failed on a stale connection, the
+        # check-back that follows could report the refusal of an earlier attempt.
         request.needs_new_connection = request.attempt > 1 and not request.is_idempotent
         redeliveries.add_parameters(request, transaction)
         return request
@@ -185,14 +185,14 @@ def _check_back_url(transaction: Transaction, key: CallKey) -> str | None:
     if branch is None or not branch.check_back or transaction.call(key).last_result is Result.REFUSED:
         return None
     if key in transaction.redirects:  # the check-back follows the redirect
-        asked, old = parse_url(branch.check_back).url, address_of(branch.urls[key.op])
-        if address_of(asked) == old:
-            return address_of(transaction.redirects[key]) + asked.removeprefix(old)
+        check_back_url, old = parse_url(branch.check_back).url, address_of(branch.urls[key.op])
+        if address_of(check_back_url) == old:
+            return address_of(transaction.redirects[key]) + check_back_url.removeprefix(old)
     return branch.check_back
 
 
 def is_full(ended: Sequence[EndedAttempt]) -> bool:
-    return len(ended) >= ENDED_MAX or sum(len(each.answer.body) for each in ended) > BODIES_CHARACTERS_MAX
+    return len(ended) >= RESULTS_MAX or sum(len(each.answer.body) for each in ended) > BODIES_CHARACTERS_MAX
 
 
 def request_timeout_s(transaction: Transaction) -> int:

@@ -14,7 +14,7 @@ from coordinator.dependencies import Dependencies
 from coordinator.errors import Unreadable
 from coordinator.execution.calls import EpochLost
 from coordinator.execution.membership import Epoch, Membership
-from coordinator.execution.retention import remove_old
+from coordinator.execution.retention import enforce_retention
 from coordinator.execution.runner import Runner
 from coordinator.execution.timer_queue import TimerQueue
 from coordinator.migrations import model_index
@@ -69,12 +69,12 @@ class Executor:
             logger.info("this member is now an executor of transactions, in epoch %d", epoch.number)
             self._interrupted = {gid for gid in self._interrupted if gid in self._timers}
             try:
-                await self._work(epoch)
+                await self._dispatch(epoch)
             finally:
                 epoch.is_lost = True
                 await self._end_runners()
                 for gid in self._deps.admission.clear_queues():
-                    self._timers.make_due(gid)  # it lost its wait queue, so nothing else wakes it
+                    self._timers.make_due(gid)  # it left its wait queue, so nothing else wakes it
             logger.info("this member is no longer an executor of transactions; it rejoins when there is work")
 
     async def end(self) -> None:
@@ -134,14 +134,13 @@ class Executor:
         await runner.is_settled.wait()
         return runner.outcome
 
-    async def _work(self, epoch: Epoch) -> None:
-        """Run due transactions until the epoch is lost."""
+    async def _dispatch(self, epoch: Epoch) -> None:
         background = [
             asyncio.create_task(self._membership.send_heartbeats(epoch)),
             asyncio.create_task(self._run_primary_tasks(epoch)),
         ]
         for task in background:
-            task.add_done_callback(lambda task: self._background_ended(task, epoch))
+            task.add_done_callback(lambda task: self._on_background_done(task, epoch))
         timers, clock = self._timers, self._deps.clock
         try:
             while not epoch.is_lost:
@@ -164,13 +163,13 @@ class Executor:
         """Once this node is the primary executor, run the housekeeping for the whole cluster."""
         await epoch.is_primary.wait()
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(remove_old(self._deps, epoch, self._retention_s))
+            tasks.create_task(enforce_retention(self._deps, epoch, self._retention_s))
             tasks.create_task(model_index.complete(self._deps, epoch))
 
     def _has_capacity(self, epoch: Epoch) -> bool:
         return len(self._runners) < RUNNERS_MAX and not (epoch.is_ending or epoch.is_lost)
 
-    def _background_ended(self, task: asyncio.Task[None], epoch: Epoch) -> None:
+    def _on_background_done(self, task: asyncio.Task[None], epoch: Epoch) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             logger.error("the executor of transactions restarts after an internal error", exc_info=error)
             epoch.is_lost = True
@@ -184,29 +183,29 @@ class Executor:
     async def _run(self, runner: Runner, epoch: Epoch) -> None:
         gid = runner.gid
         clock = self._deps.clock
-        again_at = 0
+        next_run_at = 0
         try:
-            again_at = await runner.run() or clock.now() + IDLE_DELAY_MS
+            next_run_at = await runner.run() or clock.now() + IDLE_DELAY_MS
             self._timers.compare(gid, runner.indexes)
         except EpochLost:
             epoch.is_lost = True
         except KVUnavailable as error:
             runner.resolve_creation(error)
             logger.info("the store is unavailable for transaction %s: %s", gid, error)
-            again_at = clock.now() + UNAVAILABLE_BACKOFF_MS
+            next_run_at = clock.now() + UNAVAILABLE_BACKOFF_MS
         except Unreadable:  # `CheckedKV` has logged it
-            again_at = clock.now() + UNREADABLE_BACKOFF_MS
+            next_run_at = clock.now() + UNREADABLE_BACKOFF_MS
         except encoding.UnknownVersion as error:
             logger.warning("%s", error)
-            again_at = clock.now() + BUG_BACKOFF_MS
+            next_run_at = clock.now() + BUG_BACKOFF_MS
         except Exception:
             # This is a bug. It must not stop other transactions, and this one must not be forgotten.
             logger.exception(
                 "internal error in transaction %s; retrying in %d s", gid, BUG_BACKOFF_MS // 1000
             )
-            again_at = clock.now() + BUG_BACKOFF_MS
+            next_run_at = clock.now() + BUG_BACKOFF_MS
         finally:
-            self._release(runner, again_at)
+            self._release(runner, next_run_at)
 
     def _on_dequeued(self, gid: str) -> None:
         """Wake a transaction that has been dequeued from a participant's wait queue."""
@@ -221,13 +220,13 @@ class Executor:
         if gid in self._deps.admission:
             self._loop.call_soon(self._deps.admission.admit, gid, ())
 
-    def _release(self, runner: Runner, again_at: int) -> None:
+    def _release(self, runner: Runner, next_run_at: int) -> None:
         del self._runners[runner.gid], self._tasks[runner.gid]
         runner.resolve_creation(None)
         runner.is_settled.set()
         if runner.was_interrupted:
             self._interrupted.add(runner.gid)
-        self._timers.release(runner.gid, runner.revision, again_at)
+        self._timers.release(runner.gid, runner.revision, next_run_at)
         if len(self._runners) == RUNNERS_MAX - 1:
             self._timers.changed.set()  # capacity for another runner is available again
 

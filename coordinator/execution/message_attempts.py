@@ -45,25 +45,26 @@ ATTEMPTS_MAX: Final = 100
 
 
 def admit(message: Transaction, request: Transaction, *, accepts_digest: bool) -> str | None:
-    """Register an attempt, and return the digest that it may commit with; None if it must not commit.
+    """Register an attempt, and return the digest under which it may commit; None if it must not commit.
 
-    This is the attempt's own digest, unless that collides with another attempt's (digests ignore timestamps,
-    for example). Only a sender that `accepts_digest` can be assigned a different digest.
+    Normally this is the attempt's own payload digest. Two attempts may have the same one (digests ignore
+    timestamps, for example), and the later one is then assigned a new digest. That requires a sender that
+    `accepts_digest`.
     """
-    listed = message.attempt_digests or {message.digest: message.payload_digest}
-    digest = listed.get(request.digest)
+    known_attempts = message.attempt_digests or {message.digest: message.payload_digest}
+    digest = known_attempts.get(request.digest)
     if digest is None:
-        if len(listed) >= ATTEMPTS_MAX:
+        if len(known_attempts) >= ATTEMPTS_MAX:
             return None
         digest = request.payload_digest
-        if digest in listed.values():
-            digest = branch_digest(message.gid, json.dumps([digest, len(listed)]))
+        if digest in known_attempts.values():
+            digest = branch_digest(message.gid, json.dumps([digest, len(known_attempts)]))
     is_deliverable = request.branches or request.digest == message.digest
     if not (
         is_deliverable and message.payload_digest and (accepts_digest or digest == request.payload_digest)
     ):
         return None
-    message.attempt_digests, message.earlier_digest = {**listed, request.digest: digest}, ""
+    message.attempt_digests, message.earlier_digest = {**known_attempts, request.digest: digest}, ""
     return digest or None
 
 
@@ -82,28 +83,29 @@ def submit(message: Transaction, request: Transaction, committed: str) -> bool:
             and check_back.last_result is Result.REFUSED
             and not check_back.is_running
         ):
-            _take_steps(message, request, request_digest)
+            _adopt_steps(message, request, request_digest)
             check_back.last_result, check_back.retry_at, check_back.failures = None, 0, 0
         return False
     if committed != message.payload_digest and committed in message.attempt_digests.values():
         if committed != request_digest:
             return False
-        _take_steps(message, request, committed)
+        _adopt_steps(message, request, committed)
     message.attempt_digests = {}
     return True
 
 
-def needs_steps_of(message: Transaction, request: Transaction) -> bool:
-    """Return whether a submit must be retried, because a pending check-back will show if its steps are
-    needed."""
-    is_asking = message.is_done(CHECK_BACK) and not any(
+def must_resubmit(message: Transaction, request: Transaction) -> bool:
+    """Return whether the sender must repeat its submit. This is the case while a check-back is still
+    determining which attempt committed, since the message may then need this request's steps."""
+    is_checking_back = message.is_done(CHECK_BACK) and not any(
         message.call(key).failures for key in FURTHER_CHECK_BACKS
     )
-    return message.status is Status.PREPARED and is_asking and request.digest != message.digest
+    return message.status is Status.PREPARED and is_checking_back and request.digest != message.digest
 
 
 def address(request: Request) -> None:
-    """Set the digest and the fingerprint of a check-back, which select the attempt that it asks about."""
+    """Set the digest and the fingerprint of a check-back request, which select the attempt that it asks
+    about."""
     key = CallKey(request.branch_id, request.op)
     if key in FURTHER_CHECK_BACKS:
         request.fingerprint_hash = ""
@@ -132,7 +134,7 @@ def _advice(key: CallKey) -> str:
     )
 
 
-def _take_steps(message: Transaction, request: Transaction, payload_digest: str) -> None:
+def _adopt_steps(message: Transaction, request: Transaction, payload_digest: str) -> None:
     message.branches, message.digest, message.payload_digest = (
         request.branches,
         request.digest,

@@ -60,7 +60,7 @@ def write_ahead(
         _has_failed(call) for _, call in transaction.unsettled_calls()
     ):
         return []
-    earlier, following = {*runnable}, _next_if_done(transaction, model, keys, now)
+    earlier, following = {*runnable}, _next_calls_on_success(transaction, model, keys, now)
     ahead = [key for key in following if key not in earlier and key not in transaction.calls]
     for key in ahead:
         if key.op == "then" or not transaction.url(key):  # the saga's decision must be stored first
@@ -75,7 +75,7 @@ def _has_failed(call: Call) -> bool:
     return call.last_result not in (None, Result.DONE)
 
 
-def _next_if_done(
+def _next_calls_on_success(
     transaction: Transaction, model: Model, keys: Collection[CallKey], now: int
 ) -> Sequence[CallKey]:
     """Return the calls that become runnable once `keys` have succeeded."""
@@ -115,7 +115,8 @@ def record(
     elif refusal and is_reuse:
         status = reused_ids.refuse(transaction, key, refusal)
     elif refusal and key.op in model.REFUSABLE_OPS:
-        # The sender reported earlier work, which a check-back that does not use our handler cannot confirm.
+        # If the sender reported earlier work under this id, the message stays on hold. A refused check-back
+        # does not disprove that work, since the sender may not use our check-back handler.
         is_held = transaction.model == "msg" and transaction.last_error
         status = CallStatus.PREPARED if is_held else CallStatus.FAILED
     call.last_result = result
@@ -128,7 +129,7 @@ def record(
         if transaction.last_error and not is_reuse:
             end_conflict(transaction, key)
     elif status is CallStatus.FAILED:
-        if key in model.next_calls(transaction, now):  # otherwise the transaction was already decided
+        if key in model.next_calls(transaction, now):  # the saga is still waiting for this call
             transaction.rollback_reason = transaction.rollback_reason or detail
         call.status = CallStatus.FAILED
         call.ended_unix_ms = now_unix_ms

@@ -35,7 +35,7 @@ def add_parameters(request: Request, transaction: Transaction) -> None:
         more[RESTORED_PARAMETER] = str(transaction.restored_unix_s)
 
 
-def note_commit(message: Transaction, digest: str) -> None:
+def record_committed_digest(message: Transaction, digest: str) -> None:
     """Record the digest that a message's sender committed with. `digest` is "" if the sender sent none."""
     if digest and message.model == "msg" and message.payload_digest not in ("", digest):
         message.earlier_digest = digest
@@ -58,8 +58,8 @@ def receive(transaction: Transaction, key: CallKey, answer: Answer) -> Result:
 
 
 def _has_concurrent_success(transaction: Transaction, key: CallKey) -> bool:
-    """Return whether a call has succeeded that the earlier attempt would not necessarily have made before
-    `key`."""
+    """Return whether a call that may run concurrently with `key` has succeeded. The earlier attempt need not
+    have made such a call before it made `key`."""
     step = key.branch_id.partition("-")[0]  # the subscribers of a topic share it
     are_concurrent = transaction.options.concurrent or key.op != "action"
     return any(
@@ -70,9 +70,10 @@ def _has_concurrent_success(transaction: Transaction, key: CallKey) -> bool:
 
 
 def _undoes_all(saga: Transaction) -> bool:
-    """Return whether a rollback undoes every step, however far an earlier attempt got.
+    """Return whether a rollback compensates every step, however far an earlier attempt got.
 
-    Every action must have a response, since only that proves that the earlier attempt had the same steps.
+    This requires a response to every action, since only a response proves that the earlier attempt had the
+    same step.
     """
     for branch in reversed(saga.branches):
         action = saga.call(CallKey(branch.branch_id, "action"))

@@ -47,13 +47,14 @@ from coordinator.transaction import (
 
 logger = logging.getLogger(__name__)
 
-HELD_BYTES_MAX: Final = 4 << 20
+BATCH_BYTES_MAX: Final = 4 << 20
 """The approximate limit on payloads or results that are held in memory and written concurrently."""
 CONFLICTS_MAX: Final = 5
-"""Give up on the remaining transactions after this many rounds that fail although no bucket changed."""
+"""The limit on rounds in which every write fails its conditions although no bucket has changed. After that
+many, the remaining transactions are skipped."""
 
 _HAS_RESULT: Final = b"result"
-"""The index entry of a tombstone whose result has its own key."""
+"""The value of a tombstone's expiry index entry if its result is stored under a separate key."""
 
 
 class _Removal(NamedTuple):
@@ -82,7 +83,7 @@ async def remove(deps: Dependencies, finished: Iterable[Stored], epoch: Epoch | 
             result = await workflows.result(deps.kv, stored) if transaction.model == "workflow" else ""
             removals.append(_Removal(stored, result, encoding.encode_tombstone(transaction, result)))
             size += len(result)
-        if size > HELD_BYTES_MAX:
+        if size > BATCH_BYTES_MAX:
             count += await _remove(deps, removals, epoch)
             removals, size = [], 0
     return count + await _remove(deps, removals, epoch) if removals else count
@@ -99,15 +100,15 @@ async def _remove(deps: Dependencies, removals: Sequence[_Removal], epoch: Epoch
         writes = [removal_write(each.stored, forget_ms, each.result) for each in removals]
         refused = await write_all(writes, kv, epoch)
         count, rejected = 0, [each for each, write in zip(removals, writes, strict=True) if write in refused]
-    smaller = []
+    fallback_writes = []
     for each in rejected:
         write = removal_write(each.stored, forget_ms, None if each.result else "")
         if result := await kv.get(keys.result_key(each.gid, encoding.WORKFLOW)):
             write.conditions = {**write.conditions, result.key: result.revision}  # fails if it is packed
-        smaller.append(write)
-    if left := await write_all(smaller, kv, epoch):
-        logger.warning("the store has rejected the removal of %d transactions; will retry", len(left))
-    return count + len(removals) - len(await _unchanged(kv, removals))
+        fallback_writes.append(write)
+    if failed := await write_all(fallback_writes, kv, epoch):
+        logger.warning("the store has rejected the removal of %d transactions; will retry", len(failed))
+    return count + len(removals) - len(await _filter_unchanged(kv, removals))
 
 
 async def _move_to_segments(
@@ -118,15 +119,15 @@ async def _move_to_segments(
 
     async def write(segment: Sequence[_Removal], buckets: Mapping[str, Bucket]) -> bool | None:
         added = {each.gid: each.tombstone for each in segment}
-        adding = tombstones.adding_write(added, buckets, forget_ms, deps.clock.steady.at_least())
+        adding = tombstones.segment_write(added, buckets, forget_ms, deps.clock.steady.at_least())
         return await try_write([adding, *(deleting_write(each.stored) for each in segment)], kv, epoch)
 
     count, conflicts, ids_max = 0, 0, SEGMENT_IDS_MAX
     rejected: list[_Removal] = []
     buckets: dict[str, Bucket] = {}
     while removals and conflicts < CONFLICTS_MAX:
-        before, buckets = buckets, {each.gid: await reader.bucket(each.gid) for each in removals}
-        segments, later = _segments(removals, buckets, ids_max)
+        previous_buckets, buckets = buckets, {each.gid: await reader.bucket(each.gid) for each in removals}
+        segments, deferred = _segments(removals, buckets, ids_max)
         results = await asyncio.gather(*(write(segment, buckets) for segment in segments))
         for segment, is_applied in zip(segments, results, strict=True):
             if is_applied:
@@ -134,10 +135,10 @@ async def _move_to_segments(
             elif is_applied is None and len(segment) == 1:
                 rejected += segment
             else:
-                later += await _unchanged(kv, segment)
+                deferred += await _filter_unchanged(kv, segment)
                 ids_max = min(ids_max, len(segment) // 2) if is_applied is None else ids_max
-        conflicts += buckets == before and all(is_applied is False for is_applied in results)
-        removals = later
+        conflicts += buckets == previous_buckets and all(is_applied is False for is_applied in results)
+        removals = deferred
     return count, rejected
 
 
@@ -147,23 +148,22 @@ def _segments(
     """Partition removals into segments that share no bucket. Also return the removals deferred to a later
     round."""
     segments: list[list[_Removal]] = []
-    later: list[_Removal] = []
+    deferred: list[_Removal] = []
     size, last_bits = 0, None
     for each in sorted(removals, key=lambda each: buckets[each.gid].bits):
         bits = buckets[each.gid].bits
         if not segments or len(segments[-1]) >= ids_max or size + len(each.tombstone) > SEGMENT_BYTES_MAX:
             if bits == last_bits:
-                later.append(each)
+                deferred.append(each)
                 continue
             segments.append([])
             size = 0
         segments[-1].append(each)
         size, last_bits = size + len(each.tombstone), bits
-    return segments, later
+    return segments, deferred
 
 
-async def _unchanged(kv: KV, removals: Iterable[_Removal]) -> list[_Removal]:
-    """Return the removals whose transactions are unchanged since they were read."""
+async def _filter_unchanged(kv: KV, removals: Iterable[_Removal]) -> list[_Removal]:
     unchanged = []
     for each in removals:
         with suppress(Unreadable, encoding.UnknownVersion):
@@ -196,7 +196,7 @@ def deleting_write(stored: Stored) -> Write:
     gid = stored.transaction.gid
     key = state_key(gid)
     deletes = [*{**indexes(stored.transaction), **stored.indexes}, key]
-    parts = _other_keys(stored)
+    parts = _record_keys(stored)
     if parts is None:
         return Write({key: stored.revision}, {}, deletes, [(group(gid), key)])
     return Write({key: stored.revision}, {}, [*deletes, *parts, packed_key(gid)])
@@ -208,7 +208,7 @@ def trimmed_range(transaction: Transaction) -> tuple[str, str]:
     return group(gid), result_key(gid, WORKFLOW) if transaction.model == "workflow" else state_key(gid)
 
 
-async def forgetting_write(kv: KV, expiry: Item) -> Write:
+async def tombstone_deletion(kv: KV, expiry: Item) -> Write:
     """Return the write that deletes a tombstone under `state`, given its entry in the expiry index."""
     gid = gid_of(expiry.key)
     try:
@@ -216,13 +216,13 @@ async def forgetting_write(kv: KV, expiry: Item) -> Write:
     except Unreadable as error:
         revision = error.revision
     with suppress(Unreadable, UnknownVersion):
-        if await kv.get(request_key(gid)) is None:  # after a repair, another transaction may have the id
+        if await kv.get(request_key(gid)) is None:  # a repair may have let the id be reused
             result = [result_key(gid, WORKFLOW)] if expiry.value == _HAS_RESULT else []
             return Write({state_key(gid): revision}, deletes=[expiry.key, state_key(gid), *result])
     return Write()
 
 
-def _other_keys(stored: Stored) -> Sequence[str] | None:
+def _record_keys(stored: Stored) -> Sequence[str] | None:
     """Return the keys of a transaction other than its state; None if there are many. The store deletes a few
     keys much faster than a range."""
     transaction, gid = stored.transaction, stored.transaction.gid
@@ -266,15 +266,16 @@ async def purge(deps: Dependencies, page: Page, *, is_dry_run: bool) -> Purge:
                     current = await _reread(deps.kv, stored.transaction)
                     if current is None or current.indexes:
                         remaining.add(stored.transaction.gid)
-        except KVUnavailable as error:  # it takes several writes
+        except KVUnavailable as error:  # some of the writes may have succeeded
             raise KVUnavailable(str(error), may_be_applied=True) from error
     purged = [stored.transaction.gid for stored in removable if stored.transaction.gid not in remaining]
     return Purge(purged, [*kept, *sorted(remaining)], page.next_cursor)
 
 
 async def _is_needed(kv: KV, finished: Transaction, parents: Parents) -> bool:
-    """Return whether a transaction has a call in flight, a parent that needs it, or an unfinished parent in
-    another service. Tombstones do not record the parent, which could then not read its child's outcome."""
+    """Return whether a finished transaction must be kept: it has a call in flight, its parent has yet to read
+    its outcome, or it has an unfinished parent in another service. Such a parent may read the outcome only
+    while the child records it as the parent, and a tombstone does not."""
     if finished.running() or await parents.need(finished):
         return True
     try:

@@ -24,7 +24,7 @@ from coordinator.dependencies import Dependencies
 from coordinator.errors import Unreadable
 from coordinator.execution.bulk import try_write, write_all
 from coordinator.execution.membership import Epoch, Membership
-from coordinator.execution.removals import HELD_BYTES_MAX, forgetting_write, remove
+from coordinator.execution.removals import BATCH_BYTES_MAX, remove, tombstone_deletion
 from coordinator.storage import encoding, keys, records, tombstones
 from coordinator.storage.journals import Parents
 from coordinator.storage.kv import Item, KVUnavailable, Write, prefix_end
@@ -36,9 +36,9 @@ logger = logging.getLogger(__name__)
 
 SCAN_INTERVAL_S: Final = 5.0
 """The time between two scans. It is shorter if the retention period is."""
-QUICK_MS: Final = 10_000
+SCAN_OVERLAP_MS: Final = 10_000
 """Consecutive scans overlap by this much, so they find every transaction that ran for less time."""
-FULL_SCAN_SHARE: Final = 0.01
+FULL_SCAN_DUTY_CYCLE: Final = 0.01
 """Full scans take at most this fraction of the time, even with millions of retained transactions."""
 BATCH: Final = 64
 """How many records to read before yielding to the event loop."""
@@ -46,14 +46,14 @@ REMOVAL_BATCH: Final = 16 * tombstones.SEGMENT_IDS_MAX
 """How many transactions are removed concurrently. A busy coordinator finishes hundreds during one write."""
 YIELD_S: Final = 0.005
 
-SCANS_MISSED: Final = 2
+OVERDUE_AFTER_SCANS: Final = 2
 """A removal is overdue after this many scan intervals."""
 OVERDUE_BACKOFF_S_MAX: Final = 3_600.0
-"""An unremovable record, such as a corrupt one, stays overdue and must not keep the cluster busy."""
+"""The cap on the backoff between wake-ups for overdue removals. A record that cannot be removed, such as a
+corrupt one, stays overdue forever, and must not keep an idle cluster busy."""
 
 
-async def remove_old(deps: Dependencies, epoch: Epoch, retention_s: int) -> None:
-    """Remove old transactions until the epoch is lost."""
+async def enforce_retention(deps: Dependencies, epoch: Epoch, retention_s: int) -> None:
     retention = _Retention(deps, epoch, retention_s * 1000)
     while not epoch.is_lost:
         try:
@@ -73,43 +73,42 @@ class _Retention:
         """All transactions that finished before this time have been removed, except long-running ones."""
         self._full_scan_at = 0.0
         """When the next full scan is due, by the event loop's clock."""
-        self._reading_s = 0.0
+        self._scan_time_s = 0.0
         self._forgotten_until = 0
 
     async def remove_finished(self, unix_ms: int) -> None:
-        """Remove the transactions whose retention period has ended."""
         loop = asyncio.get_running_loop()
-        latest, future = max(unix_ms - self._retention_ms, 0), unix_ms + QUICK_MS
+        cutoff_ms, future = max(unix_ms - self._retention_ms, 0), unix_ms + SCAN_OVERLAP_MS
         is_full_scan = loop.time() >= self._full_scan_at
-        since = 0 if is_full_scan else max(self._scanned_until - QUICK_MS, 0)
-        self._reading_s = 0.0
+        since = 0 if is_full_scan else max(self._scanned_until - SCAN_OVERLAP_MS, 0)
+        self._scan_time_s = 0.0
         for status in Status:
             if not status.is_final:
                 continue
             index = keys.status_prefix(status)
-            first, end = index + keys.age(latest), index + keys.age(since) + "~"
+            first, end = index + keys.age(cutoff_ms), index + keys.age(since) + "~"
             async for items in self._read(first, end, REMOVAL_BATCH):
-                await self._remove([item for item in items if not latest <= int(item.value) <= future])
+                await self._remove([item for item in items if not cutoff_ms <= int(item.value) <= future])
             if is_full_scan:
                 async for items in self._read(index, index + keys.age(future)):
                     await self._remove(items)
-        self._scanned_until = latest
+        self._scanned_until = cutoff_ms
         if is_full_scan:
-            self._full_scan_at = loop.time() + self._reading_s / FULL_SCAN_SHARE
+            self._full_scan_at = loop.time() + self._scan_time_s / FULL_SCAN_DUTY_CYCLE
 
     async def forget(self, until: int) -> None:
         """Delete the tombstones that expire before `until`."""
         kv, reader = self._deps.kv, tombstones.Reader(self._deps.kv)
         since = self._forgotten_until if self._forgotten_until <= until else 0  # 0 if the clock went back
         is_complete = True
-        async for items in self._read(*_expiring(keys.FORGET, since, until)):
-            if await write_all([await forgetting_write(kv, item) for item in items], kv, self._epoch):
+        async for items in self._read(*_expiry_range(keys.FORGET, since, until)):
+            if await write_all([await tombstone_deletion(kv, item) for item in items], kv, self._epoch):
                 is_complete = False
                 break
-        async for items in self._read(*_expiring(keys.REMOVED, since, until), SEGMENTS_BATCH):
+        async for items in self._read(*_expiry_range(keys.REMOVED, since, until), SEGMENTS_BATCH):
             await write_all(await reader.bucket_deletions(items, until), kv, self._epoch)
             is_complete &= bool(await try_write([Write(deletes=[i.key for i in items])], kv, self._epoch))
-        if is_complete:  # otherwise the next scan covers them again
+        if is_complete:  # after a failure, the next scan covers the same range
             self._forgotten_until = until
 
     async def _read(self, first: str, end: str, limit: int = BATCH) -> AsyncIterator[Sequence[Item]]:
@@ -118,7 +117,7 @@ class _Retention:
         while True:
             began_s = loop.time()
             items = await self._deps.kv.range(first, end, limit=limit)
-            self._reading_s += loop.time() - began_s
+            self._scan_time_s += loop.time() - began_s
             if not items:
                 return
             yield items
@@ -144,18 +143,18 @@ class _Retention:
             transaction = stored.transaction
             finished_ms = transaction.finished_steady_ms or transaction.finished_unix_ms
             if finished_ms + self._retention_ms > steady.at_least() or await parents.need(transaction):
-                self._reading_s += loop.time() - began_s
+                self._scan_time_s += loop.time() - began_s
                 continue
             due.append(stored)
             characters += len(transaction.custom_data) + sum(len(b.payload) for b in transaction.branches)
-            if characters > HELD_BYTES_MAX:
+            if characters > BATCH_BYTES_MAX:
                 await remove(self._deps, due, self._epoch)
                 due, characters = [], 0
         await remove(self._deps, due, self._epoch)
         await write_all(stale, kv, self._epoch)
 
 
-def _expiring(prefix: str, since_ms: int, until_ms: int) -> tuple[str, str]:
+def _expiry_range(prefix: str, since_ms: int, until_ms: int) -> tuple[str, str]:
     return keys.timed_key(prefix, since_ms, ""), keys.timed_key(prefix, until_ms, "")
 
 
@@ -167,23 +166,23 @@ async def watch_removals(deps: Dependencies, membership: Membership, retention_s
     Every idle node therefore checks for overdue removals, and triggers a liveness check of the executors.
     """
     pause_s = interval_s = min(SCAN_INTERVAL_S, max(retention_s, 1))
-    grace_ms = round(SCANS_MISSED * interval_s * 1000)
+    grace_ms = round(OVERDUE_AFTER_SCANS * interval_s * 1000)
     while True:
         await asyncio.sleep(pause_s)
         last_s, pause_s = pause_s, interval_s
         with suppress(KVUnavailable):
             if membership.may_lack_primary and await _is_overdue(deps, retention_s * 1000, grace_ms):
-                await deps.kv.catch_up()  # an outage must not prolong the backoff
+                await deps.kv.catch_up()  # raises in an outage, before the backoff grows
                 await membership.wake()
                 pause_s = min(2 * last_s, OVERDUE_BACKOFF_S_MAX)
 
 
 async def _is_overdue(deps: Dependencies, retention_ms: int, grace_ms: int) -> bool:
     """Return whether a transaction should have been removed, or an id forgotten, `grace_ms` ago."""
-    latest = max(deps.unix_ms() - retention_ms - grace_ms, 0)
+    cutoff_ms = max(deps.unix_ms() - retention_ms - grace_ms, 0)
     for index in (keys.status_prefix(status) for status in Status if status.is_final):
-        entries = await deps.kv.range(index + keys.age(latest), prefix_end(index), limit=BATCH)
-        if any(int(entry.value) <= latest for entry in entries):
+        entries = await deps.kv.range(index + keys.age(cutoff_ms), prefix_end(index), limit=BATCH)
+        if any(int(entry.value) <= cutoff_ms for entry in entries):
             return True
     expired_ms = max(deps.clock.steady.now() - grace_ms, 0)
     for index in (keys.FORGET, keys.REMOVED):

@@ -1,12 +1,11 @@
 """Handles calls that a barrier refuses because an earlier transaction used the same id (ADR 0048).
 
-The refused step had no effect. Other steps may only appear to be done: a participant that does not compare
-digests treats them as duplicates. Compensating them would undo the earlier transaction's work. If that work
-is still in effect, the transaction is flagged and does not finish until an operator has seen it. The refusal
-and the flag are stored in one write, so after a crash the call is retried and refused again.
+The refused step had no effect. Other steps may only appear to be done, because a participant that does not
+compare digests treats them as duplicates. Compensating them would undo the earlier transaction's work. So if
+that work may still be in effect, the transaction is flagged, and does not finish until an operator has
+reviewed it.
 
-If that work stands, the transaction does not end until an operator has seen it. A refusal and its flag are
-stored in one write, so after a crash the call is retried and refused again.
+The refusal and the flag are stored in one write. After a crash, the call is retried and refused again.
 """
 
 from __future__ import annotations
@@ -19,7 +18,6 @@ from quorumlog._protocol.refusals import BEFORE_RESTORE, ID_REUSED, NO_WORK_STAN
 
 
 def is_reuse(transaction: Transaction, refusal: Refusal) -> bool:
-    """Return whether a refusal reports that the id was reused."""
     if transaction.model == "tcc":  # each branch has its own digest
         return refusal.is_id_reused
     if transaction.restored_unix_s and transaction.status is Status.ABORTING and refusal.is_before_restore:
@@ -42,7 +40,7 @@ def refuse(transaction: Transaction, key: CallKey, refusal: Refusal) -> CallStat
     if not refusal.no_work_stands and not _has_operator_decided(transaction, key):
         _flag(transaction, key, refusal)
         if not transaction.status.is_final:
-            transaction.status, transaction.rollback_reason = Status.ABORTING, _finding(refusal)
+            transaction.status, transaction.rollback_reason = Status.ABORTING, _describe_reuse(refusal)
     if key.op == "compensate":
         return CallStatus.SUCCEED  # this saga has nothing to undo there
     transaction.calls[CallKey(key.branch_id, "compensate")] = Call(CallStatus.SUCCEED)
@@ -50,8 +48,8 @@ def refuse(transaction: Transaction, key: CallKey, refusal: Refusal) -> CallStat
 
 
 def hold_message(transaction: Transaction, reason: str) -> bool:
-    """Flag a message whose sender aborts it because earlier work is in effect. Return whether it
-    must wait."""
+    """Flag a message if its sender aborted it because earlier work under the same id may still be in effect.
+    Return whether the message must wait for an operator."""
     if transaction.model != "msg":
         return False
     refusal = Refusal.parse(reason)
@@ -60,7 +58,7 @@ def hold_message(transaction: Transaction, reason: str) -> bool:
     return bool(transaction.last_error)
 
 
-def keep_finding(transaction: Transaction) -> None:
+def add_reuse_warning(transaction: Transaction) -> None:
     """If the transaction is flagged, add to its rollback reason that earlier work may still be in effect.
 
     The flag is cleared when the transaction finishes, but an initiator that retries later reads the reason.
@@ -75,14 +73,15 @@ def _flag(transaction: Transaction, key: CallKey, refusal: Refusal, *, can_roll_
     if not transaction.status.is_final:
         stop, rollback = (tx_command(verb, "ID", options="--reason TEXT") for verb in ("stop", "rollback"))
         transaction.last_error = (
-            f"{key}: {_finding(refusal)}. Check what each participant has done, and run `{stop}`"
+            f"{key}: {_describe_reuse(refusal)}. Check what each participant has done, and run `{stop}`"
             + f", or `{rollback}` to compensate the other steps" * can_roll_back
         )
-        keep_finding(transaction)
+        add_reuse_warning(transaction)
 
 
 def _flag_look_up(transaction: Transaction, key: CallKey, refusal: Refusal) -> None:
-    """Flag a step that the earlier attempt did not execute, unless that attempt may have run its fallback."""
+    """Flag a transaction because a look-up shows that the earlier attempt did not execute this step. A `then`
+    call with a fallback is exempt, since the earlier attempt may have run the fallback instead."""
     branch = transaction.branch(key.branch_id)
     if transaction.status.is_final or (key.op == "then" and branch and "instead" in branch.urls):
         return
@@ -97,11 +96,11 @@ def _flag_look_up(transaction: Transaction, key: CallKey, refusal: Refusal) -> N
     )
 
 
-def _finding(refusal: Refusal) -> str:
+def _describe_reuse(refusal: Refusal) -> str:
     if refusal.is_before_restore:
         return BEFORE_RESTORE
-    otherwise = NO_WORK_STANDS if refusal.no_work_stands else "earlier work stands, unless it was undone"
-    return f"its {ID_REUSED} with another payload; {WORK_STANDS if refusal.work_stands else otherwise}"
+    fallback = NO_WORK_STANDS if refusal.no_work_stands else "earlier work stands, unless it was undone"
+    return f"its {ID_REUSED} with another payload; {WORK_STANDS if refusal.work_stands else fallback}"
 
 
 def _has_operator_decided(saga: Transaction, key: CallKey) -> bool:

@@ -25,7 +25,6 @@ from coordinator.storage.kv import KV, Change, prefix_end
 from coordinator.transaction import Status
 
 BATCH: Final = 64
-"""How many transactions `load` reads before it yields to the event loop."""
 
 
 @dataclass(slots=True)
@@ -46,16 +45,15 @@ class TimerQueue:
         """Called when a transaction that is not taken finishes, or turns out to belong to another node."""
         self.on_inconsistent: Callable[[str], None] = lambda gid: None
         """Called when the entry of a transaction, or its absence, may not agree with its state."""
-        self.is_mine: Callable[[str, int], bool] = lambda gid, owner: True
+        self.is_owned_locally: Callable[[str, int], bool] = lambda gid, owner: True
         """Whether this node executes a transaction, given its owner."""
         self._kv = kv
         self._owners: dict[str, int] = {}
         """The owner of each transaction that has one."""
-        self._stored: dict[str, _Entry] = {}
-        """The entries by transaction id."""
-        self._next: dict[str, int] = {}
-        """When to run each transaction next. Later than the stored time if its last runner found nothing to
-        do before then."""
+        self._entries: dict[str, _Entry] = {}
+        self._next_run: dict[str, int] = {}
+        """When to run each transaction next. This is later than its stored due time if its last runner found
+        that there is nothing to do until later."""
         self._heap: list[tuple[int, str]] = []
         """A heap of those times for this node's own transactions. Stale entries are skipped when read."""
         self._taken: dict[str, int] = {}
@@ -63,42 +61,42 @@ class TimerQueue:
         self._stale: set[str] = set()
         """The transactions that `reschedule` skipped because they were taken."""
         self.updates = 0
-        """Counts the updates of entries. It reveals activity even if the queue is empty again."""
+        """The number of entry updates so far. It shows that there was activity even if the queue is empty
+        again."""
         self.changed = asyncio.Event()
         """Set when one of this node's transactions is scheduled, or the queue stops being empty."""
 
     def __len__(self) -> int:
-        return len(self._stored)
+        return len(self._entries)
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._stored)
+        return iter(self._entries)
 
     def __contains__(self, gid: str) -> bool:
-        return gid in self._stored
+        return gid in self._entries
 
     def entry_keys(self, gid: str) -> list[str]:
-        """Return the key of a transaction's entry, if it has one."""
-        return [self._stored[gid].key] if gid in self._stored else []
+        return [self._entries[gid].key] if gid in self._entries else []
 
     def compare(self, gid: str, indexes: Mapping[str, bytes]) -> None:
         """Check a transaction's queue entry, if any, against the index entries that its state implies."""
-        entry = self._stored.get(gid)
+        entry = self._entries.get(gid)
         if entry is not None and indexes.get(entry.key) != b"%d" % entry.due:
             self.on_inconsistent(gid)
 
     def by_status(self) -> dict[Status, int]:
         """Return how many transactions have each unfinished status."""
         counts = Counter(
-            entry.key.removeprefix(keys.STATUS).partition("/")[0] for entry in self._stored.values()
+            entry.key.removeprefix(keys.STATUS).partition("/")[0] for entry in self._entries.values()
         )
         return {status: counts[status] for status in Status if not status.is_final}
 
     async def load(self) -> None:
         items = [item for index in keys.PENDING for item in await self._kv.range(index, prefix_end(index))]
-        for gid in self._stored.keys() - {keys.gid_of(item.key) for item in items}:
+        for gid in self._entries.keys() - {keys.gid_of(item.key) for item in items}:
             self.on_inconsistent(gid)
-        self._stored.clear()
-        self._next.clear()
+        self._entries.clear()
+        self._next_run.clear()
         self._heap.clear()
         self._owners.clear()
         for number, item in enumerate(items):
@@ -116,9 +114,9 @@ class TimerQueue:
     def reassign(self) -> None:
         """Recompute which transactions this node owns. Call this when the executor registry changes."""
         self._heap.clear()
-        for gid, at in self._next.items():
+        for gid, at in self._next_run.items():
             if gid not in self._taken:
-                self._set(gid, at)
+                self._schedule(gid, at)
         self.changed.set()
 
     def receive(self, change: Change) -> None:
@@ -127,9 +125,9 @@ class TimerQueue:
             self._update(change.key, change.value, change.revision)
             return
         gid = keys.gid_of(change.key)
-        entry = self._stored.get(gid)
-        if entry is not None and entry.key == change.key:  # otherwise the same write changed its status
-            del self._stored[gid], self._next[gid]
+        entry = self._entries.get(gid)
+        if entry is not None and entry.key == change.key:  # a status change has a newer entry
+            del self._entries[gid], self._next_run[gid]
             self._owners.pop(gid, None)
             if gid not in self._taken:
                 self.on_drop(gid)
@@ -137,41 +135,41 @@ class TimerQueue:
     def receive_state(self, change: Change) -> None:
         """Update the owner of a transaction from a change of its state."""
         gid, owner = keys.gid_of_state(change.key), encoding.owner_of(change.value or b"")
-        before = self._owners.pop(gid, 0)
+        previous_owner = self._owners.pop(gid, 0)
         if owner:
             self._owners[gid] = owner
-        if owner != before and gid in self._stored and gid not in self._taken:
-            self._set(gid, self._next[gid])
+        if owner != previous_owner and gid in self._entries and gid not in self._taken:
+            self._schedule(gid, self._next_run[gid])
 
     def _update(self, key: str, value: bytes, revision: int) -> None:
         gid, due = intern(keys.gid_of(key)), min(NEVER, int(value))  # many workflows share these objects
         self.updates += 1
-        if not self._stored:
+        if not self._entries:
             self.changed.set()
-        self._stored[gid] = _Entry(key, due, revision)
+        self._entries[gid] = _Entry(key, due, revision)
         if gid in self._taken:
-            self._next[gid] = due
+            self._next_run[gid] = due
             self.on_change(gid, revision)
         else:
-            self._set(gid, due)
+            self._schedule(gid, due)
 
-    def _set(self, gid: str, at: int) -> None:
-        self._next[gid] = at
+    def _schedule(self, gid: str, at: int) -> None:
+        self._next_run[gid] = at
         if at >= NEVER:
             return
-        if self.is_mine(gid, self._owners.get(gid, 0)):
+        if self.is_owned_locally(gid, self._owners.get(gid, 0)):
             heapq.heappush(self._heap, (at, gid))
             self.changed.set()
         else:
-            self._next[gid] = self._stored[gid].due  # this node's own delay no longer applies
+            self._next_run[gid] = self._entries[gid].due  # drop any delay that this node added
             self.on_drop(gid)
 
     def next_at(self) -> int | None:
         """Return when the next transaction is due that this node owns and has not taken."""
         while self._heap:
             at, gid = self._heap[0]
-            is_current = self._next.get(gid) == at and gid not in self._taken
-            if is_current and self.is_mine(gid, self._owners.get(gid, 0)):
+            is_current = self._next_run.get(gid) == at and gid not in self._taken
+            if is_current and self.is_owned_locally(gid, self._owners.get(gid, 0)):
                 return at
             heapq.heappop(self._heap)
         return None
@@ -182,33 +180,33 @@ class TimerQueue:
         if at is None or at > now:
             return None
         _, gid = heapq.heappop(self._heap)
-        self._taken[gid] = self._stored[gid].revision
+        self._taken[gid] = self._entries[gid].revision
         return gid
 
     def take_early(self, gid: str) -> None:
         """Take a transaction that is not taken, whether or not it is due. The caller must `release` it."""
-        self._taken[gid] = self._stored[gid].revision
+        self._taken[gid] = self._entries[gid].revision
 
     def reserve(self, gid: str) -> bool:
         """Take the id of a new transaction, which the caller must `release`. Return False if it is in use."""
-        if gid in self._stored or gid in self._taken:
+        if gid in self._entries or gid in self._taken:
             return False
         self._taken[gid] = 0
         return True
 
     def make_due(self, gid: str) -> None:
         """Make a transaction due now. It must not be taken."""
-        if gid in self._stored:
-            self._set(gid, 0)
+        if gid in self._entries:
+            self._schedule(gid, 0)
 
     def reschedule(self, now: int) -> None:
         """Run the submitted transactions that are scheduled for later, so that they recompute their due time.
         Running a transaction early is harmless: its runner finds nothing to do."""
         submitted = keys.status_prefix(Status.SUBMITTED)
         self._stale.update(self._taken)
-        for gid, entry in self._stored.items():
+        for gid, entry in self._entries.items():
             if now < entry.due < NEVER and entry.key.startswith(submitted) and gid not in self._taken:
-                self._set(gid, now)
+                self._schedule(gid, now)
 
     def release(self, gid: str, revision: int, at: int) -> None:
         """Release a taken transaction. It is due again at `at` or at its stored time, whichever is later.
@@ -217,8 +215,8 @@ class TimerQueue:
         changed since then, `at` is ignored.
         """
         revision = max(revision, self._taken.pop(gid))
-        if gid in self._stored:
-            entry = self._stored[gid]
+        if gid in self._entries:
+            entry = self._entries[gid]
             at = entry.due if entry.revision > revision else max(entry.due, at)
-            self._set(gid, 0 if gid in self._stale else at)
+            self._schedule(gid, 0 if gid in self._stale else at)
         self._stale.discard(gid)

@@ -35,7 +35,7 @@ from coordinator.transaction import Status
 
 logger = logging.getLogger(__name__)
 
-SCAN_SHARE: Final = 0.1
+DUTY_CYCLE: Final = 0.1
 PAUSE_S_MAX: Final = 60.0
 """Each scan rereads all previously trimmed transactions, so a long scan is followed by a longer pause."""
 
@@ -52,12 +52,11 @@ class Trimmer:
         self._is_needed = is_needed
 
     async def run(self) -> None:
-        """Free space whenever the store is full, until cancelled."""
         loop, interval_s = asyncio.get_running_loop(), min(SCAN_INTERVAL_S, max(self._retention_s, 1))
         while True:
             began_s = loop.time()
             try:
-                trimmed, forgotten = await self._trim_finished(), await self._forget()
+                trimmed, forgotten = await self._trim_finished(), await self._delete_expired_tombstones()
                 if trimmed or forgotten:
                     logger.warning(
                         "the store is full: deleted the records of %d old transactions, and %d expired ids. "
@@ -67,8 +66,8 @@ class Trimmer:
                     )
             except KVUnavailable as error:
                 logger.info("cannot delete old transactions from the full store, will retry: %s", error)
-                began_s = loop.time()  # a timeout is not work
-            await asyncio.sleep(min(max(interval_s, (loop.time() - began_s) / SCAN_SHARE), PAUSE_S_MAX))
+                began_s = loop.time()  # do not count a timeout as scan time
+            await asyncio.sleep(min(max(interval_s, (loop.time() - began_s) / DUTY_CYCLE), PAUSE_S_MAX))
 
     async def _trim_finished(self) -> int:
         """Trim the transactions whose retention period has ended. Return their number."""
@@ -76,11 +75,11 @@ class Trimmer:
         for index in (keys.status_prefix(status) for status in Status if status.is_final):
             async for entries in self._read(index + newest, prefix_end(index)):
                 parents = Parents(self._kv)
-                ranges = [await self._to_trim(keys.gid_of(each.key), parents) for each in entries]
+                ranges = [await self._trimmable_range(keys.gid_of(each.key), parents) for each in entries]
                 count += await self._delete(ranges)
         return count
 
-    async def _to_trim(self, gid: str, parents: Parents) -> tuple[str, str] | None:
+    async def _trimmable_range(self, gid: str, parents: Parents) -> tuple[str, str] | None:
         """Return the key range that a transaction no longer needs; None if it must not be trimmed."""
         try:
             stored, state = await records.read(self._kv, gid), await self._kv.get(keys.state_key(gid))
@@ -92,14 +91,14 @@ class Trimmer:
         finished_ms = transaction.finished_steady_ms or transaction.finished_unix_ms
         if finished_ms + self._retention_s * 1000 > self._deps.clock.steady.at_least():
             return None
-        (as_stored,) = await self._kv.range(state.key, prefix_end(keys.GROUP), limit=1) or [state]
-        if packing.is_packed(as_stored.value):  # migrated from our own store: this is its only key
+        (raw_state,) = await self._kv.range(state.key, prefix_end(keys.GROUP), limit=1) or [state]
+        if packing.is_packed(raw_state.value):  # migrated from our store: only this key exists
             return None
         fields = encoding.decode(state.value)
         may_trim = encoding.is_over(fields) and survives_trimming(fields, transaction)
         return trimmed_range(transaction) if may_trim else None
 
-    async def _forget(self) -> int:
+    async def _delete_expired_tombstones(self) -> int:
         """Delete the expired tombstones, and return their count."""
         now, count = self._deps.clock.steady.at_least(), 0
         async for segments in self._read(keys.REMOVED, keys.timed_key(keys.REMOVED, now, ""), SEGMENTS_BATCH):
@@ -109,12 +108,12 @@ class Trimmer:
             readable = {}
             for entry in entries:
                 with suppress(encoding.UnknownVersion, Unreadable):  # its entry stays, for a later scan
-                    readable[entry.key] = await self._to_forget(keys.gid_of(entry.key))
+                    readable[entry.key] = await self._tombstone_range(keys.gid_of(entry.key))
             count += await self._delete([*readable.values()])
             await self._delete([(key, key + "\0") for key in readable])
         return count
 
-    async def _to_forget(self, gid: str) -> tuple[str, str] | None:
+    async def _tombstone_range(self, gid: str) -> tuple[str, str] | None:
         """Return the range of a tombstone's keys; None if it is gone, or another transaction has its id."""
         stored = await records.read(self._kv, gid)
         if stored is None or not stored.was_removed or stored.indexes:

@@ -1,8 +1,9 @@
 """One-time backfill of the index of transactions by model.
 
-A transaction whose request lacks `listed` may have no entry, and the index may have entries for removed
-transactions. The primary executor compares the index with the status index, corrects it, and sets the key
-`models`. Until then, searches by model do not use the index. A new cluster runs the same comparison.
+Old transactions, whose request lacks the field `listed`, may be missing from this index, and the index may
+still have entries for removed transactions. The primary executor reconciles it with the status index, and
+then sets the key `models` to mark it complete. Until then, searches by model do not use the index. A new
+cluster goes through the same steps.
 """
 
 from __future__ import annotations
@@ -25,7 +26,6 @@ logger = logging.getLogger(__name__)
 
 RETRY_S: Final = 5.0
 BATCH: Final = 64
-"""How many corrections are written together."""
 
 _PREFIXES: Final = [keys.model_prefix(model) for model in MODELS]
 
@@ -35,9 +35,9 @@ async def complete(deps: Dependencies, epoch: Epoch) -> None:
     kv = deps.kv
     while not epoch.is_lost:
         try:
-            if await records.lists_models(kv):
+            if await records.is_model_index_complete(kv):
                 return
-            await _compare(kv, epoch)
+            await _reconcile(kv, epoch)
             await kv.write(Write(puts={keys.MODELS: keys.MODELS_COMPLETE}))
             return
         except KVUnavailable as error:
@@ -45,26 +45,27 @@ async def complete(deps: Dependencies, epoch: Epoch) -> None:
         await asyncio.sleep(RETRY_S)
 
 
-async def _compare(kv: KV, epoch: Epoch) -> None:
+async def _reconcile(kv: KV, epoch: Epoch) -> None:
     end = keys.age(0) + "~"
     statuses = [keys.status_prefix(status) for status in Status]
-    # An IntersectionCursor sleeps as long as it has worked. Two would count each other's sleep as work.
+    # An IntersectionCursor throttles the scan by sleeping for as long as it has run. Use only one, since two
+    # would count each other's sleep as running time.
     stored = (position async for position, _ in IntersectionCursor([UnionCursor(kv, statuses, end)]).scan(""))
-    listed = UnionCursor(kv, _PREFIXES, end)
-    stored_at, listed_at = await anext(stored, None), await listed.next("")
-    different = []
-    while stored_at is not None or listed_at is not None:
-        position = min(position for position in (stored_at, listed_at) if position is not None)
-        if stored_at != listed_at:
-            different.append(position)
+    indexed = UnionCursor(kv, _PREFIXES, end)
+    stored_at, indexed_at = await anext(stored, None), await indexed.next("")
+    mismatches = []
+    while stored_at is not None or indexed_at is not None:
+        position = min(position for position in (stored_at, indexed_at) if position is not None)
+        if stored_at != indexed_at:
+            mismatches.append(position)
         if stored_at == position:
             stored_at = await anext(stored, None)
-        if listed_at == position:
-            listed_at = await listed.next(position)
-        if len(different) == BATCH:
-            await _correct(different, kv, epoch)
-            different.clear()
-    await _correct(different, kv, epoch)
+        if indexed_at == position:
+            indexed_at = await indexed.next(position)
+        if len(mismatches) == BATCH:
+            await _correct(mismatches, kv, epoch)
+            mismatches.clear()
+    await _correct(mismatches, kv, epoch)
 
 
 async def _correct(positions: list[str], kv: KV, epoch: Epoch) -> None:

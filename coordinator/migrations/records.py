@@ -39,6 +39,6 @@ def has_model_entry(request: Mapping[str, Any]) -> bool:
 
 
 def survives_trimming(state: Mapping[str, Any], transaction: Transaction) -> bool:
-    """Return whether a finished state records the service, which controls access to the outcome. If not, only
-    the request records it, and the request must be kept."""
+    """Return whether a finished transaction can be trimmed without losing its service, which controls access
+    to its outcome. An old state lacks the service, so the request record must be kept."""
     return bool(state.get("service", "") == transaction.service)

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from itertools import groupby, pairwise
 from typing import Final
 
-from coordinator.models.plan import Plan, at_once, complete, ready
+from coordinator.models.plan import Plan, complete, concurrent_plan, ready
 from coordinator.transaction import CallKey, CallStatus, Effects, Status, Transaction
 
 CHECK_BACK: Final = CallKey("00", "msg")
@@ -33,7 +33,7 @@ DEFAULT_TIMEOUT_S: Final = 35
 
 def advance(transaction: Transaction, now: int) -> None:
     if transaction.status is Status.PREPARED:
-        if not _open_check_backs(transaction):
+        if not _pending_check_backs(transaction):
             transaction.status, transaction.attempt_digests = Status.SUBMITTED, {}
         elif transaction.call(CHECK_BACK).status is CallStatus.FAILED:
             transaction.status = Status.FAILED
@@ -42,31 +42,31 @@ def advance(transaction: Transaction, now: int) -> None:
 
 
 def next_calls(transaction: Transaction, now: int) -> Sequence[CallKey]:
-    if now < _waits_until(transaction):
+    if now < _earliest_call_time(transaction):
         return ()
     if transaction.status is Status.PREPARED:
-        return _open_check_backs(transaction)[:1]
+        return _pending_check_backs(transaction)[:1]
     if transaction.status is Status.SUBMITTED:
         return ready(transaction, _actions)
     return ()
 
 
 def deadline(transaction: Transaction, now: int) -> int | None:
-    until = _waits_until(transaction)
+    until = _earliest_call_time(transaction)
     return until if until > now else None
 
 
 def effects(transaction: Transaction) -> Effects:
-    """A message fails only before its first action, when its sender says that it has not committed."""
+    """Return NONE: a message can fail only before its first action, when its sender reports no commit."""
     return Effects.NONE
 
 
-def _open_check_backs(transaction: Transaction) -> Sequence[CallKey]:
+def _pending_check_backs(transaction: Transaction) -> Sequence[CallKey]:
     needed = CHECK_BACKS if transaction.attempt_digests else (CHECK_BACK,)
     return [key for key in needed if not transaction.is_done(key)]
 
 
-def _waits_until(transaction: Transaction) -> int:
+def _earliest_call_time(transaction: Transaction) -> int:
     """Return the time before which no call is made in the current status."""
     options = transaction.options
     if transaction.status is Status.PREPARED and not transaction.is_done(CHECK_BACK):
@@ -74,12 +74,12 @@ def _waits_until(transaction: Transaction) -> int:
     if transaction.status is Status.SUBMITTED and options.delay_s:
         # The coordinator's clock stops during an outage, which must not prolong the delay.
         return transaction.began + options.delay_s * 1000 - transaction.clock_stopped_ms
-    # Without a delay calls begin now, even if the clock of the accepting node is ahead of this one.
+    # Return 0 rather than `began`, which is in the future if the accepting node's clock is ahead of ours.
     return 0
 
 
 def _actions(transaction: Transaction) -> Plan:
-    plan = at_once(transaction, "action")
+    plan = concurrent_plan(transaction, "action")
     if transaction.options.concurrent:
         return plan
     steps = [[*indexes] for _, indexes in groupby(plan.calls, lambda index: _step(plan.calls[index]))]

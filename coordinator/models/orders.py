@@ -18,70 +18,70 @@ class Cycle(ValueError):
 
 
 def sequential(count: int) -> Orders:
-    """Return the dependencies of a sequential saga."""
     return {step: (step - 1,) for step in range(1, count)}
 
 
-def in_order(orders: Orders, count: int) -> Sequence[int]:
-    """Return all steps in topological order: each after those that it waits for. Raises Cycle."""
-    if all(max(earlier, default=-1) < step for step, earlier in orders.items()):
+def topological_order(orders: Orders, count: int) -> Sequence[int]:
+    """Return the steps sorted so that each comes after its dependencies. Raises Cycle."""
+    if all(max(dependencies, default=-1) < step for step, dependencies in orders.items()):
         return range(count)  # the usual case: already sorted
     ordered: list[int] = []
-    placed: set[int] = set()
-    seen: set[int] = set()
+    done: set[int] = set()
+    visiting: set[int] = set()
     pending = [*reversed(range(count))]
     while pending:
         step = pending[-1]
-        earlier = orders.get(step, ())
-        if step in placed:
+        dependencies = orders.get(step, ())
+        if step in done:
             pending.pop()
-        elif placed.issuperset(earlier):
-            placed.add(step)
+        elif done.issuperset(dependencies):
+            done.add(step)
             ordered.append(step)
-        elif step in seen:
-            raise Cycle(_cycle(orders, placed, step))
+        elif step in visiting:
+            raise Cycle(_describe_cycle(orders, done, step))
         else:
-            seen.add(step)
-            pending += {*earlier} - placed
+            visiting.add(step)
+            pending += {*dependencies} - done
     return ordered
 
 
-def _cycle(orders: Orders, placed: Collection[int], step: int) -> str:
+def _describe_cycle(orders: Orders, done: Collection[int], step: int) -> str:
     path: list[int] = []
     while step not in path:
         path.append(step)
-        step = next(earlier for earlier in orders[step] if earlier not in placed)
+        step = next(dependencies for dependencies in orders[step] if dependencies not in done)
     return " after ".join(map(str, [*path[path.index(step) :], step]))
 
 
-def steps_before(orders: Orders, count: int) -> Sequence[int]:
+def transitive_dependencies(orders: Orders, count: int) -> Sequence[int]:
     """Return the transitive dependencies of each step as a bit mask, in which step 0 is the lowest bit.
     Raises Cycle."""
-    before, until = [0] * count, [0] * count
-    for step in in_order(orders, count):
-        before[step] = reduce(or_, map(until.__getitem__, orders.get(step, ())), 0)
-        until[step] = before[step] | 1 << step
-    return before
+    ancestors, with_self = [0] * count, [0] * count
+    for step in topological_order(orders, count):
+        ancestors[step] = reduce(or_, map(with_self.__getitem__, orders.get(step, ())), 0)
+        with_self[step] = ancestors[step] | 1 << step
+    return ancestors
 
 
-def simplified(orders: Orders, count: int) -> Mapping[int, tuple[int, ...]]:
-    """Return the transitive reduction: the same order, without implied dependencies. Raises Cycle."""
-    in_order(orders, count)
-    # If each step names all earlier ones, this cheap first pass leaves only the last of them.
-    fewer = {
-        step: {*earlier}.difference(orders.get(max(earlier), ()))
-        for step, earlier in orders.items()
-        if earlier
+def transitive_reduction(orders: Orders, count: int) -> Mapping[int, tuple[int, ...]]:
+    """Return an equivalent graph without the dependencies that others imply. Raises Cycle."""
+    topological_order(orders, count)
+    # A cheap first pass: drop what the step's last dependency already depends on. If every step lists all
+    # earlier steps, this leaves one dependency each.
+    pruned = {
+        step: {*dependencies}.difference(orders.get(max(dependencies), ()))
+        for step, dependencies in orders.items()
+        if dependencies
     }
-    before = steps_before(fewer, count)
-    needed = {}
-    for step, earlier in fewer.items():
-        directly = before[step] & ~reduce(or_, map(before.__getitem__, earlier))
-        needed[step] = tuple(earlier) if directly.bit_count() == len(earlier) else _bits(directly)
-    return needed
+    ancestors = transitive_dependencies(pruned, count)
+    reduced = {}
+    for step, dependencies in pruned.items():
+        direct = ancestors[step] & ~reduce(or_, map(ancestors.__getitem__, dependencies))
+        reduced[step] = tuple(dependencies) if direct.bit_count() == len(dependencies) else _set_bits(direct)
+    return reduced
 
 
-def _bits(number: int) -> tuple[int, ...]:
+def _set_bits(number: int) -> tuple[int, ...]:
     positions = []
     while number:
         lowest = number & -number

@@ -19,11 +19,12 @@ from typing import Final, NamedTuple
 from coordinator.models.orders import Orders, sequential
 from coordinator.transaction import Call, CallKey, CallStatus, Transaction
 
-PLANS_KEPT: Final = 64
-"""Most transactions have a few steps with the same ids, so they share their plans."""
+PLAN_CACHE_SIZE: Final = 64
+"""How many plans to cache. Most transactions have a few steps with the same ids, and can share a plan."""
 UNTRIED_MAX: Final = 40
-"""The limit on untried calls per URL that `complete` exposes at a time, so that no step scans a thousand. It
-exceeds a route's slots (`coordinator.participants.admission`), so it delays no call."""
+"""The most not yet attempted calls per URL that are reported as ready at a time. This keeps each step from
+scanning a thousand calls. It exceeds the concurrency limit of a route (`coordinator.participants.admission`),
+so it never delays a call."""
 
 
 class Plan(NamedTuple):
@@ -31,9 +32,9 @@ class Plan(NamedTuple):
     transactions."""
 
     calls: dict[int, CallKey]
-    """The calls by step. Each comes after those that it waits for."""
-    before: Orders
-    """The steps that must be done before a step, if there are any."""
+    """The calls by step number, in topological order."""
+    dependencies: Orders
+    """The steps that each step depends on. Steps without dependencies may be omitted."""
     is_fixed: bool = True
     """False if the outcome of a call may still change the plan."""
 
@@ -41,40 +42,38 @@ class Plan(NamedTuple):
 type Planner = Callable[[Transaction], Plan]
 
 
-def at_once(transaction: Transaction, op: str) -> Plan:
-    """Return the plan that calls `op` concurrently on all branches that have it."""
-    return _at_once(_branches_with(transaction, op), op)
+def concurrent_plan(transaction: Transaction, op: str) -> Plan:
+    return _concurrent_plan(_branch_ids(transaction, op), op)
 
 
-def one_by_one(transaction: Transaction, op: str) -> Plan:
-    """Return the plan that calls `op` sequentially, in the order of the branches."""
-    return _one_by_one(_branches_with(transaction, op), op)
+def sequential_plan(transaction: Transaction, op: str) -> Plan:
+    return _sequential_plan(_branch_ids(transaction, op), op)
 
 
-def _branches_with(transaction: Transaction, op: str) -> tuple[str, ...]:
+def _branch_ids(transaction: Transaction, op: str) -> tuple[str, ...]:
     return tuple([branch.branch_id for branch in transaction.branches if op in branch.urls])
 
 
-@lru_cache(PLANS_KEPT)
-def _at_once(branch_ids: tuple[str, ...], op: str) -> Plan:
+@lru_cache(PLAN_CACHE_SIZE)
+def _concurrent_plan(branch_ids: tuple[str, ...], op: str) -> Plan:
     return Plan({step: CallKey(branch_id, op) for step, branch_id in enumerate(branch_ids)}, {})
 
 
-@lru_cache(PLANS_KEPT)
-def _one_by_one(branch_ids: tuple[str, ...], op: str) -> Plan:
-    return Plan(_at_once(branch_ids, op).calls, sequential(len(branch_ids)))
+@lru_cache(PLAN_CACHE_SIZE)
+def _sequential_plan(branch_ids: tuple[str, ...], op: str) -> Plan:
+    return Plan(_concurrent_plan(branch_ids, op).calls, sequential(len(branch_ids)))
 
 
 def ready(transaction: Transaction, planner: Planner) -> Sequence[CallKey]:
-    """Return the unfinished calls that wait for no other call, in the order of the plan. After `complete`,
-    those beyond `UNTRIED_MAX` are left out."""
-    progress = _progress(transaction, planner)
-    front, _ = progress.walk(transaction.is_done)
-    return [progress.calls[position] for position in front]
+    """Return the unfinished calls whose dependencies are done, in plan order. Calls that `complete` has
+    deferred (see `UNTRIED_MAX`) are omitted."""
+    sort = _get_sort(transaction, planner)
+    frontier, _ = sort.walk(transaction.is_done)
+    return [sort.calls[position] for position in frontier]
 
 
 def complete(transaction: Transaction, planner: Planner) -> bool:
-    """Mark the operations that are done without a call. Return whether the whole plan is done."""
+    """Advance the plan, marking calls with an empty URL as done. Return whether the whole plan is done."""
 
     def is_done(key: CallKey) -> bool:
         if transaction.is_done(key):
@@ -84,84 +83,85 @@ def complete(transaction: Transaction, planner: Planner) -> bool:
         transaction.calls[key] = Call(status=CallStatus.SUCCEED)
         return True
 
-    progress = _progress(transaction, planner)
-    progress.front, waits = progress.walk(is_done)
-    progress.waits |= waits
-    if progress.held or len(progress.front) > UNTRIED_MAX:
-        progress.hold_back(transaction)
-    return not (progress.front or any(progress.waits.values()))
+    sort = _get_sort(transaction, planner)
+    sort.frontier, in_degree = sort.walk(is_done)
+    sort.in_degree |= in_degree
+    if sort.deferred or len(sort.frontier) > UNTRIED_MAX:
+        sort.defer_excess(transaction)
+    return not (sort.frontier or any(sort.in_degree.values()))
 
 
 @dataclass(slots=True)
-class _Progress:
-    """A topological sort of a plan, paused at the calls that were unfinished at the last `complete`. Calls
-    are identified by their positions in the plan.
+class _TopologicalSort:
+    """The state of an incremental topological sort (Kahn's algorithm) of a plan. Calls are identified by
+    their positions in the plan.
 
-    `ready` does not advance the sort, so a caller can test what would follow if a call succeeded.
+    Only `complete` advances the sort. `ready` leaves it unchanged, so a caller can test which calls would
+    follow if a call succeeded.
     """
 
     calls: list[CallKey]
-    after: dict[int, list[int]]
-    """The dependents of each call."""
-    waits: dict[int, int]
+    dependents: dict[int, list[int]]
+    in_degree: dict[int, int]
     """The number of unfinished dependencies of each call."""
-    front: list[int]
-    """The unfinished calls with no pending dependencies, except those in `held`."""
-    held: dict[str, list[int]]
-    """By URL, a heap of the calls beyond `UNTRIED_MAX`."""
+    frontier: list[int]
+    """The unfinished calls with an in-degree of zero, except those in `deferred`."""
+    deferred: dict[str, list[int]]
+    """The ready calls in excess of `UNTRIED_MAX`, as a heap for each URL."""
 
     @classmethod
-    def of(cls, plan: Plan) -> _Progress:
+    def from_plan(cls, plan: Plan) -> _TopologicalSort:
         positions = {step: position for position, step in enumerate(plan.calls)}
-        progress = cls([*plan.calls.values()], {}, {}, [], {})
+        sort = cls([*plan.calls.values()], {}, {}, [], {})
         for step, position in positions.items():
-            earlier = plan.before.get(step, ())
-            for each in earlier:
-                progress.waits[position] = progress.waits.get(position, 0) + 1
-                if each in positions:  # otherwise it is never done
-                    progress.after.setdefault(positions[each], []).append(position)
-            if not earlier:
-                progress.front.append(position)
-        return progress
+            dependencies = plan.dependencies.get(step, ())
+            for each in dependencies:
+                sort.in_degree[position] = sort.in_degree.get(position, 0) + 1
+                if each in positions:  # a dependency outside the plan never completes
+                    sort.dependents.setdefault(positions[each], []).append(position)
+            if not dependencies:
+                sort.frontier.append(position)
+        return sort
 
     def walk(self, is_done: Callable[[CallKey], bool]) -> tuple[list[int], dict[int, int]]:
-        """Return what `front` would be now, and the entries of `waits` that would change."""
-        reached, front = [*self.front], []
-        waits: dict[int, int] = {}
-        for position in reached:  # the list grows during iteration
+        """Walk past the finished calls without changing the sort. Return the new frontier and the in-degrees
+        that changed."""
+        queue, frontier = [*self.frontier], []
+        in_degree: dict[int, int] = {}
+        for position in queue:  # the list grows during iteration
             if not is_done(self.calls[position]):
-                front.append(position)
+                frontier.append(position)
                 continue
-            for later in self.after.get(position, ()):
-                waits[later] = waits.get(later, self.waits[later]) - 1
-                if not waits[later]:
-                    reached.append(later)
-        return sorted(front), waits
+            for dependent in self.dependents.get(position, ()):
+                in_degree[dependent] = in_degree.get(dependent, self.in_degree[dependent]) - 1
+                if not in_degree[dependent]:
+                    queue.append(dependent)
+        return sorted(frontier), in_degree
 
-    def hold_back(self, transaction: Transaction) -> None:
-        """Leave the first `UNTRIED_MAX` untried calls to each URL in `front`, and the others in `held`."""
-        front = []
-        for position in self.front:
+    def defer_excess(self, transaction: Transaction) -> None:
+        """Keep at most `UNTRIED_MAX` untried calls per URL in the frontier, and defer the rest."""
+        frontier = []
+        for position in self.frontier:
             key = self.calls[position]
             if key in transaction.calls:
-                front.append(position)
+                frontier.append(position)
             else:
-                heappush(self.held.setdefault(transaction.url(key), []), position)
-        for heap in self.held.values():
-            front += [heappop(heap) for _ in range(min(len(heap), UNTRIED_MAX))]
-        self.front, self.held = front, {url: heap for url, heap in self.held.items() if heap}
+                heappush(self.deferred.setdefault(transaction.url(key), []), position)
+        for heap in self.deferred.values():
+            frontier += [heappop(heap) for _ in range(min(len(heap), UNTRIED_MAX))]
+        self.frontier, self.deferred = frontier, {url: heap for url, heap in self.deferred.items() if heap}
 
 
-def _progress(transaction: Transaction, planner: Planner) -> _Progress:
-    kept = transaction.cached(_no_progress)
-    if planner in kept:
-        return kept[planner]
+def _get_sort(transaction: Transaction, planner: Planner) -> _TopologicalSort:
+    cache = transaction.cached(_new_sort_cache)
+    if planner in cache:
+        return cache[planner]
     plan = planner(transaction)
-    progress = _Progress.of(plan)
+    sort = _TopologicalSort.from_plan(plan)
     if plan.is_fixed:
-        kept[planner] = progress
-    return progress
+        cache[planner] = sort
+    return sort
 
 
-def _no_progress(_: Transaction) -> dict[Planner, _Progress]:
+def _new_sort_cache(_: Transaction) -> dict[Planner, _TopologicalSort]:
     return {}

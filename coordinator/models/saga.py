@@ -4,7 +4,8 @@
     submitted -> aborting   a participant refuses, the saga times out, or an action exceeds its retry limit
     aborting  -> failed     every action that was ever called is compensated, also the one that refused
 
-A saga that has met the work of an earlier one does not fail by itself (`coordinator.execution.reused_ids`).
+A saga that reuses the id of an earlier one may wait for an operator instead of failing
+(`coordinator.execution.reused_ids`).
 
 Steps run one after the other. Those of a concurrent saga run at once, except that a step waits for the steps
 that `orders` names. Compensations run in reverse order.
@@ -19,13 +20,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from coordinator.models.orders import in_order
-from coordinator.models.plan import Plan, at_once, complete, one_by_one, ready
+from coordinator.models.orders import topological_order
+from coordinator.models.plan import Plan, complete, concurrent_plan, ready, sequential_plan
 from coordinator.transaction import Call, CallKey, CallStatus, Effects, Result, Status, Transaction
 
 REFUSABLE_OPS: Final = frozenset({"action"})
 FAILURES_BEFORE_FALLBACK: Final = 3
-HELD_MS: Final = 24 * 3600 * 1000
+OPERATOR_WAIT_MS: Final = 24 * 3600 * 1000
 """How long a saga sleeps while it waits for an operator. Every unfinished transaction needs a due time."""
 IN_FLIGHT: Final = -1
 """A dependency that never completes. It blocks a compensation while its action is in flight."""
@@ -34,8 +35,8 @@ IN_FLIGHT: Final = -1
 def advance(transaction: Transaction, now: int) -> None:
     if transaction.status is Status.SUBMITTED:
         if complete(transaction, _actions):
-            is_followed = transaction.is_decided  # false if there are no follow-up calls
-            if not is_followed or _complete_follow_ups(transaction):
+            has_follow_ups = transaction.is_decided  # true only with follow-up calls
+            if not has_follow_ups or _complete_follow_ups(transaction):
                 transaction.status = Status.SUCCEED
         elif reason := _reason_to_abort(transaction, now):
             transaction.status = Status.ABORTING
@@ -70,7 +71,7 @@ def deadline(transaction: Transaction, now: int) -> int | None:
     if transaction.status is Status.SUBMITTED and timeout_s and not transaction.is_decided:
         return transaction.began + timeout_s * 1000
     if transaction.last_error and transaction.status is Status.ABORTING:
-        return now + HELD_MS
+        return now + OPERATOR_WAIT_MS
     return None
 
 
@@ -81,17 +82,17 @@ def effects(transaction: Transaction) -> Effects:
         if (branch.urls.get("action") or branch.urls.get("compensate")) and not branch.is_check
     ]
     begun = {step for step in steps if _may_have_had_effect(transaction.call(CallKey(step, "action")))}
-    if transaction.restored_unix_s:  # a lost attempt may have started steps; only barriers know
+    if transaction.restored_unix_s:  # an attempt lost in the restore may have started steps
         if not steps:
             return Effects.UNEXPECTED
         begun.update(steps if transaction.options.concurrent else steps[:1])
-    standing = [step for step in begun if not _is_undone(transaction, step)]
-    if all(_is_final(transaction, step) for step in standing):
-        return Effects.POSSIBLE if standing else Effects.NONE
+    uncompensated = [step for step in begun if not _is_undone(transaction, step)]
+    if all(_is_irreversible(transaction, step) for step in uncompensated):
+        return Effects.POSSIBLE if uncompensated else Effects.NONE
     return Effects.UNEXPECTED
 
 
-def _is_final(transaction: Transaction, step: str) -> bool:
+def _is_irreversible(transaction: Transaction, step: str) -> bool:
     """Return whether a step has finished, and has no compensation."""
     return transaction.call(CallKey(step, "action")).has_run and not transaction.url(
         CallKey(step, "compensate")
@@ -101,8 +102,8 @@ def _is_final(transaction: Transaction, step: str) -> bool:
 def _is_undone(transaction: Transaction, step: str) -> bool:
     """Return whether a step was compensated, or was refused and needs no compensation."""
     action, compensation = (transaction.call(CallKey(step, op)) for op in ("action", "compensate"))
-    is_needless = action.status is CallStatus.FAILED and not compensation.ended_unix_ms
-    return compensation.has_run or is_needless
+    needs_no_compensation = action.status is CallStatus.FAILED and not compensation.ended_unix_ms
+    return compensation.has_run or needs_no_compensation
 
 
 def _reason_to_abort(transaction: Transaction, now: int) -> str | None:
@@ -124,9 +125,9 @@ def _reason_to_abort(transaction: Transaction, now: int) -> str | None:
 
 def _actions(transaction: Transaction) -> Plan:
     if not transaction.options.concurrent:
-        return one_by_one(transaction, "action")
-    calls, orders = at_once(transaction, "action").calls, transaction.options.orders
-    return Plan({step: calls[step] for step in in_order(orders, len(calls))}, orders)
+        return sequential_plan(transaction, "action")
+    calls, orders = concurrent_plan(transaction, "action").calls, transaction.options.orders
+    return Plan({step: calls[step] for step in topological_order(orders, len(calls))}, orders)
 
 
 def _follow_ups(transaction: Transaction) -> Plan:
@@ -155,18 +156,18 @@ def _compensations(transaction: Transaction) -> Plan:
     """Return the compensations of all steps that may have had an effect."""
     actions = _actions(transaction)
     calls: dict[int, CallKey] = {}
-    before: dict[int, list[int]] = {}
+    dependencies: dict[int, list[int]] = {}
     for step, action in reversed(actions.calls.items()):
         call = transaction.call(action)
         if _may_have_had_effect(call):
             calls[step] = CallKey(action.branch_id, "compensate")
             if call.is_running:
-                before.setdefault(step, []).append(IN_FLIGHT)
-            for earlier in actions.before.get(step, ()):
-                before.setdefault(earlier, []).append(step)
-    # An intent may still be withdrawn.
+                dependencies.setdefault(step, []).append(IN_FLIGHT)
+            for earlier in actions.dependencies.get(step, ()):
+                dependencies.setdefault(earlier, []).append(step)
+    # While an action is recorded as running, its intent may still be withdrawn, which changes the plan.
     is_fixed = not any(key.op == "action" for key in transaction.running())
-    return Plan(calls, before, is_fixed)
+    return Plan(calls, dependencies, is_fixed)
 
 
 def _may_have_had_effect(call: Call) -> bool:

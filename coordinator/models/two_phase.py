@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from coordinator.models.plan import Plan, at_once, complete, ready
+from coordinator.models.plan import Plan, complete, concurrent_plan, ready
 from coordinator.transaction import TWO_PHASE, CallKey, Effects, Status, Transaction
 
 REFUSABLE_OPS: Final[frozenset[str]] = frozenset()
@@ -52,12 +52,12 @@ def deadline(transaction: Transaction, now: int) -> int | None:
 
 def effects(transaction: Transaction) -> Effects:
     rollbacks = _rollbacks(transaction).calls.values()
-    if transaction.restored_unix_s and not rollbacks:  # only a barrier knows what a lost attempt did
+    if transaction.restored_unix_s and not rollbacks:  # an attempt lost in the restore may have had branches
         return Effects.UNEXPECTED
-    unmade = [key for key in rollbacks if not transaction.call(key).has_run]
-    if any(map(transaction.url, unmade)):  # an operator has skipped it
+    not_run = [key for key in rollbacks if not transaction.call(key).has_run]
+    if any(map(transaction.url, not_run)):  # an operator skipped a rollback call
         return Effects.UNEXPECTED
-    return Effects.POSSIBLE if unmade else Effects.NONE
+    return Effects.POSSIBLE if not_run else Effects.NONE
 
 
 def _timeout_s(transaction: Transaction) -> int:
@@ -65,13 +65,13 @@ def _timeout_s(transaction: Transaction) -> int:
 
 
 def _commits(transaction: Transaction) -> Plan:
-    return _each(transaction, TWO_PHASE[transaction.model][0])
+    return _phase_two_plan(transaction, TWO_PHASE[transaction.model][0])
 
 
 def _rollbacks(transaction: Transaction) -> Plan:
-    return _each(transaction, TWO_PHASE[transaction.model][1])
+    return _phase_two_plan(transaction, TWO_PHASE[transaction.model][1])
 
 
-def _each(transaction: Transaction, op: str) -> Plan:
+def _phase_two_plan(transaction: Transaction, op: str) -> Plan:
     """Return the plan that calls `op` on all branches, beginning with the last one."""
-    return Plan(dict(reversed(at_once(transaction, op).calls.items())), {})
+    return Plan(dict(reversed(concurrent_plan(transaction, op).calls.items())), {})

@@ -21,13 +21,13 @@ NEVER: Final = 10**13
 """The due time of a workflow that needs nothing from the executor: about 300 years on the clock."""
 DEFAULT_TIMEOUT_S: Final = 35
 """How long the service has before it is called back. The sender of a message has the same time."""
-CALLED: Final = "00"
+CALLBACK_BRANCH_ID: Final = "00"
 """The branch id of the callback that resumes the function. Its operation is the name of the workflow."""
 
 
 def advance(transaction: Transaction, now: int) -> None:
     """Schedule another callback if the last one succeeded, but the workflow has not finished."""
-    for key in _calls(transaction):
+    for key in _callbacks(transaction):
         call = transaction.call(key)
         if call.status is CallStatus.SUCCEED:
             transaction.calls[key] = Call(
@@ -39,13 +39,13 @@ def advance(transaction: Transaction, now: int) -> None:
 
 
 def next_calls(transaction: Transaction, now: int) -> Sequence[CallKey]:
-    return _calls(transaction) if now >= _waits_until(transaction) else ()
+    return _callbacks(transaction) if now >= _first_callback_time(transaction) else ()
 
 
 def deadline(transaction: Transaction, now: int) -> int | None:
-    if not _calls(transaction):
+    if not _callbacks(transaction):
         return NEVER
-    until = _waits_until(transaction)
+    until = _first_callback_time(transaction)
     return until if until > now else None
 
 
@@ -55,14 +55,14 @@ def effects(transaction: Transaction) -> Effects:
     return Effects.POSSIBLE
 
 
-def _calls(transaction: Transaction) -> Sequence[CallKey]:
+def _callbacks(transaction: Transaction) -> Sequence[CallKey]:
     """Return the callback that resumes the workflow, if it has one."""
     if transaction.status is not Status.PREPARED:
         return ()
-    return [CallKey(CALLED, op) for branch in transaction.branches[:1] for op in branch.urls]
+    return [CallKey(CALLBACK_BRANCH_ID, op) for branch in transaction.branches[:1] for op in branch.urls]
 
 
-def _waits_until(transaction: Transaction) -> int:
+def _first_callback_time(transaction: Transaction) -> int:
     options = transaction.options
     # Services that use a DTM client set `retry_interval` for this.
     until_s = options.retry_interval_s or options.timeout_to_fail_s or DEFAULT_TIMEOUT_S

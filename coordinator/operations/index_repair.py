@@ -56,21 +56,20 @@ class IndexRepair:
         timers.on_inconsistent = self.suspect
 
     def suspect(self, gid: str) -> None:
-        """Check a transaction soon."""
         self._suspects.add(gid)
         self._wake.set()
 
     def receive(self, states: Sequence[Change], entries: Sequence[Change]) -> None:
         """Detect state changes without a matching index change, and vice versa. `entries` are changes to the
         pending-work indexes. The timer queue must have received all changes first."""
-        with_state, with_entry = {*map(_revision, states)}, {*map(_revision, entries)}
+        state_revisions, entry_revisions = {*map(_revision, states)}, {*map(_revision, entries)}
         for key, state, revision in states:
-            if state is None or revision not in with_entry:
+            if state is None or revision not in entry_revisions:
                 gid = keys.gid_of_state(key)
                 if (state is not None and encoding.seems_unfinished(state)) != (gid in self._timers):
                     self.suspect(gid)
         for key, _, revision in entries:
-            if revision not in with_state:
+            if revision not in state_revisions:
                 self.suspect(keys.gid_of(key))
 
     async def run(self) -> None:
@@ -97,26 +96,27 @@ class IndexRepair:
         kv, state_key = self._kv, keys.state_key(gid)
         state, stored = await kv.get(state_key), await records.read(kv, gid)
         conditions = {state_key: state.revision if state else 0}
-        wanted, timed = {} if stored is None else stored.indexes, self._timers.entry_keys(gid)
-        positions = {"/".join(key.split("/")[-2:]) for key in (*wanted, *timed)}
-        possible = {*wanted, *(index + position for index in _INDEXES for position in positions)}
-        existing = {key: item.value for key in sorted(possible) if (item := await kv.get(key))}
+        expected, queued_keys = {} if stored is None else stored.indexes, self._timers.entry_keys(gid)
+        positions = {"/".join(key.split("/")[-2:]) for key in (*expected, *queued_keys)}
+        candidates = {*expected, *(index + position for index in _INDEXES for position in positions)}
+        existing = {key: item.value for key in sorted(candidates) if (item := await kv.get(key))}
         puts = {
             key: value
-            for key, value in wanted.items()
-            # A stray entry may have displaced the right one in the timer queues.
-            if existing.get(key) != value or (key.startswith(keys.PENDING) and key not in timed)
+            for key, value in expected.items()
+            # Rewrite a correct entry too if the timer queues have replaced it with a stray one.
+            if existing.get(key) != value or (key.startswith(keys.PENDING) and key not in queued_keys)
         }
         if puts and state:
-            puts[state_key] = state.value  # the timer queues learn the owner from it
-        # A transaction without `listed` may have an entry by model that `wanted` lacks.
+            puts[state_key] = state.value  # rewritten so that the timer queues learn the owner
+        # Keep entries of the model index: for an old transaction, `expected` omits that entry although it may
+        # be valid.
         deletes = [
-            key for key in existing if key not in wanted and not (stored and key.startswith(keys.MODEL))
+            key for key in existing if key not in expected and not (stored and key.startswith(keys.MODEL))
         ]
         if (stored is None or stored.transaction.status.is_final) and (run := self._index.find(gid)):
             deletes.append(workflows.run_key(run[0], gid))
-        rest = [] if state else [(keys.group(gid), prefix_end(keys.group(gid)))]
-        return Write(conditions, puts, deletes, rest)
+        orphaned_ranges = [] if state else [(keys.group(gid), prefix_end(keys.group(gid)))]
+        return Write(conditions, puts, deletes, orphaned_ranges)
 
 
 async def estimated_clock(kv: KV, unix_ms: int) -> int:

@@ -71,7 +71,7 @@ class Registrations:
             raise registration.error
 
     async def _write(self, gid: str, registrations: Iterable[_Registration]) -> None:
-        batch = sorted(registrations, key=attrgetter("key"))  # the order of a range read within a revision
+        batch = sorted(registrations, key=attrgetter("key"))  # match the order in which readers will see them
         puts: dict[str, bytes] = {}
 
         def add_all(transaction: Transaction) -> bool:
@@ -88,7 +88,7 @@ class Registrations:
         try:
             await self._store(gid, add_all, puts)
         except CoordinatorError as error:
-            for each in batch:  # even a rejection may depend on a branch that was not stored
+            for each in batch:  # a rejection, too, may have been caused by a branch that was not stored
                 each.error = error
         for each in batch:
             each.is_done = True

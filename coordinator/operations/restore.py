@@ -33,25 +33,26 @@ REDELIVERY_S: Final = 8 * 86_400
 """For this long after a restore, a new transaction may repeat a lost one. With default retention, the lost id
 would have expired by then."""
 BATCH: Final = 64
-"""How many transactions are written concurrently."""
 
 
 async def prepare(kv: KV, format_revision: int) -> None:
     """Record the remaining actions of all running sagas as lost, and put all workflows on hold. This is
     idempotent, and has no effect once the `format` key's revision changes, which happens on resume."""
-    is_paused = Write({keys.FORMAT: format_revision})
+    still_paused = Write({keys.FORMAT: format_revision})
     for status in (Status.PREPARED, Status.SUBMITTED, Status.ABORTING):
         first = keys.status_prefix(status)
         end = prefix_end(first)
         while items := await kv.range(first, end, limit=BATCH):
-            await asyncio.gather(*(_prepare(kv, keys.gid_of(item.key), is_paused) for item in items))
+            await asyncio.gather(*(_prepare(kv, keys.gid_of(item.key), still_paused) for item in items))
             first = items[-1].key + "\0"
 
 
 async def describe(kv: KV, newest: Sequence[Transaction], previous: Restore, now_unix_ms: int) -> Restore:
-    """Describe the restore being resumed. `newest` holds the backup's last transaction, if any.
+    """Return the record of the restore that is being resumed. `newest` holds the backup's last transaction,
+    if any.
 
-    The loss window also covers a recent earlier restore, since a relay may not have run between the two.
+    If the previous restore was recent, the period of lost writes is extended to cover it too, since an outbox
+    relay may not have run between the two restores.
     """
     clock = await kv.get(keys.CLOCK_UNIX)
     times = [encoding.decode(clock.value) if clock else 0, *(each.created_unix_ms for each in newest)]
@@ -68,7 +69,7 @@ async def _prepare(kv: KV, gid: str, condition: Write) -> None:
             return
         transaction = stored.transaction
         if call := workflows.call_of(transaction):
-            await _hold(kv, workflows.run_key(call.service, gid), transaction.status, condition)
+            await _put_on_hold(kv, workflows.run_key(call.service, gid), transaction.status, condition)
         has_lost_calls = _record_possible_calls(transaction)
         if _may_have_unknown_work(transaction):
             transaction.effects = Effects.UNEXPECTED
@@ -78,7 +79,7 @@ async def _prepare(kv: KV, gid: str, condition: Write) -> None:
         logger.warning("transaction %s cannot be read: if it is rolled back, check its later steps", gid)
 
 
-async def _hold(kv: KV, key: str, status: Status, condition: Write) -> None:
+async def _put_on_hold(kv: KV, key: str, status: Status, condition: Write) -> None:
     if item := await kv.get(key):
         held = holds.impose(workflows.run(item.value), is_aborting=status is Status.ABORTING)
         await kv.write(combined([condition, Write({key: item.revision}, {key: workflows.encode_run(held)})]))
@@ -89,10 +90,10 @@ def _record_possible_calls(transaction: Transaction) -> bool:
     if transaction.model != "saga" or transaction.status is not Status.SUBMITTED:
         return False
     actions = [CallKey(each.branch_id, "action") for each in transaction.branches if "action" in each.urls]
-    unmade = [key for key in actions if not (transaction.call(key).was_made or transaction.is_done(key))]
-    for key in unmade:
+    untried = [key for key in actions if not (transaction.call(key).was_made or transaction.is_done(key))]
+    for key in untried:
         transaction.calls[key] = Call(CallStatus.PREPARED, attempts=1, last_result=Result.LOST)
-    return bool(unmade)
+    return bool(untried)
 
 
 def _may_have_unknown_work(transaction: Transaction) -> bool:

@@ -137,11 +137,11 @@ def _parse_ports(text: str) -> range:
 
 async def look_up(name: str) -> Sequence[Address]:
     """Return the addresses of a name. Raises OSError. The caller limits the wait."""
-    return _parsed(await host_named(name).resolve(_IO, inf))
+    return _parse_addresses(await host_named(name).resolve(_IO, inf))
 
 
 @lru_cache(maxsize=NAMES_MAX)
-def _parsed(addresses: tuple[str, ...]) -> tuple[Address, ...]:
+def _parse_addresses(addresses: tuple[str, ...]) -> tuple[Address, ...]:
     return tuple(map(ip_address, addresses))
 
 
@@ -184,10 +184,10 @@ class AllowList:
         rules = tuple(map(parse_rule, entries))
         self._allows_any = bool(rules)
         self._is_covered = lru_cache(maxsize=4096)(partial(_is_covered, rules))
-        self._last: dict[tuple[str, int], tuple[tuple[Address, ...], list[Address]]] = {}
+        self._filter_cache: dict[tuple[str, int], tuple[tuple[Address, ...], list[Address]]] = {}
         """For each host and port: its latest addresses, and those that the rules allow. Comparing the
         addresses is cheaper than checking each one again."""
-        self._passed: set[str] = set()
+        self._allowed_urls: set[str] = set()
         """URLs that the rules allow, and whose port the cluster does not use."""
         self._look_up = look_up
         self._is_local = is_local
@@ -207,11 +207,11 @@ class AllowList:
                 own[port] = own.get(port, frozenset()) | {_member_host(host)}
         if own != self._own:
             self._own = own
-            self._passed.clear()
+            self._allowed_urls.clear()
 
     def check(self, url: str) -> None:
         """Raise ValueError if `url` can be ruled out without resolving its host name."""
-        if url in self._passed:
+        if url in self._allowed_urls:
             return
         target = parse_participant_url(url)
         if target.service is not None:
@@ -221,16 +221,16 @@ class AllowList:
             return
         address = target.address
         if not self._is_covered(target.host, target.port, address):
-            raise _not_covered(target.host, target.port, address)
+            raise _not_allowed_error(target.host, target.port, address)
         cluster_hosts = self._own.get(target.port)
         if cluster_hosts is None:
-            if len(self._passed) >= CACHE_ENTRIES_MAX:
-                self._passed.clear()
-            self._passed.add(url)
+            if len(self._allowed_urls) >= CACHE_ENTRIES_MAX:
+                self._allowed_urls.clear()
+            self._allowed_urls.add(url)
             return
         listeners = {listener for host in cluster_hosts if (listener := parse_address(host)) is not None}
         if target.host in cluster_hosts or (address is not None and self._is_own(address, listeners)):
-            raise _own(target.host, target.port)
+            raise _cluster_address_error(target.host, target.port)
 
     def _check_service(self, target: Target) -> None:
         """Raise ValueError if a registered service can never be called. The rules apply to the address of an
@@ -247,25 +247,24 @@ class AllowList:
         """
         address = parse_address(host)
         resolved = (address,) if address is not None else tuple(await self._look_up(host))
-        allowed = self._covered(host, port, resolved)
+        allowed = self._filter_allowed(host, port, resolved)
         if not allowed:
-            raise _not_covered(host, port, next(map(plain, resolved), None))
+            raise _not_allowed_error(host, port, next(map(plain, resolved), None))
         cluster_hosts = self._own.get(port)
         if cluster_hosts is not None:
             listeners = await self._listeners(cluster_hosts)
             allowed = [each for each in allowed if not self._is_own(each, listeners)]
             if host in cluster_hosts or not allowed:
-                raise _own(host, port)
+                raise _cluster_address_error(host, port)
         return allowed
 
-    def _covered(self, host: str, port: int, found: tuple[Address, ...]) -> list[Address]:
-        """Return the addresses that the rules allow."""
-        last, allowed = self._last.get((host, port), ((), []))
+    def _filter_allowed(self, host: str, port: int, found: tuple[Address, ...]) -> list[Address]:
+        last, allowed = self._filter_cache.get((host, port), ((), []))
         if found != last:
             allowed = [each for each in map(plain, found) if self._is_covered(host, port, each)]
-            if len(self._last) >= CACHE_ENTRIES_MAX:
-                self._last.clear()
-            self._last[host, port] = found, allowed
+            if len(self._filter_cache) >= CACHE_ENTRIES_MAX:
+                self._filter_cache.clear()
+            self._filter_cache[host, port] = found, allowed
         return allowed
 
     async def _listeners(self, hosts: Iterable[str]) -> set[Address]:
@@ -290,8 +289,8 @@ class AllowList:
     def _is_own(self, address: Address, listeners: set[Address]) -> bool:
         if address in listeners:
             return True
-        is_here = any(listener.is_unspecified or listener.is_loopback for listener in listeners)
-        return is_here and self._is_local(address)
+        has_local = any(listener.is_unspecified or listener.is_loopback for listener in listeners)
+        return has_local and self._is_local(address)
 
 
 def _member_host(text: str) -> str:
@@ -309,7 +308,7 @@ def _is_covered(rules: Iterable[Rule], host: str, port: int, address: Address | 
     return any(rule.covers(host, port, address) for rule in rules)
 
 
-def _not_covered(host: str, port: int, address: Address | None) -> Forbidden:
+def _not_allowed_error(host: str, port: int, address: Address | None) -> Forbidden:
     where = called = host_and_port(host, port)
     if address is not None and str(address) != host:
         where += f", which is {address},"
@@ -318,5 +317,5 @@ def _not_covered(host: str, port: int, address: Address | None) -> Forbidden:
     return Forbidden(f"{where} is not allowed. To allow it, start all nodes with {FLAG} {called}")
 
 
-def _own(host: str, port: int) -> Forbidden:
+def _cluster_address_error(host: str, port: int) -> Forbidden:
     return Forbidden(f"{host_and_port(host, port)} belongs to this cluster, and no {FLAG} can allow it")

@@ -26,8 +26,8 @@ FAILURE_THRESHOLD: Final = 5
 INITIAL_BACKOFF_S: Final = 1.0
 BACKOFF_S_MAX: Final = 30.0
 FAILURE_EXPIRY_S: Final = 360.0
-"""A participant stops counting as failing once its breaker has been half-open this long without a probe. No
-transaction can need it any more, because the longest backoff between retries is 5 minutes."""
+"""A participant stops counting as failing once its breaker has been half-open this long without a probe. The
+longest backoff between retries is 5 minutes, so by then no transaction can still be waiting for it."""
 
 
 class ConcurrencyLimit:
@@ -87,7 +87,6 @@ class ConcurrencyLimit:
         return generation == self.generation
 
     def adapt(self, latency_s: float, timeout_s: float) -> None:
-        """Adjust the limit to the latency of a response."""
         self._baseline_s = min(self._baseline_s, latency_s)
         if latency_s <= timeout_s / 4 or latency_s <= 1.5 * self._baseline_s:
             self.value += self.value < self._maximum

@@ -19,8 +19,8 @@ from coordinator.participants.protocol import (
     Request,
     classify,
     compose,
+    is_ambiguous_response,
     is_json_rpc,
-    may_be_either,
     parse_retry_after,
     reason,
     redirect,
@@ -50,7 +50,6 @@ REDIRECTS_MAX: Final = 3
 
 
 async def find_none(name: str) -> Sequence[str]:
-    """A registry without services."""
     return ()
 
 
@@ -222,7 +221,7 @@ def _meaning(request: Request, reply: Reply) -> Meaning:
         body = reply.body.decode(errors="replace")
     is_rpc = is_json_rpc(request.protocol, request.url)
     result, kept = classify(status, body, is_json_rpc=is_rpc), ""
-    is_unclear = result is Result.BAD_ANSWER and may_be_either(status, body, is_json_rpc=is_rpc)
+    is_unclear = result is Result.BAD_ANSWER and is_ambiguous_response(status, body, is_json_rpc=is_rpc)
     if body is None:
         detail = f"HTTP {status}: {problem}"
     elif result is not Result.DONE:

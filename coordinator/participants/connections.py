@@ -40,9 +40,9 @@ breaks later, the server has probably started to handle the request."""
 HEAD_BYTES_MAX: Final = 64 << 10
 
 _TLS_REQUEST_BYTES_MAX: Final = 32 << 10
-"""With TLS, there is no way to tell how much of a request is still buffered. The kernel accepts this much at
-once. The connection is not reused after a larger request: if the response came early, part of the request may
-be unsent."""
+"""The largest TLS request after which a connection is reused. If the response to a larger request arrives
+early, part of the request may still be unsent, and a TLS transport does not reveal how much it has buffered.
+The kernel accepts a request of this size at once."""
 
 _CHUNK_BYTES_MAX: Final = 8
 """The overhead of a chunk with a single byte."""
@@ -79,7 +79,7 @@ class Reply(NamedTuple):
     """None if it is too long."""
 
 
-def _nothing() -> None:
+def _no_op() -> None:
     pass
 
 
@@ -111,7 +111,7 @@ class Connections:
         origin: Origin,
         addresses: Sequence[Address],
         request: bytes,
-        before_sending: Callable[[], None] = _nothing,
+        before_sending: Callable[[], None] = _no_op,
         is_idempotent: bool = True,
         needs_new_connection: bool = False,
     ) -> Reply:
@@ -144,7 +144,7 @@ class Connections:
             self._in_use -= 1
         was_sent = not origin.is_tls or len(request) <= _TLS_REQUEST_BYTES_MAX
         if was_sent and connection.is_reusable():
-            self._keep(origin, connection)
+            self._return_to_pool(origin, connection)
         else:
             connection.close()
         return reply
@@ -161,19 +161,19 @@ class Connections:
         self._open.discard(connection)
 
     def _take_idle(self, origin: Origin, addresses: Sequence[Address]) -> _Connection | None:
-        kept = self._idle.get(origin, [])
+        pooled = self._idle.get(origin, [])
         # If the process was suspended, some may have been idle for longer than `_close_idle` allows.
         oldest_s = self.loop.time() - IDLE_CONNECTION_S
-        for connection in reversed(kept):
+        for connection in reversed(pooled):
             if connection.address not in addresses:
                 continue  # the name has another address now
-            kept.remove(connection)
+            pooled.remove(connection)
             if connection.is_reusable() and connection.idle_since_s > oldest_s:
                 return connection
             connection.close()
         return None
 
-    def _keep(self, origin: Origin, connection: _Connection) -> None:
+    def _return_to_pool(self, origin: Origin, connection: _Connection) -> None:
         connection.idle_since_s = self.loop.time()
         self._idle.setdefault(origin, []).append(connection)
         if self._sweep is None:
@@ -181,9 +181,9 @@ class Connections:
 
     def _close_idle(self) -> None:
         newest_s = self.loop.time() - IDLE_CONNECTION_S / 2
-        for origin, kept in list(self._idle.items()):
-            reusable = [each for each in kept if each.is_reusable() and each.idle_since_s > newest_s]
-            for connection in set(kept).difference(reusable):
+        for origin, pooled in list(self._idle.items()):
+            reusable = [each for each in pooled if each.is_reusable() and each.idle_since_s > newest_s]
+            for connection in set(pooled).difference(reusable):
                 connection.close()
             if reusable:
                 self._idle[origin] = reusable
@@ -194,9 +194,9 @@ class Connections:
     def _evict_idle(self) -> None:
         """Close idle connections while the pool, including connections in use, exceeds its limit."""
         excess = self._in_use + sum(map(len, self._idle.values())) - self._connections_max
-        for kept in self._idle.values():
-            while kept and excess > 0:
-                kept.pop(0).close()
+        for pooled in self._idle.values():
+            while pooled and excess > 0:
+                pooled.pop(0).close()
                 excess -= 1
 
     async def _dial(self, origin: Origin, addresses: Sequence[Address]) -> _Connection:
@@ -264,7 +264,7 @@ class _Connection(asyncio.Protocol):
         self._owner = owner
         self.address = address
         self._transport: asyncio.Transport | None = None
-        self._answered: asyncio.Future[Reply] | None = None
+        self._reply: asyncio.Future[Reply] | None = None
         self._parser = httptools.HttpResponseParser(self)
         self.idle_since_s = 0.0
         """When it was last returned to the pool; 0 if it is new."""
@@ -283,7 +283,7 @@ class _Connection(asyncio.Protocol):
         """Whether the connection can take another request. False if the response arrived before the request
         was fully sent, since the server may never read the rest."""
         transport = self._transport
-        if transport is None or transport.is_closing() or self._answered is not None:
+        if transport is None or transport.is_closing() or self._reply is not None:
             return False
         return not transport.get_write_buffer_size()
 
@@ -298,11 +298,11 @@ class _Connection(asyncio.Protocol):
         if self._transport is None:
             raise Broken("the connection broke: it was closed before the request")
         loop = self._owner.loop
-        self._answered = loop.create_future()
+        self._reply = loop.create_future()
         self._sent_s = loop.time()
         self._awaits_first_byte = True
         self._transport.write(request)
-        return self._answered
+        return self._reply
 
     def close(self) -> None:
         if self._transport is not None:
@@ -316,8 +316,8 @@ class _Connection(asyncio.Protocol):
             enable_keepalive(connected)  # a call may outlast a NAT's idle timeout
 
     def data_received(self, data: bytes) -> None:
-        answered = self._answered
-        if answered is None:
+        reply_future = self._reply
+        if reply_future is None:
             # No request is in flight. This data must not be mistaken for the next response.
             self.close()
             return
@@ -332,7 +332,7 @@ class _Connection(asyncio.Protocol):
             else:
                 self._fail(NotHttp(f"this is not HTTP: {error}"))
             return
-        if answered.done() or self._transport is None:
+        if reply_future.done() or self._transport is None:
             return
         other_bytes = self._received_bytes - len(self._body)
         if other_bytes > HEAD_BYTES_MAX + _CHUNK_BYTES_MAX * len(self._body):
@@ -346,7 +346,7 @@ class _Connection(asyncio.Protocol):
     def eof_received(self) -> None:
         """Handle EOF, which is the only end marker for a body without a length."""
         has_length = b"content-length" in self._headers or b"transfer-encoding" in self._headers
-        if self._answered is not None and self._is_in_body and not has_length:
+        if self._reply is not None and self._is_in_body and not has_length:
             self.on_message_complete()
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -361,7 +361,7 @@ class _Connection(asyncio.Protocol):
     # What the parser calls ------------------------------------------------------------------------------
 
     def on_message_begin(self) -> None:
-        if self._answered is None:
+        if self._reply is None:
             # The response has been delivered already, so this only closes the connection.
             raise NotHttp("there is more than the answer")
 
@@ -392,12 +392,12 @@ class _Connection(asyncio.Protocol):
         self._finish(reply)
 
     def _finish(self, reply: Reply) -> None:
-        answered, self._answered = self._answered, None
-        if answered is not None and not answered.done():
-            answered.set_result(reply)
+        reply_future, self._reply = self._reply, None
+        if reply_future is not None and not reply_future.done():
+            reply_future.set_result(reply)
 
     def _fail(self, error: Exception) -> None:
-        answered, self._answered = self._answered, None
-        if answered is not None and not answered.done():
-            answered.set_exception(error)
+        reply_future, self._reply = self._reply, None
+        if reply_future is not None and not reply_future.done():
+            reply_future.set_exception(error)
         self.close()

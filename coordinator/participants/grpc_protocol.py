@@ -45,7 +45,6 @@ def compose(request: Request, method: str, keys: Keys) -> tuple[bytes, Metadata]
 
 
 def meaning(status: Status) -> Meaning:
-    """Map a call's gRPC status to a result."""
     code, details, pushback = status
     if code == "OK":
         return _DONE

@@ -42,7 +42,7 @@ _DEFAULT_HEADERS: Final = {
 _DEFAULT_LINES: Final = "".join(_DEFAULT_HEADERS.values())
 
 RESULTS: Final = {"SUCCESS": Result.DONE, "FAILURE": Result.REFUSED, "ONGOING": Result.ONGOING}
-_USUAL_ANSWERS: Final = ("", "{}", '{"dtm_result":"SUCCESS"}', '{"dtm_result": "SUCCESS"}')
+_COMMON_SUCCESS_BODIES: Final = ("", "{}", '{"dtm_result":"SUCCESS"}', '{"dtm_result": "SUCCESS"}')
 """The most common response bodies. They mean success without being searched."""
 _JSON_RPC_CODES: Final = {-32901: "FAILURE", -32902: "ONGOING"}
 
@@ -119,7 +119,6 @@ class Meaning(NamedTuple):
 
 
 def is_json_rpc(protocol: str, url: str) -> bool:
-    """Return whether a URL is called by JSON-RPC."""
     return protocol == "json-rpc" and "method" in url and not method_of(url)
 
 
@@ -194,9 +193,9 @@ def redirect(request: Request, target: Target, status: int, location: str) -> Ta
         return None
     if (destination.scheme, destination.host, destination.port) != (target.scheme, target.host, target.port):
         return None
-    is_respelt = _path(destination).replace("/", "") == _path(target).replace("/", "")
+    only_slashes_differ = _path(destination).replace("/", "") == _path(target).replace("/", "")
     keeps_method = status in (307, 308) or not request.is_post()
-    if not keeps_method or not (is_respelt or status == 308):
+    if not keeps_method or not (only_slashes_differ or status == 308):
         return None
     return (
         destination
@@ -245,11 +244,11 @@ def reason(status: int, body: str) -> str:
         answer = _parse_json(body)
         if isinstance(answer, dict) and isinstance(answer.get("message"), str):
             return str(answer["message"])
-        body = _ESCAPES.sub(_unescaped, body)
+        body = _ESCAPES.sub(_decode_escapes, body)
     return f"HTTP {status}: {body}"
 
 
-def _unescaped(escapes: re.Match[str]) -> str:
+def _decode_escapes(escapes: re.Match[str]) -> str:
     """Decode JSON escapes if they represent printable non-ASCII characters."""
     text: str = json.loads(f'"{escapes[0]}"')
     return text if text.isprintable() and not text.isascii() else escapes[0]
@@ -260,18 +259,18 @@ def classify(status: int, body: str | None, *, is_json_rpc: bool = False) -> Res
     return RESULTS.get(_verdict(status, body, is_json_rpc), Result.BAD_ANSWER)
 
 
-def may_be_either(status: int, body: str | None, *, is_json_rpc: bool = False) -> bool:
+def is_ambiguous_response(status: int, body: str | None, *, is_json_rpc: bool = False) -> bool:
     """Return whether a response is ambiguous between success and refusal, as opposed to an error."""
     return _verdict(status, body, is_json_rpc) == UNCLEAR
 
 
 def _verdict(status: int, body: str | None, is_json_rpc: bool) -> str:
     if is_json_rpc and 200 <= status < 300 and body is not None:
-        return _judge_json_rpc(body)
-    return "SUCCESS" if status == 200 and body in _USUAL_ANSWERS else verdict(status, body)
+        return _json_rpc_verdict(body)
+    return "SUCCESS" if status == 200 and body in _COMMON_SUCCESS_BODIES else verdict(status, body)
 
 
-def _judge_json_rpc(body: str) -> str:
+def _json_rpc_verdict(body: str) -> str:
     try:
         answer = _parse_json(body)
     except ValueError:

@@ -25,11 +25,9 @@ class Participant:
     is_open: bool
     """Whether the participant is open for calls. So this is False while its circuit breaker is open."""
     running: int
-    """Calls in flight."""
     limit: int
     """The executor's share of the concurrency limit."""
     failures: int
-    """Consecutive failures."""
     waiting: int = 0
     """Transactions in the wait queue."""
     reason: str = ""

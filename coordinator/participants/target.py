@@ -88,7 +88,6 @@ class Target:
 
 
 def host_and_port(host: str, port: int) -> str:
-    """Return HOST:PORT as URLs write it."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 

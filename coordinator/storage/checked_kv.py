@@ -29,8 +29,8 @@ from coordinator.storage.kv import KV, Change, Item, Receiver, Write
 
 logger = logging.getLogger(__name__)
 
-REMEMBERED_MAX: Final = 1_000
-"""The limit on corrupt records that a node tracks. More than this would have a common cause."""
+TRACKED_MAX: Final = 1_000
+"""The most corrupt records that a node tracks. Any more would almost certainly share a cause."""
 LOGGED_MAX: Final = 20
 """The limit on corrupt records that a node logs. Each is logged once."""
 KEY_CHARS_MAX: Final = 2_000
@@ -55,11 +55,11 @@ class CheckedKV:
 
     async def unreadable(self) -> dict[str, str]:
         """Return the problem of each key that this node failed to read and that has not changed since."""
-        for key, damage in [*self._corrupt.items()]:
+        for key, corruption in [*self._corrupt.items()]:
             item = await self._kv.get(key)  # the node does not follow every index
-            if item is None or item.revision != damage.revision:
+            if item is None or item.revision != corruption.revision:
                 self._forget(key)
-        return {key: damage.problem for key, damage in sorted(self._corrupt.items())}
+        return {key: corruption.problem for key, corruption in sorted(self._corrupt.items())}
 
     def catch_up(self) -> Coroutine[Any, Any, None]:
         return asyncio.sleep(0) if is_serializable() else self._kv.catch_up()
@@ -93,11 +93,11 @@ class CheckedKV:
             if changes is None:
                 self._corrupt.clear()
                 self.blocked.clear()
-            receive(changes and self._checked(changes))
+            receive(changes and self._validate_changes(changes))
 
         return self._kv.follow(prefix, forward, ignored)
 
-    def _checked(self, changes: Sequence[Change]) -> list[Change]:
+    def _validate_changes(self, changes: Sequence[Change]) -> list[Change]:
         checked = []
         for change in changes:
             key, value, revision = change
@@ -129,13 +129,12 @@ class CheckedKV:
         return None if kind is None or kind.fallback is None else item._replace(value=kind.fallback)
 
     def remember(self, key: str, problem: str, revision: int) -> None:
-        """Track a corrupt record."""
         if key not in self._corrupt:
-            if len(self._corrupt) >= REMEMBERED_MAX or len(key) > KEY_CHARS_MAX:
+            if len(self._corrupt) >= TRACKED_MAX or len(key) > KEY_CHARS_MAX:
                 return
             if len(self._corrupt) < LOGGED_MAX:
                 logger.warning("cannot read the record %r: %s. Run `quorumlog doctor`", key, problem)
-            if gid := _blocked_by(key):
+            if gid := _dependent_gid(key):
                 self.blocked[gid] += 1
         self._corrupt[key] = _Corruption(problem, revision)
 
@@ -148,11 +147,11 @@ class CheckedKV:
                 self._forget(state)
 
     def _forget(self, key: str) -> None:
-        if self._corrupt.pop(key, None) and (gid := _blocked_by(key)):
+        if self._corrupt.pop(key, None) and (gid := _dependent_gid(key)):
             self.blocked -= Counter([gid])
 
 
-def _blocked_by(key: str) -> str | None:
+def _dependent_gid(key: str) -> str | None:
     """Return the id of the transaction that depends on a record, or None."""
     return keys.gid_in(key) if schema.kind_of(key) else None
 

@@ -123,7 +123,7 @@ def state_fields(
         del state["owner"]
     if transaction.finished_unix_ms:
         state["finished"] = transaction.finished_unix_ms
-        # Trimming deletes the request, which also has these.
+        # Copy these fields from the request record, because trimming deletes that record.
         for name in ("digest", "canonical_digest", "fingerprint_hash", "service", "started_by"):
             if value := getattr(transaction, name):
                 state[name] = value
@@ -297,12 +297,12 @@ def is_over(state: Mapping[str, Any]) -> bool:
 
 def owner_of(state: bytes) -> int:
     """Return the owner of a transaction without decoding the rest: it is the first field, if there is one."""
-    return _owner_in(state[:_OWNER_BYTES_MAX])
+    return _parse_owner(state[:_OWNER_BYTES_MAX])
 
 
 @lru_cache(maxsize=64)
-def _owner_in(beginning: bytes) -> int:
-    found = _OWNER.match(beginning)
+def _parse_owner(prefix: bytes) -> int:
+    found = _OWNER.match(prefix)
     return int(found[1]) if found else 0
 
 
@@ -338,9 +338,9 @@ def transaction_from(
         status=Status(state["status"]),
         began=state["began"],
         created_unix_ms=state["created"],
-        options=_options_from(state["options"]) if "options" in state else DEFAULT_OPTIONS[False],
+        options=_decode_options(state["options"]) if "options" in state else DEFAULT_OPTIONS[False],
         branches=branches,
-        calls={CallKey(*key.rsplit("/", 1)): _call_from(fields) for key, fields in state["calls"].items()},
+        calls={CallKey(*key.rsplit("/", 1)): _decode_call(fields) for key, fields in state["calls"].items()},
         query_prepared=request.get("query_prepared", ""),
         custom_data=request.get("custom_data", ""),
         protocol=request.get("protocol", ""),
@@ -376,7 +376,7 @@ def transaction_from(
     return old_records.complete(transaction)
 
 
-def _call_from(fields: Mapping[str, Any]) -> Call:
+def _decode_call(fields: Mapping[str, Any]) -> Call:
     last = fields.get("last")
     return Call(
         CallStatus(fields["status"]),
@@ -393,7 +393,7 @@ def _call_from(fields: Mapping[str, Any]) -> Call:
     )
 
 
-def _options_from(fields: Mapping[str, Any]) -> Options:
+def _decode_options(fields: Mapping[str, Any]) -> Options:
     known = {name: value for name, value in fields.items() if name in Options.__dataclass_fields__}
     if "orders" in known:
         known["orders"] = {int(step): tuple(earlier) for step, earlier in known["orders"].items()}

@@ -80,27 +80,27 @@ async def read(kv: KV, gid: str, step: CallKey | None = None) -> list[Failure]:
     ]
 
 
-async def puts_for(kv: KV, gid: str, worker: str, entries: Iterable[Entry]) -> dict[str, bytes]:
-    """Return the puts that store `error` entries. The write must be conditional on the workflow's state as of
-    before this call."""
+async def error_puts(kv: KV, gid: str, worker: str, entries: Iterable[Entry]) -> dict[str, bytes]:
+    """Return the puts that store `error` entries. The caller must make its write conditional on a revision of
+    the workflow's state that it read before this call."""
     counter = keys.group(gid) + "failures"
-    counted = await kv.get(counter)
-    key_count = before = encoding.decode(counted.value) if counted else 0
+    counter_item = await kv.get(counter)
+    key_count = old_key_count = encoding.decode(counter_item.value) if counter_item else 0
     puts: dict[str, bytes] = {}
-    known: dict[CallKey, list[Failure]] = {}
+    failures_by_step: dict[CallKey, list[Failure]] = {}
     for entry in entries:
         step = CallKey(entry.id, "compensate" if entry.type == "undo" else "action")
-        if step not in known:
-            known[step] = await read(kv, gid, step)
-        failure = _next_failure(step, entry, worker, known[step])
+        if step not in failures_by_step:
+            failures_by_step[step] = await read(kv, gid, step)
+        failure = _next_failure(step, entry, worker, failures_by_step[step])
         slot = _slot(failure.number)
         if key_count >= KEYS_MAX:
             slot, failure = 0, replace(failure, traceback="", same_traceback_as=0)
         key = f"{_prefix(gid, step)}{slot}"
         key_count += key not in puts and await kv.get(key) is None
         puts[key] = encoding.encode(failure)
-        known[step].append(failure)
-    return puts | ({counter: encoding.encode(key_count)} if key_count != before else {})
+        failures_by_step[step].append(failure)
+    return puts | ({counter: encoding.encode(key_count)} if key_count != old_key_count else {})
 
 
 def _next_failure(step: CallKey, entry: Entry, worker: str, earlier: list[Failure]) -> Failure:
@@ -108,7 +108,7 @@ def _next_failure(step: CallKey, entry: Entry, worker: str, earlier: list[Failur
     the last."""
     traceback = entry.traceback[-TRACEBACK_CHARACTERS_MAX:]
     same = (each.number for each in earlier if each.number <= FIRST_KEPT and each.traceback == traceback)
-    first = next(same, 0) if traceback else 0
+    duplicate_of = next(same, 0) if traceback else 0
     return Failure(
         *step,
         type=entry.type,
@@ -120,8 +120,8 @@ def _next_failure(step: CallKey, entry: Entry, worker: str, earlier: list[Failur
         retry_unix_ms=entry.deadline,
         error=entry.error[:MESSAGE_CHARACTERS_MAX],
         message=entry.data[:MESSAGE_CHARACTERS_MAX],
-        traceback="" if first else traceback,
-        same_traceback_as=first,
+        traceback="" if duplicate_of else traceback,
+        same_traceback_as=duplicate_of,
     )
 
 

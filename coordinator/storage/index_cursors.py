@@ -19,7 +19,6 @@ from coordinator.storage.kv import KV, Change, Item, prefix_end
 from coordinator.transaction import Status
 
 PAGE_KEYS: Final = 64
-"""How many keys are read from an index at a time."""
 FILTERED_KEYS: Final = 512
 """How many keys a `FilteredReader` tests before it yields to the event loop."""
 TIME_SLICE_S: Final = 0.002
@@ -62,13 +61,13 @@ class UnionCursor:
     ) -> None:
         """The cursor ends at `until`: exclusive if `newest_first`, otherwise inclusive."""
         self._cursors = [_IndexCursor(kv, prefix, until, newest_first) for prefix in prefixes]
-        self._nearest = min if newest_first else max
+        self._pick_next = min if newest_first else max
 
     async def next(self, position: str, *, or_equal: bool = False) -> str | None:
         """Return the first position after `position`, or at it if `or_equal`; None at the end. A cursor only
         moves forward, so each call must continue where the last one ended."""
         found = [await cursor.next(position, or_equal) for cursor in self._cursors]
-        return self._nearest((position for position in found if position is not None), default=None)
+        return self._pick_next((position for position in found if position is not None), default=None)
 
 
 class IntersectionCursor:
@@ -81,19 +80,19 @@ class IntersectionCursor:
 
     async def scan(self, position: str) -> AsyncIterator[tuple[str, bool]]:
         """Yield each position after `position` where a cursor stops, and whether all cursors contain it."""
-        agreeing = 0
+        matched = 0
         for cursor in cycle(self._conditions):
             await self._yield_if_due()
-            found = await cursor.next(position, or_equal=agreeing > 0)
+            found = await cursor.next(position, or_equal=matched > 0)
             if found is None:
                 return
-            if agreeing and found != position:
+            if matched and found != position:
                 yield position, False
-                agreeing = 0
-            position, agreeing = found, agreeing + 1
-            if agreeing == len(self._conditions):
+                matched = 0
+            position, matched = found, matched + 1
+            if matched == len(self._conditions):
                 yield position, True
-                agreeing = 0
+                matched = 0
 
     async def _yield_if_due(self) -> None:
         worked_s = self._now_s() - self._began_s
@@ -103,8 +102,6 @@ class IntersectionCursor:
 
 
 class _IndexCursor:
-    """The positions in a single index."""
-
     def __init__(self, kv: RangeReader, prefix: str, until: str, newest_first: bool) -> None:
         self._kv = kv
         self._prefix = prefix

@@ -81,7 +81,7 @@ async def read(kv: KV, gid: str, start: int, end: int, bytes_max: int) -> tuple[
             state = await kv.get(keys.state_key(gid))
             if state is not None and encoding.seems_unfinished(state.value) and (entries or not start):
                 raise incomplete(kv, gid, state.revision)
-            break  # the workflow has been removed meanwhile, or no write began at `start`
+            break  # the workflow was removed meanwhile, or no chunk begins at `start`
         entries += encoding.decode(item.value)
         size += len(item.value)
     return entries, size
@@ -119,8 +119,8 @@ class Parents:
             parent = await parent_of(self._kv, finished.gid) if finished.model == "workflow" else ""
             if parent and parent not in self._unsettled:
                 stored = await records.read(self._kv, parent)
-                is_over = stored is None or stored.transaction.status.is_final
-                journal = [] if is_over else await read_all(self._kv, parent)
+                is_finished = stored is None or stored.transaction.status.is_final
+                journal = [] if is_finished else await read_all(self._kv, parent)
                 self._unsettled[parent] = _unsettled_children(journal)
         except encoding.UnknownVersion, Unreadable:
             return True
@@ -132,6 +132,6 @@ def _unsettled_children(journal: Sequence[Entry]) -> set[str]:
     entries = without_void(journal)
     ended = {entry.id for entry in entries if entry.kind in ("done", "refused", "ended")}
     children = [entry for entry in entries if entry.kind == "child"]
-    handed_on = {entry.name for entry in entries if entry.kind == "request" and not entry.id}
+    carried_over = {entry.name for entry in entries if entry.kind == "request" and not entry.id}
     settled = {entry.name for entry in children if entry.id in ended}
-    return handed_on.union(entry.name for entry in children) - settled
+    return carried_over.union(entry.name for entry in children) - settled

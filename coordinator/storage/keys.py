@@ -110,7 +110,6 @@ def state_key(gid: str) -> str:
 
 
 def gid_of_state(key: str) -> str:
-    """Return the transaction id in the key of its state."""
     return unescape(key[len(GROUP) : -len(STATE_END)])
 
 
@@ -164,17 +163,14 @@ def position(transaction: Transaction) -> str:
 
 
 def created_unix_ms(position: str) -> int:
-    """Return the creation time that a position begins with."""
     return NEWEST_MS - int(position.partition("/")[0])
 
 
 def gid_of(position: str) -> str:
-    """Return the transaction id at the end of an index key."""
     return unescape(position.rpartition("/")[2])
 
 
 def timed_key(prefix: str, time_ms: int, gid: str) -> str:
-    """Return a key of an index that is ordered by time, earliest first."""
     return f"{prefix}{time_ms:0{_MS_DIGITS}}/{escape(gid)}"
 
 

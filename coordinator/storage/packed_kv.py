@@ -32,7 +32,7 @@ RECORDS_MAX: Final = 1_000
 RECORDS_BYTES_MAX: Final = 1 << 20
 """Larger transactions are not packed: etcd would reject the write, and compression would stall the node."""
 ACCEPTED_BYTES: Final = 32 << 10
-"""Every store accepts a write of this size. If a larger one is refused, its transaction is not packed."""
+"""Every store accepts a write of this size. If a larger write is rejected, it is retried without packing."""
 PAGE_RECORDS: Final = 32
 REMOVED: Final = -1
 """The revision of a tombstone that has no key of its own."""
@@ -55,14 +55,14 @@ class PackedKV(CheckedKV):
 
     async def get(self, key: str) -> Item | None:
         item = await super().get(key)
-        if (item is not None and not packing.is_packed(item.value)) or not (gid := _gid_in(key)):
+        if (item is not None and not packing.is_packed(item.value)) or not (gid := _group_gid(key)):
             return item
         if key == keys.state_key(gid):
             return await self._state(gid, item)
         return item or (await self._packed_records(gid)).get(key)
 
     async def range(self, start: str, end: str, *, limit: int = 0, backwards: bool = False) -> list[Item]:
-        gid = _gid_in(start)
+        gid = _group_gid(start)
         if not gid or end > prefix_end(keys.group(gid)):
             return await super().range(start, end, limit=limit, backwards=backwards)
         stored = await super().range(start, end, limit=limit and limit + 1, backwards=backwards)
@@ -101,40 +101,40 @@ class PackedKV(CheckedKV):
     # --- writing --------------------------------------------------------------------------------------------
 
     async def write(self, write: Write) -> int | None:
-        unused = []
+        new_gids = []
         changed = write
         for key, revision in write.conditions.items():
             if not (key.endswith(keys.STATE_END) and _is_state(key)):
                 continue
             if revision == 0:
-                unused.append(keys.gid_of_state(key))
+                new_gids.append(keys.gid_of_state(key))
             elif revision == REMOVED:
                 changed = write = replace(write, conditions={**write.conditions, key: 0})
         for key, value in write.puts.items():
             if key.endswith(keys.STATE_END) and _is_state(key) and not encoding.seems_unfinished(value):
-                changed = await self._with_packed(changed, keys.gid_of_state(key))
+                changed = await self._add_packing(changed, keys.gid_of_state(key))
         try:
-            return await (self._write_if_unused(changed, unused) if unused else self._kv.write(changed))
+            return await (self._write_if_unused(changed, new_gids) if new_gids else self._kv.write(changed))
         except KVUnavailable as error:
-            if error.may_be_applied or changed is write or not await self._may_stay_unpacked(changed):
+            if error.may_be_applied or changed is write or not await self._may_retry_unpacked(changed):
                 raise
-        return await self._write_if_unused(write, unused)
+        return await self._write_if_unused(write, new_gids)
 
     async def _write_if_unused(self, write: Write, gids: Iterable[str]) -> int | None:
         """Apply a write, with the additional condition that these ids have no tombstones."""
         conditions, is_current = None, False
         while True:
-            failed, conditions = conditions, await self._conditions_for_unused(gids)
+            failed_conditions, conditions = conditions, await self._no_tombstone_conditions(gids)
             if conditions is None and not is_current:
                 await self._kv.catch_up()  # the tombstone may have expired
                 is_current = True
                 continue
-            if conditions is None or conditions == failed:  # otherwise another id has changed a bucket
+            if conditions is None or conditions == failed_conditions:  # retry only if a bucket has changed
                 return None
             if revision := await self._kv.write(combined([write, Write(conditions)])):
                 return revision
 
-    async def _conditions_for_unused(self, gids: Iterable[str]) -> dict[str, int] | None:
+    async def _no_tombstone_conditions(self, gids: Iterable[str]) -> dict[str, int] | None:
         """Return conditions asserting that the ids have no tombstones; None if one of them has a
         tombstone."""
         conditions = {}
@@ -145,26 +145,26 @@ class PackedKV(CheckedKV):
             conditions[bucket.key] = bucket.revision
         return conditions
 
-    async def _with_packed(self, write: Write, gid: str) -> Write:
+    async def _add_packing(self, write: Write, gid: str) -> Write:
         """Extend a write that puts a finished state so that it also packs the transaction, if possible."""
         key, group = keys.state_key(gid), keys.group(gid)
-        state, before = encoding.decode(write.puts[key]), await self._kv.get(key)
+        state, previous = encoding.decode(write.puts[key]), await self._kv.get(key)
         if "calls" not in state:  # a tombstone
             return write
-        if before is not None and packing.is_packed(before.value):  # a repair writes its state again
-            kept = {item.key: item.value for item in (await self._packed_records(gid)).values()}
-            return replace(write, puts=packing.packed(gid, {**kept, **write.puts}))
+        if previous is not None and packing.is_packed(previous.value):  # a repair is rewriting a packed state
+            unpacked = {item.key: item.value for item in (await self._packed_records(gid)).values()}
+            return replace(write, puts=packing.packed(gid, {**unpacked, **write.puts}))
         if not (self.packs and encoding.is_over(state)):
             return write
         if (
-            before
-            and not encoding.seems_unfinished(before.value)
+            previous
+            and not encoding.seems_unfinished(previous.value)
             and await self._kv.get(keys.packed_key(gid))
         ):
-            return write  # the same on etcd
+            return write  # already packed, under the separate key that etcd uses
         stored = None
-        with suppress(Unreadable, encoding.UnknownVersion):  # an operator must be able to repair its records
-            stored = await self._records(gid, state, before)
+        with suppress(Unreadable, encoding.UnknownVersion):  # stay unpacked, so that it can be repaired
+            stored = await self._records(gid, state, previous)
         if stored is None:
             return write
         to_pack = {item.key: item.value for item in stored if not _is_deleted(item.key, write)}
@@ -181,11 +181,11 @@ class PackedKV(CheckedKV):
             write, puts=puts, deletes=[*write.deletes, *(i.key for i in stored if i.key in to_pack)]
         )
 
-    async def _records(self, gid: str, state: Mapping[str, Any], before: Item | None) -> list[Item] | None:
-        """Return the stored records of a transaction other than its state, in the order of their writes; None
-        if they are too large. `state` is its last state, and `before` the stored one."""
+    async def _records(self, gid: str, state: Mapping[str, Any], previous: Item | None) -> list[Item] | None:
+        """Return a transaction's stored records other than its state, in write order; None if they are too
+        large. `state` is the final state that is being written, and `previous` is the stored one."""
         found: list[Item] = []
-        if (named := records.keys_named_by(gid, state, before)) is not None:
+        if (named := records.derive_record_keys(gid, state, previous)) is not None:
             for key in named:
                 if item := await super().get(key):
                     found.append(item)
@@ -200,16 +200,16 @@ class PackedKV(CheckedKV):
                 return None
             start = page[-1].key + "\0"
 
-    async def _may_stay_unpacked(self, refused: Write) -> bool:
-        """Return whether the store may have refused a write only because it packs a transaction."""
+    async def _may_retry_unpacked(self, refused: Write) -> bool:
+        """Return whether to retry a rejected write without packing, because packing may have made it too
+        large."""
         if sum(map(len, (*refused.puts.values(), *refused.deletes))) <= ACCEPTED_BYTES:
             return False
-        before = [await self._kv.get(key) for key in refused.puts if _is_state(key)]
-        return not any(item and packing.is_packed(item.value) for item in before)
+        previous = [await self._kv.get(key) for key in refused.puts if _is_state(key)]
+        return not any(item and packing.is_packed(item.value) for item in previous)
 
 
-def _gid_in(key: str) -> str | None:
-    """Return the id of the transaction whose key group contains `key`, or None."""
+def _group_gid(key: str) -> str | None:
     return keys.gid_in(key) if key.startswith(keys.GROUP) else None
 
 

@@ -27,7 +27,8 @@ from coordinator.transaction import ShownStatus, Status, Transaction
 AFTER_SLASH: Final = "0"
 """Sorts after the slash that follows a time, and so after all entries with that time."""
 SKIPPED_MAX: Final = 1_000
-"""Reading this many transactions takes a fraction of a second."""
+"""The most non-matching transactions that a bounded search reads per page. This takes a fraction of a
+second."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,26 +40,26 @@ class Query:
     status: Status | ShownStatus | None = None
     model: str = ""
     service: str = ""
-    """Only those that belong to this service. This has no index."""
+    """The service that the transaction belongs to. This filter has no index."""
     function: str = ""
-    """Only the workflows of this function. Each has its function as a tag."""
+    """The workflow's function. Each workflow is tagged with its function, so this uses the tag index."""
     state: RunState | None = None
-    """Only the unfinished workflows in this state."""
+    """The state of an unfinished workflow."""
     since_unix_ms: int = 0
-    """Only those created at this time or later."""
+    """The earliest creation time, inclusive."""
     until_unix_ms: int = 0
-    """Only those created before this time."""
+    """The latest creation time, exclusive."""
     stuck_s: int = 0
-    """Only transactions that are still unfinished after this many seconds."""
+    """The minimum age in seconds. Finished transactions do not match."""
     needs_attention: bool = False
     limit: int = 100
     cursor: str = ""
     """The `next_cursor` of the previous page."""
     newest_first: bool = True
     scope: Scope = UNBOUND
-    """Only those that the caller may reach. This has no index."""
+    """The caller's scope, which limits the services whose transactions match. This filter has no index."""
     finished_before_unix_ms: int = 0
-    """Only those that have finished, and before this time."""
+    """The latest finish time, exclusive. Unfinished transactions do not match."""
     is_bounded: bool = False
     """Whether a page may be short or empty although more follow."""
 
@@ -97,44 +98,44 @@ async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unf
         until = min(until, now_unix_ms - query.stuck_s * 1000)
     if query.gids:
         known = [await records.read(kv, gid) for gid in query.gids]
-        named = [stored.transaction for stored in known if stored is not None]
-        named = [each for each in named if query.since_unix_ms <= each.created_unix_ms < until]
+        requested = [stored.transaction for stored in known if stored is not None]
+        requested = [each for each in requested if query.since_unix_ms <= each.created_unix_ms < until]
         if query.state:
-            named = [each for each in named if await _is_listed(each, unfinished)]
-        return Page([each for each in named if _matches(each, query, attention)], "")
+            requested = [each for each in requested if await _is_in_index(each, unfinished)]
+        return Page([each for each in requested if _matches(each, query, attention)], "")
     newest, oldest = keys.age(until) + AFTER_SLASH, keys.age(query.since_unix_ms) + AFTER_SLASH
     if query.newest_first:
         position, end = max(query.cursor, newest), oldest
     else:
         position, end = min(query.cursor or oldest, oldest), newest
-    has_models = await records.lists_models(kv)
+    has_models = await records.is_model_index_complete(kv)
     matches = IntersectionCursor(
         [
             UnionCursor(source(indexes), indexes, end, newest_first=query.newest_first)
-            for indexes in [*_indexes(query, has_models=has_models)] or [_everything(has_models=has_models)]
+            for indexes in [*_indexes(query, has_models=has_models)] or [_all_indexes(has_models=has_models)]
         ]
     )
     transactions: list[Transaction] = []
     skipped, last_age = 0, ""
-    async for following, is_in_indexes in matches.scan(position):
-        age = following.partition("/")[0]
+    async for candidate, is_in_indexes in matches.scan(position):
+        age = candidate.partition("/")[0]
         if query.is_bounded and skipped >= SKIPPED_MAX and age != last_age:
             return Page(
                 transactions, last_age + AFTER_SLASH if query.newest_first else last_age, is_short=True
             )
         last_age = age
-        match = await _read_if_matches(kv, following, query, attention) if is_in_indexes else None
+        match = await _read_if_matches(kv, candidate, query, attention) if is_in_indexes else None
         if match is None:
             skipped += 1
         elif len(transactions) == query.limit:
             return Page(transactions, position)
         else:
             transactions.append(match)
-            position = following
+            position = candidate
     return Page(transactions, "")
 
 
-async def _is_listed(transaction: Transaction, unfinished: RangeReader) -> bool:
+async def _is_in_index(transaction: Transaction, unfinished: RangeReader) -> bool:
     key = keys.status_prefix(transaction.status) + keys.position(transaction)
     return not transaction.status.is_final and bool(await unfinished.range(key, key + "\0"))
 
@@ -148,9 +149,10 @@ async def _read_if_matches(kv: KV, position: str, query: Query, attention: Atten
 
 
 def _indexes(query: Query, *, has_models: bool) -> Iterator[Sequence[str]]:
-    """Yield the prefixes of the indexes for each condition. A match is in at least one index of each.
+    """For each indexed condition of the query, yield a group of index prefixes. A matching transaction is in
+    at least one index of every group.
 
-    `has_models` says whether the index by model is complete.
+    `has_models` says whether the model index is complete.
     """
     if query.needs_attention or query.status is ShownStatus.NEEDS_ATTENTION:
         yield (keys.ATTENTION,)
@@ -168,21 +170,21 @@ def _indexes(query: Query, *, has_models: bool) -> Iterator[Sequence[str]]:
         yield UNFINISHED_INDEXES
 
 
-def _everything(*, has_models: bool) -> Sequence[str]:
+def _all_indexes(*, has_models: bool) -> Sequence[str]:
     """Return the prefixes of indexes that together have all transactions."""
     return [*map(keys.model_prefix, MODELS)] if has_models else [*map(keys.status_prefix, Status)]
 
 
 def _matches(transaction: Transaction, query: Query, attention: Attention) -> bool:
     """Check the conditions against the transaction itself, since an index entry may be stale."""
-    before = query.finished_before_unix_ms
+    cutoff = query.finished_before_unix_ms
     return (
         _has_status(transaction, query.status, attention)
         and query.scope.reaches(transaction.service)
-        and (not before or (transaction.status.is_final and transaction.finished_unix_ms < before))
+        and (not cutoff or (transaction.status.is_final and transaction.finished_unix_ms < cutoff))
         and query.model in ("", transaction.model)
         and query.service in ("", transaction.service)
-        and (not query.function or _function_of(transaction) == query.function)
+        and (not query.function or _function_name(transaction) == query.function)
         and (not query.tag or query.tag in transaction.tags)
         and not ((query.stuck_s or query.state) and transaction.status.is_final)
         and not (query.needs_attention and not attention.why(transaction))
@@ -195,6 +197,6 @@ def _has_status(transaction: Transaction, status: Status | ShownStatus | None, a
     return status in (None, transaction.status)
 
 
-def _function_of(transaction: Transaction) -> str:
+def _function_name(transaction: Transaction) -> str:
     call = call_of(transaction)
     return call.function if call else ""

@@ -94,22 +94,21 @@ class CallLog(NamedTuple):
     last: int = 0
     """The number of the latest entry."""
     length: int = 0
-    """The number of calls in all entries."""
     calls: Calls = MappingProxyType({})
     """The result of replaying all entries, perhaps without settled calls (`Transaction.settle`)."""
 
     def add(self, calls: Calls, transaction: Transaction) -> tuple[CallLog, Calls, bool]:
-        """Return the log after the next entry, that entry, and whether it replaces all earlier ones. `calls`
-        are the unsettled calls of the transaction."""
+        """Compute the next entry from `calls`, the transaction's unsettled calls. Return the updated log, the
+        entry, and whether the entry replaces all earlier ones."""
         entry = {name: call for name, call in calls.items() if self.calls.get(name) != call}
         for name in self.calls.keys() - calls.keys():
             if CallKey(*name.rsplit("/", 1)) not in transaction.calls:
                 entry[name] = None
         length = self.length + len(entry)
-        replaces = length > 2 * len(transaction.calls) + LOG_SLACK_CALLS
-        if replaces:
+        is_compaction = length > 2 * len(transaction.calls) + LOG_SLACK_CALLS
+        if is_compaction:
             entry, length = calls_fields(transaction.calls.items()), len(transaction.calls)
-        return CallLog(self.last + 1, length, calls), entry, replaces
+        return CallLog(self.last + 1, length, calls), entry, is_compaction
 
 
 def replay_log(last: int, entries: Iterable[Calls]) -> CallLog:
@@ -146,8 +145,8 @@ class Stored:
     _stored_digest: str = field(init=False, repr=False, compare=False)
     """The digest of the stored request, which a message may replace
     (`coordinator.execution.message_attempts`)."""
-    _next: tuple[Mapping[str, bytes], Sequence[Any], CallLog | None, Any] = ({}, (), None, None)
-    """Indexes, timeline, log and head after the write of the last `update`."""
+    _pending: tuple[Mapping[str, bytes], Sequence[Any], CallLog | None, Any] = ({}, (), None, None)
+    """The indexes, timeline, log and head that `written` adopts once the write from `update` is applied."""
 
     def __post_init__(self) -> None:
         self._stored_digest = self.transaction.digest
@@ -171,21 +170,21 @@ class Stored:
             puts[attempt_key(gid, attempt.number)] = encode(attempt)
             if (number := attempt.number - ATTEMPTS_KEPT_LAST) > ATTEMPTS_KEPT_FIRST:
                 outdated = attempt_key(gid, number)
-                if puts.pop(outdated, None) is None:  # otherwise it was never stored
+                if puts.pop(outdated, None) is None:  # delete it only if an earlier write stored it
                     deletes.append(outdated)
         log, head, deleted_ranges = None, None, []
-        # Only an executor starts a call log, and the last write ends it.
+        # Only an executor starts a call log. The write that finishes the transaction deletes the log.
         is_long = len(transaction.branches) > STEPS_IN_STATE and not transaction.status.is_final
         needs_log = is_long and bool(executor or self.log)
         state = state_fields(transaction, timeline, has_log=needs_log)
         if needs_log:
-            log, entry, replaces = (self.log or CallLog()).add(state["calls"], transaction)
+            log, entry, is_compaction = (self.log or CallLog()).add(state["calls"], transaction)
             head = {name: state.pop(name) for name in ("options", "timeline") if name in state}
             state |= {"v": max(state["v"], V_CALL_LOG), "calls": log.last}
             puts[call_key(gid, log.last)] = encode(entry)
             if head != self.head:
                 puts[head_key(gid)] = encode(head)
-            if replaces:
+            if is_compaction:
                 deleted_ranges = [(call_key(gid, 0), call_key(gid, log.last))]
         elif self.log:
             deleted_ranges = [(call_key(gid, 0), call_key(gid, self.log.last + 1))]
@@ -193,23 +192,23 @@ class Stored:
         puts[key] = encode(state)
         if not self.revision or transaction.digest != self._stored_digest:
             puts[request_key(gid)] = encode_request(transaction)
-        before, after = self.indexes, indexes(transaction)
-        for index, value in after.items():
-            if before.get(index) != value:
+        old_indexes, new_indexes = self.indexes, indexes(transaction)
+        for index, value in new_indexes.items():
+            if old_indexes.get(index) != value:
                 puts[index] = value
-        for index in before:
-            if index not in after:
+        for index in old_indexes:
+            if index not in new_indexes:
                 deletes.append(index)
         if transaction.results:
             for branch_id in sorted(transaction.results.keys() - self.results):
                 puts[result_key(gid, branch_id)] = transaction.results[branch_id].encode()
-        self._next = after, timeline, log, head
+        self._pending = new_indexes, timeline, log, head
         return Write(_conditions(key, self.revision, executor), puts, deletes, deleted_ranges)
 
     def written(self, revision: int) -> None:
         """Record that the write from the last `update` was applied."""
         self.revision, self._stored_digest = revision, self.transaction.digest
-        self.indexes, self.timeline, self.log, self.head = self._next
+        self.indexes, self.timeline, self.log, self.head = self._pending
         self.results = frozenset(self.transaction.results)
         if self.log:
             self.transaction.settle()
@@ -233,22 +232,23 @@ async def read(kv: KV, gid: str) -> Stored | None:
     if state_item is None:
         return None
     state = decode_state(gid, state_item)
-    if _names_its_keys(state):  # a range is slower, and makes the store write its delayed changes first
+    if _can_read_by_key(state):  # a range read is slower, and makes the store flush its delayed writes
         request = await kv.get(request_key(gid))  # any change to it also changes the state's revision
         branches = [await kv.get(branch_key(gid, branch_id)) for branch_id in state.get("branches", ())]
         if request is not None and all(branches):
-            return _assembled(kv, gid, state_item.revision, state, request, [*filter(None, branches)])
+            return _assemble_checked(kv, gid, state_item.revision, state, request, [*filter(None, branches)])
     items = await kv.range(group(gid) + "branch/", state_item.key + "\0")
     if not items or items[-1].key != state_item.key:
         return None
     *parts, state_item = items
     state = decode_state(gid, state_item)
     request = next((part for part in parts if part.key == request_key(gid)), None)
-    return _assembled(kv, gid, state_item.revision, state, request, parts)
+    return _assemble_checked(kv, gid, state_item.revision, state, request, parts)
 
 
-def _names_its_keys(state: Mapping[str, Any]) -> bool:
-    """Return whether a transaction has only its state, its request, and the branches that the state names."""
+def _can_read_by_key(state: Mapping[str, Any]) -> bool:
+    """Return whether all of a transaction's keys can be derived from its state, so that no range read is
+    needed."""
     if "passes_results" in state.get("options", ()):
         return False
     if state["model"] in TWO_PHASE:
@@ -256,18 +256,19 @@ def _names_its_keys(state: Mapping[str, Any]) -> bool:
     return state["v"] in (V_PLAIN, V_WORKFLOW, V_JOURNAL, V_GRPC) and not has_log(state)
 
 
-def keys_named_by(gid: str, last: Mapping[str, Any], before: Item | None) -> list[str] | None:
-    """Return the keys of a transaction other than its state; None if only a range can find them. `last` is
-    its decoded last state, and `before` the stored one, which names the branches."""
-    if last["model"] == "workflow" or last["attempts"] > ATTEMPTS_IN_STATE:
+def derive_record_keys(gid: str, final_state: Mapping[str, Any], previous: Item | None) -> list[str] | None:
+    """Return a transaction's keys other than its state; None if they can only be found with a range read.
+    `final_state` is the decoded state being written, and `previous` is the stored state, which lists the
+    branches."""
+    if final_state["model"] == "workflow" or final_state["attempts"] > ATTEMPTS_IN_STATE:
         return None
-    if "passes_results" in last.get("options", ()):
+    if "passes_results" in final_state.get("options", ()):
         return None
-    if last["model"] not in TWO_PHASE:
+    if final_state["model"] not in TWO_PHASE:
         return [request_key(gid)]
-    with suppress(LookupError, TypeError, ValueError):  # `before` is unchecked
-        if before is not None:
-            return [request_key(gid), *(branch_key(gid, each) for each in decode(before.value)["branches"])]
+    with suppress(LookupError, TypeError, ValueError):  # `previous` has not been validated
+        if previous is not None:
+            return [request_key(gid), *(branch_key(gid, each) for each in decode(previous.value)["branches"])]
     return None
 
 
@@ -284,7 +285,7 @@ async def timeline(kv: KV, gid: str) -> list[Attempt]:
     return sorted(attempts, key=_number)
 
 
-def _assembled(
+def _assemble_checked(
     kv: KV, gid: str, revision: int, state: dict[str, Any], request: Item | None, parts: Sequence[Item]
 ) -> Stored:
     """Return a transaction or its tombstone. Raises Unreadable if its records are inconsistent."""
@@ -294,7 +295,7 @@ def _assembled(
         entries = indexes(transaction_from(gid, state, {}, [], {}))
         return Stored(tombstone_from(gid, state), revision, entries, was_removed=True)
     with suppress(LookupError, TypeError, ValueError):
-        stored = request and _stored(gid, revision, state, request, parts)
+        stored = request and _assemble(gid, revision, state, request, parts)
         if stored and _has_required_steps(stored.transaction):
             return stored
     raise incomplete(kv, gid, revision)
@@ -309,7 +310,7 @@ def _has_required_steps(transaction: Transaction) -> bool:
     return all(branch.urls.keys() >= needed or "then" in branch.urls for branch in branches)
 
 
-def _stored(
+def _assemble(
     gid: str, revision: int, state: dict[str, Any], request_item: Item, parts: Sequence[Item]
 ) -> Stored:
     """Assemble a transaction. `parts` are all its items except the timeline, or empty if it can have only a
@@ -341,7 +342,7 @@ def _stored(
     )
 
 
-async def lists_models(kv: KV) -> bool:
+async def is_model_index_complete(kv: KV) -> bool:
     """Return whether the index by model has all transactions (`coordinator.migrations.model_index`)."""
     marker = await kv.get(MODELS)
     return marker is not None and marker.value == MODELS_COMPLETE

@@ -32,31 +32,31 @@ type Shape = Callable[[Any], Any]
 """The type of a JSON value, or a function that returns whether a value fits."""
 
 
-def _fits(value: object, shape: Shape) -> bool:
+def _matches(value: object, shape: Shape) -> bool:
     return type(value) is shape if type(shape) is type else shape(value)
 
 
 def _object(required: Mapping[str, Shape], **optional: Shape) -> Shape:
     names, shapes = frozenset(required), {**required, **optional}
 
-    def fits(value: object) -> bool:
+    def matches(value: object) -> bool:
         if type(value) is not dict or not value.keys() >= names:
             return False
         for name, field in value.items():
             shape: Any = shapes.get(name)
             if type(field) is not shape and shape is not None and (type(shape) is type or not shape(field)):
-                return False  # `_fits` is inlined, since a state has dozens of fields
+                return False  # `_matches` is inlined, since a state has dozens of fields
         return True
 
-    return fits
+    return matches
 
 
 def _list(shape: Shape) -> Shape:
-    return lambda value: type(value) is list and all(_fits(each, shape) for each in value)
+    return lambda value: type(value) is list and all(_matches(each, shape) for each in value)
 
 
 def _map(shape: Shape) -> Shape:
-    return lambda value: type(value) is dict and all(_fits(each, shape) for each in value.values())
+    return lambda value: type(value) is dict and all(_matches(each, shape) for each in value.values())
 
 
 def _is_base64(value: object) -> bool:
@@ -71,7 +71,7 @@ def _pair(first: type, second: type) -> Shape:
 
 
 def _either(one: Shape, other: Shape) -> Shape:
-    return lambda value: _fits(value, one) or _fits(value, other)
+    return lambda value: _matches(value, one) or _matches(value, other)
 
 
 def _one_of(words: Collection[str]) -> Shape:
@@ -83,7 +83,7 @@ def _up_to(highest: int) -> Shape:
     return lambda value: type(value) is int and 0 <= value <= highest
 
 
-def _all(shape: Shape, names: str) -> dict[str, Shape]:
+def _fields(shape: Shape, names: str) -> dict[str, Shape]:
     return dict.fromkeys(names.split(), shape)
 
 
@@ -92,11 +92,11 @@ def _all(shape: Shape, names: str) -> dict[str, Shape]:
 _MS: Final = _up_to(10**14)
 """A time that can be shown as a date. Workers may report times up to this one."""
 _NULL: Final = type(None)
-_TEXTS: Final = _list(str)
+_STRINGS: Final = _list(str)
 
 _ATTEMPT: Final = _object(
-    _all(int, "number epoch duration_ms")
-    | _all(str, "branch_id op node")
+    _fields(int, "number epoch duration_ms")
+    | _fields(str, "branch_id op node")
     | {"started_unix_ms": _MS, "result": _one_of([*Result])},
     status_code=_either(int, _NULL),
     detail=str,
@@ -104,7 +104,7 @@ _ATTEMPT: Final = _object(
 )
 _CALL: Final = _object(
     {"status": _one_of([*CallStatus]), "attempts": int, "number": int},
-    **_all(_MS, "running retry ended"),
+    **_fields(_MS, "running retry ended"),
     failures=int,
     executor=_pair(str, int),
     last=_one_of([*Result]),
@@ -113,32 +113,34 @@ _CALL: Final = _object(
 )
 _OPTIONS: Final = _object(
     {},
-    **_all(int, "timeout_to_fail_s request_timeout_s retry_interval_s retry_limit delay_s"),
-    **_all(bool, "wait_result concurrent passes_results"),
+    **_fields(int, "timeout_to_fail_s request_timeout_s retry_interval_s retry_limit delay_s"),
+    **_fields(bool, "wait_result concurrent passes_results"),
     branch_headers=_map(str),
     orders=_map(_list(int)),
 )
 _HEAD: Final = {"options": _OPTIONS, "timeline": _list(_ATTEMPT)}
-_OF_EVERY_STATE: Final[dict[str, Shape]] = {
+_COMMON: Final[dict[str, Shape]] = {
     "v": int,
     "model": _one_of(MODELS),
     "status": _one_of([*Status]),
     "created": _up_to(keys.NEWEST_MS),
 }
 _STATE: Final = _object(
-    _OF_EVERY_STATE | _all(_MS, "began updated due") | {"attempts": int, "calls": _either(int, _map(_CALL))},
+    _COMMON | _fields(_MS, "began updated due") | {"attempts": int, "calls": _either(int, _map(_CALL))},
     **_HEAD,
-    **_all(str, "reason trouble digest earlier_digest canonical_digest fingerprint_hash service started_by"),
-    **_all(bool, "stopped decided"),
+    **_fields(
+        str, "reason trouble digest earlier_digest canonical_digest fingerprint_hash service started_by"
+    ),
+    **_fields(bool, "stopped decided"),
     effects=_one_of([*Effects]),
-    **_all(int, "owner can_look_up restored"),
-    **_all(_MS, "finished created_steady finished_steady"),
-    **_all(_TEXTS, "tags branches"),
-    **_all(_map(str), "moved attempt_digests"),
+    **_fields(int, "owner can_look_up restored"),
+    **_fields(_MS, "finished created_steady finished_steady"),
+    **_fields(_STRINGS, "tags branches"),
+    **_fields(_map(str), "moved attempt_digests"),
 )
 _TOMBSTONE: Final = _object(
-    _OF_EVERY_STATE | {"finished": _MS, "reason": str},
-    **_all(str, "digest canonical_digest fingerprint_hash result service started_by"),
+    _COMMON | {"finished": _MS, "reason": str},
+    **_fields(str, "digest canonical_digest fingerprint_hash result service started_by"),
     stopped=bool,
     effects=_one_of([*Effects]),
     calls=lambda _: False,
@@ -148,62 +150,62 @@ _BRANCH: Final = _object(
 )
 _REQUEST: Final = _object(
     {"branches": _list(_BRANCH)},
-    **_all(str, "query_prepared custom_data protocol service started_by"),
-    **_all(str, "digest payload_digest canonical_digest canonical_payload_digest fingerprint_hash"),
+    **_fields(str, "query_prepared custom_data protocol service started_by"),
+    **_fields(str, "digest payload_digest canonical_digest canonical_payload_digest fingerprint_hash"),
 )
 
 _OUTCOME: Final = _object(
-    _all(str, "kind name data")
-    | _all(_MS, "began_unix_ms ended_unix_ms")
+    _fields(str, "kind name data")
+    | _fields(_MS, "began_unix_ms ended_unix_ms")
     | {"status": _one_of([*CallStatus])},
-    **_all(str, "process undo"),
-    **_all(int, "attempts start"),
+    **_fields(str, "process undo"),
+    **_fields(int, "attempts start"),
 )
-_ENTRY: Final = _object({"kind": str}, **dict(FIELDS) | _all(_MS, "began ended at"))
-_NEEDED_BY_KIND: Final = {kind: frozenset(names) for kind, names in REQUIRED_FIELDS.items()}
+_ENTRY: Final = _object({"kind": str}, **dict(FIELDS) | _fields(_MS, "began ended at"))
+_REQUIRED_BY_KIND: Final = {kind: frozenset(names) for kind, names in REQUIRED_FIELDS.items()}
 _RANGES: Final = _list(_pair(int, int))
 
 
 def _is_entry(entry: Any) -> bool:
-    if not (_ENTRY(entry) and entry.keys() >= _NEEDED_BY_KIND.get(entry["kind"], frozenset())):
+    if not (_ENTRY(entry) and entry.keys() >= _REQUIRED_BY_KIND.get(entry["kind"], frozenset())):
         return False
     return entry["kind"] != "rewound" or bool(_RANGES(encoding.decode(entry.get("data", "").encode())))
 
 
 _ENTRIES: Final = _list(_is_entry)
-_BY_TYPE: Final[Mapping[type, Shape]] = {tuple: _TEXTS, MappingProxyType: _map(int)}
+_SHAPES: Final[Mapping[type, Shape]] = {tuple: _STRINGS, MappingProxyType: _map(int)}
 """The shapes of the fields of `Run` that are not scalars, by the types of their defaults."""
 _RUN: Final = _object(
     {"process": str},
-    **{name: _BY_TYPE.get(type(default), type(default)) for name, default in Run._field_defaults.items()}
+    **{name: _SHAPES.get(type(default), type(default)) for name, default in Run._field_defaults.items()}
     | {"awaited": _map(str)},
 )
 _FAILURE: Final = _object(
-    _all(str, "id op type name worker error message traceback")
-    | _all(_MS, "began_unix_ms ended_unix_ms retry_unix_ms")
+    _fields(str, "id op type name worker error message traceback")
+    | _fields(_MS, "began_unix_ms ended_unix_ms retry_unix_ms")
     | {"number": int},
     same_traceback_as=int,
 )
 _QUEUE: Final = _object(
-    {"running": _TEXTS, "begun": _list(int)}, written=_either(_pair(int, int), lambda value: value == [])
+    {"running": _STRINGS, "begun": _list(int)}, written=_either(_pair(int, int), lambda value: value == [])
 )
 _SCHEDULE: Final = _object(
-    _all(str, "service function arguments cron zone") | {"missed": _one_of(MISSED)},
-    **_all(int, "at_once per_minute"),
+    _fields(str, "service function arguments cron zone") | {"missed": _one_of(MISSED)},
+    **_fields(int, "at_once per_minute"),
     due=_up_to(253_402_300_799),  # the end of the year 9999
     paused=str,
 )
 
 _EPOCH: Final = _up_to(9 * 10**13)
-"""The numbers of executors are epochs, of which `encoding.owner_of` reads 14 digits."""
+"""An epoch, which also serves as an executor's number. `encoding.owner_of` reads at most 14 digits of one."""
 _REGISTRY: Final = _object({"epoch": _EPOCH, "node": str}, executors=_list(_pair(int, str)), xa=bool)
 _PARTICIPANT: Final = _object(
-    {"address": str, "is_open": bool} | _all(int, "running limit failures"),
-    **_all(_MS, "failing_since_unix_ms paused_until_unix_ms"),
+    {"address": str, "is_open": bool} | _fields(int, "running limit failures"),
+    **_fields(_MS, "failing_since_unix_ms paused_until_unix_ms"),
     waiting=int,
     reason=str,
 )
-_ALERTS: Final = _map(_object({"since": _MS, "seen": _MS, "told": _TEXTS}))
+_ALERTS: Final = _map(_object({"since": _MS, "seen": _MS, "told": _STRINGS}))
 
 
 def is_newer(state: object) -> bool:
@@ -233,8 +235,8 @@ class Kind(NamedTuple):
 
 
 def _is_packed(value: bytes, name: str = "") -> bool:
-    """Return whether a value can be unpacked, and has the record `name` if that is given. The records were
-    checked before they were packed, and have a checksum."""
+    """Return whether a value can be unpacked and, if `name` is given, contains that record. The records
+    themselves need no validation: they were validated before packing, and the packed value has a checksum."""
     try:
         records = packing.unpack(value)
     except ValueError:
@@ -288,7 +290,7 @@ _KINDS: Final = (
     ),
     Kind("executor", _REGISTRY, b'{"epoch":0,"node":""}'),  # all executors join again
     Kind("clock|clock-unix", _MS),
-    Kind("clock-steady", _object(_all(_MS, "steady unix"))),
+    Kind("clock-steady", _object(_fields(_MS, "steady unix"))),
     Kind("models", _EPOCH),
     Kind("format", _object({"cluster": str}, id=str, restored=int, lost_since=int), b'{"cluster":""}'),
     Kind("alerts", _ALERTS, b"{}"),
@@ -332,7 +334,7 @@ def _value_problem(shape: Shape | None, value: bytes) -> str | None:
         if shape is None:
             value.decode()
             return None
-        return None if _fits(encoding.decode(value), shape) else WRONG_SHAPE
+        return None if _matches(encoding.decode(value), shape) else WRONG_SHAPE
     except ValueError, RecursionError:
         return NOT_JSON
 

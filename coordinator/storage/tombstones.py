@@ -34,7 +34,6 @@ BUCKET_IDS_MAX: Final = 128
 """Each removal rewrites a bucket, so larger buckets would bloat the history. Smaller ones would need more
 keys."""
 SEGMENTS_BATCH: Final = 16
-"""How many segments are read at a time."""
 SPLIT: Final = b""
 
 _ENTRY: Final = Struct(">QQ")
@@ -137,7 +136,7 @@ class Reader:
         return [*deletions.values()]
 
 
-def adding_write(
+def segment_write(
     tombstones: Mapping[str, bytes], buckets: Mapping[str, Bucket], forget_steady_ms: int, now_steady_ms: int
 ) -> Write:
     """Return the write that stores tombstones in a new segment. `tombstones` and `buckets` are
@@ -163,15 +162,15 @@ def filled(segments: Iterable[tuple[Mapping[str, bytes], int]]) -> Iterable[tupl
         for hashed in map(hash_of, tombstones):
             by_first_byte[hashed >> _HASH_BITS - 8] += _ENTRY.pack(hashed, segment)
 
-    def below(bits: str, parts: Sequence[bytearray]) -> Iterable[tuple[str, bytes]]:
+    def subtree(bits: str, parts: Sequence[bytearray]) -> Iterable[tuple[str, bytes]]:
         if len(parts) == 1 or sum(map(len, parts)) <= BUCKET_IDS_MAX * _ENTRY.size:
             yield from _buckets(bits, [*_ENTRY.iter_unpack(b"".join(parts))]).items()
         else:
             yield keys.IDS + bits, SPLIT
-            yield from below(bits + "0", parts[: len(parts) // 2])
-            yield from below(bits + "1", parts[len(parts) // 2 :])
+            yield from subtree(bits + "0", parts[: len(parts) // 2])
+            yield from subtree(bits + "1", parts[len(parts) // 2 :])
 
-    yield from below("", by_first_byte)
+    yield from subtree("", by_first_byte)
 
 
 def _segment(tombstones: Mapping[str, bytes], forget_steady_ms: int) -> tuple[int, bytes]:

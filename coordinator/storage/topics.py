@@ -31,7 +31,6 @@ async def topics(kv: KV) -> list[Topic]:
 
 
 def subscription(url: str, remark: str) -> Callable[[Topic], None]:
-    """Return the change that adds a URL."""
 
     def subscribe(topic: Topic) -> None:
         if url in topic.urls:

@@ -35,8 +35,8 @@ SCHEDULES: Final = keys.PREFIX + "schedule/"
 LOCKS: Final = keys.PREFIX + "lock/"
 
 HIDDEN_FUNCTIONS_MAX: Final = 2_000
-"""Beyond this many settings, those of unannounced functions are dropped, and their values are hidden by
-default."""
+"""The most per-function `hide_values` settings of a service. Beyond it, only the settings just announced are
+kept, and the values of all other functions are hidden."""
 
 
 def parts_of(key: str) -> list[str]:
@@ -118,7 +118,7 @@ class Schedule:
 
 
 def schedule(value: bytes) -> Schedule:
-    return Schedule(**_known(Schedule, encoding.decode(value)))
+    return Schedule(**_known_fields(Schedule, encoding.decode(value)))
 
 
 def schedule_key(name: str) -> str:
@@ -127,14 +127,14 @@ def schedule_key(name: str) -> str:
 
 def new(gid: str, service: str, function: str, arguments: str) -> Transaction:
     """Return a new, unstarted workflow. `arguments` are JSON."""
-    known = {"name": function, "service": service, "arguments": arguments}
+    fields = {"name": function, "service": service, "arguments": arguments}
     transaction = Transaction(
         gid=gid,
         model="workflow",
         status=Status.SUBMITTED,
         began=0,
         created_unix_ms=0,
-        custom_data=json.dumps(known),
+        custom_data=json.dumps(fields),
         tags=(function,),
         service=service,
     )
@@ -156,8 +156,8 @@ def call_of(transaction: Transaction) -> FunctionCall | None:
     if transaction.model != "workflow" or transaction.branches or transaction.status is Status.PREPARED:
         return None
     try:
-        known = encoding.decode(transaction.custom_data.encode())
-        return FunctionCall(known["service"], known["name"], known["arguments"])
+        fields = encoding.decode(transaction.custom_data.encode())
+        return FunctionCall(fields["service"], fields["name"], fields["arguments"])
     except ValueError, KeyError, TypeError:
         return None
 
@@ -242,26 +242,27 @@ class Step(NamedTuple):
     """Orders steps by completion."""
 
 
-def _known(kind: type, fields: Mapping[str, Any]) -> dict[str, Any]:
+def _known_fields(kind: type, fields: Mapping[str, Any]) -> dict[str, Any]:
     """Drop the fields that were added by later versions."""
     return {name: value for name, value in fields.items() if name in kind.__dataclass_fields__}  # type: ignore[attr-defined]
 
 
 def _step(item: Item) -> Step:
-    fields = _known(Outcome, encoding.decode(item.value))
+    fields = _known_fields(Outcome, encoding.decode(item.value))
     fields["status"] = CallStatus(fields["status"])
     branch, op = item.key.rsplit("/", 2)[1:]
     return Step(CallKey(keys.unescape(branch), keys.unescape(op)), Outcome(**fields), item.revision)
 
 
 async def outcome_puts(kv: KV, gid: str, key: CallKey, outcome: Outcome) -> dict[str, bytes]:
-    """Return the puts that store a new outcome and count it. Raises Conflict beyond the limit.
+    """Return the puts that store a new outcome and update the counter. Raises Conflict beyond the limit.
 
-    The write does not compare the count, which would serialize concurrent steps. The count may thus be low.
+    The write is not conditional on the counter, since that would serialize concurrent steps. The counter may
+    therefore undercount.
     """
     value, counter = outcome.encode(), keys.group(gid) + "outcomes"
-    counted = await kv.get(counter)
-    count, size = encoding.decode(counted.value) if counted else (0, 0)
+    counter_item = await kv.get(counter)
+    count, size = encoding.decode(counter_item.value) if counter_item else (0, 0)
     is_full = count >= OUTCOMES_MAX or size + len(value) > OUTCOMES_BYTES_MAX
     if is_full and await kv.get(outcome_key(gid, key)) is None:  # a retry is still answered
         raise Conflict(
@@ -294,7 +295,7 @@ async def is_hidden(kv: KV, service: str, function: str | None) -> bool:
     return any(settings.values()) if function is None else settings.get(function, settings.get("", False))
 
 
-async def hiding_write(kv: KV, service: str, announced: Mapping[str, bool]) -> Write | None:
+async def hide_values_write(kv: KV, service: str, announced: Mapping[str, bool]) -> Write | None:
     """Return the write that stores what a worker has announced; None if that changes nothing.
 
         quorumlog/tx/hidden/SERVICE    true or false for each function; for "", the default of the others
@@ -303,14 +304,14 @@ async def hiding_write(kv: KV, service: str, announced: Mapping[str, bool]) -> W
     finished workflows, and workflows that no worker has seen yet.
     """
     item = await kv.get(_hidden_key(service))
-    before: dict[str, bool] = encoding.decode(item.value) if item else {}
-    after = {**before, **announced}
-    if len(after) > HIDDEN_FUNCTIONS_MAX:
-        after = {"": True, **announced}
-    if after == before:
+    current: dict[str, bool] = encoding.decode(item.value) if item else {}
+    merged = {**current, **announced}
+    if len(merged) > HIDDEN_FUNCTIONS_MAX:
+        merged = {"": True, **announced}
+    if merged == current:
         return None
     return Write(
-        {_hidden_key(service): item.revision if item else 0}, {_hidden_key(service): encoding.encode(after)}
+        {_hidden_key(service): item.revision if item else 0}, {_hidden_key(service): encoding.encode(merged)}
     )
 
 

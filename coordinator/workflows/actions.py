@@ -23,7 +23,7 @@ from quorumlog._protocol.redaction import redact
 from quorumlog._protocol.rewinds import Rewind, find_step, without_void
 from quorumlog._protocol.state import Run
 
-NAMED_MAX: Final = 20
+LISTED_STEPS_MAX: Final = 20
 """The limit on steps listed in a message. The rest are only counted."""
 
 
@@ -60,13 +60,13 @@ class Actions:
         if not is_new:
             return [f"Nothing changes: it has got the {kind} {name} already."]
         effects = [f"It gets the {kind} {name}."]
-        awaited = await self._awaited() if self._operator.is_dry_run else []
+        awaited = await self._awaited_deliveries() if self._operator.is_dry_run else []
         if awaited and (kind, name) not in awaited:
-            others = ", ".join(f"the {each} {called}" for each, called in awaited[:NAMED_MAX])
+            others = ", ".join(f"the {each} {called}" for each, called in awaited[:LISTED_STEPS_MAX])
             effects.append(f"It is not waiting for that now, but for {others}.")
         return effects
 
-    async def _awaited(self) -> list[tuple[str, str]]:
+    async def _awaited_deliveries(self) -> list[tuple[str, str]]:
         """Return the kinds and names of the events and messages that the workflow waits for."""
         with TRANSLATING_ERRORS:
             records = Records(entries=await journals.read_all(self._flows.deps.kv, self._gid))
@@ -84,9 +84,9 @@ class Actions:
             try:
                 entry = find_step((each for each in failing if each.type == step.op), step.branch_id)
             except NotFound:
-                entry = _completion(journal, step, result) or _refuse_to_complete(failing)
+                entry = _find_completion(journal, step, result) or _refuse_to_complete(failing)
             key, name = CallKey(entry.id, step.op), redact(entry.name)
-            if _completion(journal, key, result):
+            if _find_completion(journal, key, result):
                 return Decision(workflow.run)
             workflow.action = f"done {key}"
             return machine.complete(workflow.run, *key, name, result, self._flows.now())
@@ -95,7 +95,7 @@ class Actions:
             await self._apply(decide, f"cannot complete {step}")
         except NotRunning:
             with TRANSLATING_ERRORS:
-                known = _completion(without_void(await journals.read_all(kv, self._gid)), step, result)
+                known = _find_completion(without_void(await journals.read_all(kv, self._gid)), step, result)
             if known is None:
                 raise Conflict(f"workflow {self._gid} has ended") from None
             name = known.name
@@ -174,7 +174,7 @@ class Actions:
         return [effect]
 
     async def _apply(self, decide: Callable[[Workflow], Awaitable[Decision]], refusal: str) -> None:
-        async def explained(workflow: Workflow) -> Decision:
+        async def decide_with_context(workflow: Workflow) -> Decision:
             try:
                 return await decide(workflow)
             except NotRunning:
@@ -182,36 +182,36 @@ class Actions:
             except (Conflict, NotFound) as error:
                 raise type(error)(f"workflow {self._gid} {refusal}: {error}") from None
 
-        await self._flows.store.apply(self._service, self._gid, explained, self._operator)
+        await self._flows.store.apply(self._service, self._gid, decide_with_context, self._operator)
 
 
-def _completion(journal: Sequence[Entry], step: CallKey, result: str) -> Entry | None:
+def _find_completion(journal: Sequence[Entry], step: CallKey, result: str) -> Entry | None:
     """Return the latest request to complete a step, if it has this result."""
     for entry in reversed(journal):
-        is_of_step = step.branch_id in (entry.id, entry.name) and entry.type == step.op
-        if entry.kind == "complete" and is_of_step:
+        matches_step = step.branch_id in (entry.id, entry.name) and entry.type == step.op
+        if entry.kind == "complete" and matches_step:
             return entry if entry.data == result else None
     return None
 
 
 def _refuse_to_complete(failing: Sequence[Entry]) -> NoReturn:
-    named = ", ".join(f"{each.id}/{each.type} ({redact(each.name)})" for each in failing[:NAMED_MAX])
+    named = ", ".join(f"{each.id}/{each.type} ({redact(each.name)})" for each in failing[:LISTED_STEPS_MAX])
     raise NotFound(f"what is failing is {named}" if failing else "none of its steps is failing")
 
 
 def _describe(rewind: Rewind) -> Iterator[str]:
-    yield f"It runs again from step {_named([rewind.step])}."
+    yield f"It runs again from step {_list_steps([rewind.step])}."
     if to_undo := rewind.to_undo():
-        yield f"First these steps are undone, in this order: {_named(to_undo)}."
+        yield f"First these steps are undone, in this order: {_list_steps(to_undo)}."
     if without_undo := rewind.without_undo():
-        yield f"These have no undo, so their effects stay, and may happen again: {_named(without_undo)}."
+        yield f"These have no undo, so their effects stay, and may happen again: {_list_steps(without_undo)}."
     if rewind.releases_lock:
         yield "It releases its lock, and waits for it again."
 
 
-def _named(steps: Sequence[Entry]) -> str:
-    named = ", ".join(f"{step.id} ({redact(_name(step))})" for step in steps[:NAMED_MAX])
-    return named + (f", and {len(steps) - NAMED_MAX} more" if len(steps) > NAMED_MAX else "")
+def _list_steps(steps: Sequence[Entry]) -> str:
+    named = ", ".join(f"{step.id} ({redact(_name(step))})" for step in steps[:LISTED_STEPS_MAX])
+    return named + (f", and {len(steps) - LISTED_STEPS_MAX} more" if len(steps) > LISTED_STEPS_MAX else "")
 
 
 def _name(step: Entry) -> str:

@@ -68,8 +68,8 @@ class Census:
     def functions(self) -> Iterator[FunctionLoad]:
         announced = [heartbeat.functions for _, heartbeat in self._heartbeats()]
         limits = {name: each for functions in announced for name, each in (functions or {}).items()}
-        defining = Counter(name for functions in announced for name in functions or ())
-        take_any = announced.count(None)
+        workers_by_function = Counter(name for functions in announced for name in functions or ())
+        generic_workers = announced.count(None)
         counts: defaultdict[str, Counter[RunState]] = defaultdict(Counter)
         for function, state, gids in self._service.groups():
             counts[function][state] += len(gids)
@@ -79,15 +79,15 @@ class Census:
             yield FunctionLoad(
                 self.name,
                 function,
-                defining[function] + take_any if function else len(announced),
+                workers_by_function[function] + generic_workers if function else len(announced),
                 {state: state_counts[state] for state in RunState},
                 self._scheduled.get(function, 0),
                 *limits.get(function, (0, 0)),
             )
 
     def _heartbeats(self) -> Iterator[tuple[str, Heartbeat]]:
-        """Yield the heartbeats of live workers. Without unfinished workflows the cluster may be idle, and
-        then leases do not expire, so use real time in that case."""
+        """Yield the heartbeats of live workers. Leases do not expire while the cluster is idle, so a service
+        without unfinished workflows has its heartbeats checked against real time as well."""
         service = self._service
         for worker in service.workers():
             if service.runs or not service.heartbeats[worker].is_overdue(self._now_s):
@@ -95,8 +95,8 @@ class Census:
 
 
 def in_state(services: Collection[Service], state: RunState, function: str) -> Callable[[str], bool]:
-    """Return a quick test of whether a workflow is in a state. With a `function`, it also rules out most
-    workflows of other functions."""
+    """Return a fast predicate for whether a workflow id is in `state`. If `function` is given, the predicate
+    also rejects most, but not all, workflows of other functions."""
     groups = [group for service in services for group in service.groups()]
     if state is not RunState.WAITING:
         return _union(
@@ -104,9 +104,9 @@ def in_state(services: Collection[Service], state: RunState, function: str) -> C
             for name, group_state, gids in groups
             if group_state is state and (not function or name in (function, ""))
         ).__contains__
-    woken = _union(gids for _, _, gids in groups)
-    tests = [service.runs.suspended_of(function) for service in services if service.runs.suspended]
-    return lambda gid: gid not in woken and any(test(gid) for test in tests)
+    not_waiting = _union(gids for _, _, gids in groups)
+    tests = [service.runs.suspended_predicate(function) for service in services if service.runs.suspended]
+    return lambda gid: gid not in not_waiting and any(test(gid) for test in tests)
 
 
 def _union(groups: Iterable[Collection[str]]) -> set[str]:

@@ -18,7 +18,7 @@ from coordinator.storage.workflows import Outcome, Step
 from coordinator.transaction import CallKey, Status, Transaction
 
 
-class NotOfDtm(Conflict, Denied):
+class NotDtmWorkflow(Conflict, Denied):
     """The id belongs to another model, or to a worker's workflow. Nothing more is revealed."""
 
 
@@ -38,7 +38,6 @@ class DtmRequests:
         self._existing = existing
 
     async def progress(self, transaction: Transaction) -> tuple[str, Sequence[Step]]:
-        """Return the result of a workflow, and its steps."""
         kv, gid = self._deps.kv, transaction.gid
         stored = await self._existing(gid)
         return await workflows.result(kv, stored), await workflows.steps(kv, gid)
@@ -81,14 +80,16 @@ class DtmRequests:
     async def _workflow(self, gid: str, scope: Scope) -> Stored:
         """Return a workflow that one of DTM's clients runs or has run."""
         stored = await self._existing(gid)
-        known = stored.transaction
-        scope.check(known)
+        transaction = stored.transaction
+        scope.check(transaction)
         # A tombstone does not record who ran the workflow, but a worker's workflow always has a service.
-        is_of_worker = (
-            known.service not in ("", scope.service) if stored.was_removed else workflows.call_of(known)
+        has_worker = (
+            transaction.service not in ("", scope.service)
+            if stored.was_removed
+            else workflows.call_of(transaction)
         )
-        if known.model != "workflow" or is_of_worker:
-            raise NotOfDtm(f"transaction {gid} is not a workflow of DTM's clients")
+        if transaction.model != "workflow" or has_worker:
+            raise NotDtmWorkflow(f"transaction {gid} is not a workflow of DTM's clients")
         return stored
 
 

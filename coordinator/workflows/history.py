@@ -115,7 +115,7 @@ def build_history(records: Records, deadlines: Mapping[str, int], now: int, *, h
         reader.read(Entry("event", name=name, data=data))
     entries, closures = without_void(records.entries), defaultdict(list)
     for entry in entries:
-        if entry.kind == "closed":  # recorded later than it took effect
+        if entry.kind == "closed":  # written later than the position at which it took effect
             closures[entry.seen].append(entry.id)
     for position, entry in enumerate(entries):
         for scope in closures.get(position, ()):
@@ -124,15 +124,15 @@ def build_history(records: Records, deadlines: Mapping[str, int], now: int, *, h
     failures: dict[CallKey, list[Failure]] = {}
     for failure in sorted(records.failures, key=lambda each: (each.number, each.began_unix_ms)):
         failures.setdefault(failure.key, []).append(failure)
-    of_function = failures.pop(FUNCTION, [])
-    for of_step in failures.values():
-        reader.read_failures(of_step)
+    function_failures = failures.pop(FUNCTION, [])
+    for step_failures in failures.values():
+        reader.read_failures(step_failures)
     steps = [*reader.steps.values()]
     for step in steps:
         if step.state.is_open and (has_ended or (reader.is_aborting and step.key.op != "compensate")):
             is_working = not has_ended and step.state is State.RUNNING  # the rollback waits for it
             step.state = State.RUNNING if is_working else State.CANCELLED
-    return History(steps, [*reader.children], reader.unreceived(), of_function)
+    return History(steps, [*reader.children], reader.unreceived(), function_failures)
 
 
 class _Reader:
@@ -142,12 +142,12 @@ class _Reader:
         self.is_aborting = False
         self._deadlines = deadlines
         self._claim = Entry("claim")
-        self._child_at: dict[str, str] = {}
-        self._only_calls: set[str] = set()
-        """The steps that have begun, and do nothing but call another workflow."""
+        self._child_by_step: dict[str, str] = {}
+        self._call_steps: set[str] = set()
+        """The ids of the started steps that only call another workflow."""
         self._open: dict[str, Step] = {}
         """The steps without an outcome, by id."""
-        self._in_branches: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
+        self._steps_by_branch: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
         """By branch prefix: the steps in its child branches, sorted by branch number."""
         self._closed: set[str] = set()
         self._timeouts: dict[str, int] = {}
@@ -155,8 +155,9 @@ class _Reader:
         self._fired: dict[str, tuple[int, int]] = {}
         """The timers that have fired, each with its position and its time."""
         self._waits: defaultdict[tuple[str, str], dict[str, str]] = defaultdict(dict)
-        """By type and name: the ids of the open waits for events and messages, with those of their timers."""
-        self._wait_of_timer: dict[str, tuple[str, str]] = {}
+        """The open waits for events and messages, by type and name. Each maps a wait's id to its timer's
+        id."""
+        self._wait_by_timer: dict[str, tuple[str, str]] = {}
         self._inbox: defaultdict[tuple[str, str], list[tuple[int, int, Entry]]] = defaultdict(list)
         """By type and name: a heap of events or messages, each with its number and its position."""
         self._delivered: set[tuple[str, str]] = set()
@@ -176,7 +177,7 @@ class _Reader:
             case "done" | "refused" | "failed" | "undone":
                 self._read_outcome_entry(entry)
             case "ended":
-                self._read_end_of_child(entry)
+                self._read_child_outcome(entry)
             case "pivot":
                 self._begin(entry, State.RUNNING)
                 self._end(entry.id, State.DONE, entry.began)
@@ -187,19 +188,19 @@ class _Reader:
             case "wait":
                 timer, awaited = entry.timer, (entry.type, entry.name)
                 self._begin(entry, State.WAITING).until = self._timeouts.get(timer, 0)
-                self._waits[awaited][entry.id], self._wait_of_timer[timer] = timer, awaited
+                self._waits[awaited][entry.id], self._wait_by_timer[timer] = timer, awaited
                 self._end_waits(awaited)
             case "event" | "message":
                 self._deliver(entry)
             case "fired" | "granted":
                 self._end(entry.id, State.DONE, entry.at, entry.data or None)
                 self._fired.setdefault(entry.id, (self._position, entry.at))
-                if entry.id in self._wait_of_timer:
-                    self._end_waits(self._wait_of_timer[entry.id])
+                if entry.id in self._wait_by_timer:
+                    self._end_waits(self._wait_by_timer[entry.id])
             case "child":
                 self.children[entry.name] = None
-                self._child_at[entry.id] = entry.name
-                if entry.type and entry.id in self._only_calls:
+                self._child_by_step[entry.id] = entry.name
+                if entry.type and entry.id in self._call_steps:
                     self.steps[CallKey(entry.id, "action")].child = entry.name
             case "cancel" | "rollback":
                 self.is_aborting = True
@@ -227,7 +228,7 @@ class _Reader:
             if deadline > now:
                 step.state, step.ended = State.WAITING, 0
                 self._keep_open(step)
-        elif outcome.kind == "event":  # a list with its value, or an empty one
+        elif outcome.kind == "event":  # the data is [VALUE], or [] after a timeout
             step.result = outcome.data[1:-1] or None
             step.state = State.DONE if step.result else State.TIMED_OUT
         elif key.op != "compensate":
@@ -241,7 +242,7 @@ class _Reader:
             return
         if step is None:
             is_cancelled = not self._closed.isdisjoint(
-                [failure.id, *(failure.id[: branch.end()] for branch in _branches_of(failure.id))]
+                [failure.id, *(failure.id[: branch.end()] for branch in _enclosing_branches(failure.id))]
             )
             state = State.CANCELLED if is_cancelled else State.RETRYING
             step = self.steps[failure.key] = Step(failure.key, failure.type, failure.name, state)
@@ -260,16 +261,16 @@ class _Reader:
         """
         self._closed.add(scope)
         self._end(scope, State.CANCELLED, 0)
-        for first in _branches_of(scope):
-            in_branches = self._in_branches[scope[: first.start()]] if first.end() == len(scope) else []
+        for first in _enclosing_branches(scope):
+            in_branches = self._steps_by_branch[scope[: first.start()]] if first.end() == len(scope) else []
             while in_branches and in_branches[-1][0] >= int(first[1]):
                 self._end(in_branches.pop()[1], State.CANCELLED, 0)
 
     def _keep_open(self, step: Step) -> None:
         step_id = step.key.branch_id
         self._open[step_id] = step
-        for branch in _branches_of(step_id):
-            insort(self._in_branches[step_id[: branch.start()]], (int(branch[1]), step_id))
+        for branch in _enclosing_branches(step_id):
+            insort(self._steps_by_branch[step_id[: branch.start()]], (int(branch[1]), step_id))
 
     def unreceived(self) -> list[Entry]:
         found = sorted((each for queue in self._inbox.values() for each in queue), key=lambda each: each[1])
@@ -288,7 +289,7 @@ class _Reader:
         step.worker, step.claim = self._claim.worker, self._claim.start or 1
         step.undo = entry.undo
         if op == "action" and (entry.kind == "call" or entry.origin in ORIGINS_OF_CALLS):
-            self._only_calls.add(entry.id)
+            self._call_steps.add(entry.id)
         return step
 
     def _end(self, step_id: str, state: State, at: int, result: str | None = None) -> None:
@@ -308,9 +309,9 @@ class _Reader:
         elif kind != "undone":
             step.reason, step.error = data, entry.error if kind == "failed" else ""
         if entry.origin == "workflow":
-            step.child = self._child_at.get(entry.id, "")
+            step.child = self._child_by_step.get(entry.id, "")
 
-    def _read_end_of_child(self, entry: Entry) -> None:
+    def _read_child_outcome(self, entry: Entry) -> None:
         state = {"succeeded": State.DONE, "stopped": State.FAILED}.get(entry.type, State.REFUSED)
         data = entry.data
         if state is not State.DONE and entry.id in self._open:
@@ -351,7 +352,7 @@ class _Reader:
                 self._end(step_id, State.TIMED_OUT, fired[1])
 
 
-def _branches_of(step_id: str) -> Iterator[re.Match[str]]:
+def _enclosing_branches(step_id: str) -> Iterator[re.Match[str]]:
     """Find the numbers of the concurrent branches that a step is in: 03 and 02 for the step 03.02.01."""
     return islice(re.finditer(r"([0-9]{1,9})\.", step_id), DEPTH_MAX)
 
@@ -397,7 +398,9 @@ def _attempts(step: Step, *, is_hidden: bool) -> Iterator[Attempt]:
 
     for each in step.failures:
         detail = f"{each.error.rpartition(':')[2]}: {MASK if is_hidden else each.message}"
-        failed = attempt(each.worker, each.began_unix_ms, each.ended_unix_ms, _result_of(each.error), detail)
+        failed = attempt(
+            each.worker, each.began_unix_ms, each.ended_unix_ms, _error_result(each.error), detail
+        )
         yield replace(failed, retry_unix_ms=each.retry_unix_ms)
     began, reason = step.last_began or step.began, MASK if is_hidden else step.reason
     if step.state in (State.DONE, State.TIMED_OUT):
@@ -407,8 +410,8 @@ def _attempts(step: Step, *, is_hidden: bool) -> Iterator[Attempt]:
         yield attempt(step.worker, began, step.ended, Result.REFUSED, reason)
     elif step.state is State.FAILED and step.failure_count < step.attempts:  # a worker died in an attempt
         if not step.failures or step.failures[-1].began_unix_ms != began:
-            yield attempt(step.worker, began, step.ended, _result_of(step.error), reason)
+            yield attempt(step.worker, began, step.ended, _error_result(step.error), reason)
 
 
-def _result_of(error: str) -> Result:
+def _error_result(error: str) -> Result:
     return Result.TIMEOUT if error == "builtins:TimeoutError" else Result.BAD_ANSWER

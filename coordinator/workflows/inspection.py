@@ -81,7 +81,6 @@ async def peek(flows: Workflows, gid: str) -> Transaction | None:
 
 
 async def is_hidden(flows: Workflows, transaction: Transaction) -> bool:
-    """Return whether the service of a workflow hides its values."""
     with TRANSLATING_ERRORS:
         if call := workflows.call_of(transaction):
             return await workflows.is_hidden(flows.deps.kv, call.service, call.function)

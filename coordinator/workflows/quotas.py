@@ -77,17 +77,21 @@ class Quotas:
             )
 
     async def sweep(self, *, is_full: bool = False) -> None:
-        """Delete idle queues, and the leases of services whose workers are all dead, unless a sweep ran
-        recently. `is_full` means that a worker was rejected, and it may be the only live worker."""
+        """Delete idle queues, and the leases of services whose workers are all dead. Do nothing if a sweep
+        ran recently.
+
+        `is_full` means that a worker was just rejected by a limit. That worker may be the only live one, in
+        which case the lease clock is stopped, so leases are checked against real time.
+        """
         now_s = self._deps.clock.monotonic_s()
         if now_s < self._sweep_at_s:
             return
         self._sweep_at_s = now_s + SWEEP_INTERVAL_S
-        unused = (key for each in self._index.services.items() for key in self._unused(*each, is_full))
+        unused = (key for each in self._index.services.items() for key in self._obsolete_keys(*each, is_full))
         if revisions := dict(islice(unused, SWEPT_KEYS_MAX)):
             await self._write(Write(revisions, deletes=[*revisions]))
 
-    def _unused(self, name: str, service: Service, is_full: bool) -> Iterator[tuple[str, int]]:
+    def _obsolete_keys(self, name: str, service: Service, is_full: bool) -> Iterator[tuple[str, int]]:
         """Yield a service's obsolete keys, with their revisions."""
         for function, queue in service.queues.items():
             if function not in service.limited and not recent_starts(queue, self._deps.clock):

@@ -49,7 +49,7 @@ class Runs(Mapping[str, Run]):
         self._active.pop(gid, None)
         self.suspended.pop(gid, None)
 
-    def suspended_of(self, function: str) -> Callable[[str], bool]:
+    def suspended_predicate(self, function: str) -> Callable[[str], bool]:
         """Return a test for the suspended workflows of a function ("" for any) that does not decode their
         states."""
         if not function:

@@ -63,7 +63,7 @@ class Slots:
         try:
             async with waiters.writer:
                 while not claim.is_done:
-                    await asyncio.sleep(0)  # the other claims of the same batch join
+                    await asyncio.sleep(0)  # let the other claims of the same batch join
                     await self._write_next(service, waiters.claims)
         finally:
             waiters.claims.remove(claim)
@@ -77,7 +77,7 @@ class Slots:
         group = waiting[: len(next(bulk.groups(claim.write for claim in waiting)))]
         key, clock = workflows.queue_key(service, group[0].run.queue), self._deps.clock
         item = await self._deps.kv.get(key)
-        queue = await self._in_use(service, Queue() if item is None else workflows.queue(item.value))
+        queue = await self._prune(service, Queue() if item is None else workflows.queue(item.value))
         admitted: dict[str, _Claim] = {}
         for claim in group:
             if claim.gid in admitted:  # another worker asks for the same workflow
@@ -97,11 +97,12 @@ class Slots:
         for claim in admitted.values():
             claim.outcome, claim.is_done = outcome, True
 
-    async def _in_use(self, service: str, queue: Queue) -> Queue:
+    async def _prune(self, service: str, queue: Queue) -> Queue:
         """Return a queue without the entries that no longer count against its limits."""
-        known, clock = self._index.service(service), self._deps.clock
-        # Only queue writes take slots, so a workflow without a slot cannot gain one before this write.
-        running = [gid for gid in queue.running if known.has_slot(gid) or await self._has_slot(service, gid)]
+        index, clock = self._index.service(service), self._deps.clock
+        # A slot can only be taken by a write to the queue, which would make this write fail. A workflow that
+        # is dropped here therefore cannot have gained a slot in the meantime.
+        running = [gid for gid in queue.running if index.has_slot(gid) or await self._has_slot(service, gid)]
         return Queue(tuple(running), recent_starts(queue, clock), (clock.now(), clock.steady.now()))
 
     async def _has_slot(self, service: str, gid: str) -> bool:

@@ -31,7 +31,7 @@ from quorumlog._protocol.state import Run
 
 EMPTY_WRITE: Final = Write()
 
-ENDS_BYTES_MAX: Final = 400_000
+OUTCOMES_BYTES_MAX: Final = 400_000
 """About how many bytes of children's outcomes one write appends. The owner fetches the rest itself."""
 
 
@@ -40,7 +40,8 @@ class NotRunning(NotFound):
 
 
 class Workflow:
-    """An unfinished workflow as it was read, with the revisions of all keys that were read for a decision."""
+    """A snapshot of an unfinished workflow. It tracks the revision of each key read through it, so that the
+    write of a decision can be conditional on all of them."""
 
     def __init__(self, kv: KV, service: str, gid: str, item: Item, run: Run) -> None:
         self._kv = kv
@@ -48,12 +49,12 @@ class Workflow:
         self.gid = gid
         self.run = run
         self.revision = item.revision
-        """The revision of `run`."""
         self.puts: dict[str, bytes] = {}
         """Further keys to write with the decision."""
         self.deletes: list[str] = []
         self.limits: Run | None = None
-        """If the decision takes a slot: the state before it, with the limits that apply."""
+        """Set if the decision takes a slot: the workflow's state before the decision, with the applicable
+        limits."""
         self.action = ""
         """The timeline's name for the action, if an operator requested the decision."""
         self._item = item
@@ -61,7 +62,7 @@ class Workflow:
         self._stored: Stored | None = None
 
     async def get(self, key: str) -> Item | None:
-        """Read a key on which the decision depends."""
+        """Read a key, and make the decision's write conditional on its revision."""
         item = await self._kv.get(key)
         self._conditions[key] = item.revision if item else 0
         return item
@@ -76,7 +77,7 @@ class Workflow:
         return self._stored
 
     async def journal(self) -> list[Entry]:
-        """Read the entries that `run` counts. Raises Conflict if this node no longer has them."""
+        """Read the journal as of this snapshot. Raises Conflict if the journal has since been replaced."""
         first, length = self.run.first, self.run.length
         entries, _ = await journals.read(self._kv, self.gid, first, first + length, sys.maxsize)
         if len(entries) < length:
@@ -84,9 +85,10 @@ class Workflow:
         return [*map(Entry.from_json, entries)]
 
     def write_for(self, decision: Decision) -> Write:
-        """Return the write of the state and the entries. It has no operations if nothing has changed."""
+        """Return the write that stores a decision's state and journal entries. It is empty if nothing has
+        changed."""
         run, puts, deletes = decision.run, dict(self.puts), [*self.deletes]
-        locks, dropped = run.locks, []
+        locks, deleted_ranges = run.locks, []
         if decision.status is not None and decision.status.is_final:
             deletes.append(self._item.key)
             locks = ()
@@ -104,16 +106,16 @@ class Workflow:
             deletes += (workflows.ticket_key(self.service, key, self.gid) for key in self.run.locks)
         if run.generation != self.run.generation:
             puts[journals.arguments_key(self.gid)] = decision.text.encode()
-            dropped = [failures.key_range(self.gid)]
+            deleted_ranges = [failures.key_range(self.gid)]
             if run.first != self.run.first:
-                dropped.append(
+                deleted_ranges.append(
                     (journals.chunk_key(self.gid, self.run.first), journals.chunk_key(self.gid, run.first))
                 )
-        elif decision.is_rewound:  # the steps that run again have not failed yet
-            dropped = [failures.key_range(self.gid)]
-            puts = {key: value for key, value in puts.items() if not key.startswith(dropped[0][0])}
-        has_tickets = bool(locks) and locks != self.run.locks  # their revision is the fencing token
-        return Write(self._conditions, puts, deletes, dropped, needs_own_revision=has_tickets)
+        elif decision.is_rewound:  # reset the failures, since steps will run again
+            deleted_ranges = [failures.key_range(self.gid)]
+            puts = {key: value for key, value in puts.items() if not key.startswith(deleted_ranges[0][0])}
+        has_tickets = bool(locks) and locks != self.run.locks  # the write's revision is the fencing token
+        return Write(self._conditions, puts, deletes, deleted_ranges, needs_own_revision=has_tickets)
 
 
 class Applied(NamedTuple):
@@ -229,7 +231,7 @@ class WorkflowStore:
                 try:
                     workflow = await self.read(service, gid)
                     decision = await decide(workflow)
-                    write, changed = await self._write_for(workflow, decision, operator)
+                    write, changed = await self._build_write(workflow, decision, operator)
                 except CoordinatorError:
                     if is_current:
                         raise
@@ -249,7 +251,7 @@ class WorkflowStore:
             return self._write(write)
         return self._slots.take(workflow.service, workflow.gid, workflow.limits, write)
 
-    async def _write_for(
+    async def _build_write(
         self, workflow: Workflow, decision: Decision, operator: Operator | None
     ) -> tuple[Write, Transaction | None]:
         """Return the whole write of a decision, and the transaction if that changes."""
@@ -267,10 +269,10 @@ class WorkflowStore:
         return combined([workflow.write_for(decision), stored.update(recorded)]), transaction
 
 
-async def read_ends(kv: KV, index: Index, parent: Workflow) -> list[ChildEnd]:
-    """Return the outcomes of the finished children that a workflow waits for. They are final, so no write
-    depends on them."""
-    ends: list[ChildEnd] = []
+async def read_child_outcomes(kv: KV, index: Index, parent: Workflow) -> list[ChildEnd]:
+    """Return the outcomes of the finished children that `parent` awaits. An outcome never changes, so the
+    parent's write needs no condition on these reads."""
+    outcomes: list[ChildEnd] = []
     size = 0
     for gid, step in parent.run.awaited.items():
         stored = await records.read(kv, gid) if step and not index.find(gid) else None
@@ -282,9 +284,13 @@ async def read_ends(kv: KV, index: Index, parent: Workflow) -> list[ChildEnd]:
         has_succeeded = child.status is Status.SUCCEED
         text = await workflows.result(kv, stored) if has_succeeded else child.outcome().reported_reason
         size += len(text) + 200
-        if child.model != "workflow" or (has_succeeded and not text) or (ends and size > ENDS_BYTES_MAX):
+        if (
+            child.model != "workflow"
+            or (has_succeeded and not text)
+            or (outcomes and size > OUTCOMES_BYTES_MAX)
+        ):
             continue
-        ends.append(
+        outcomes.append(
             ChildEnd.of(
                 child.finished_unix_ms,
                 gid,
@@ -294,4 +300,4 @@ async def read_ends(kv: KV, index: Index, parent: Workflow) -> list[ChildEnd]:
                 may_be_committed=child.may_be_committed,
             )
         )
-    return ends
+    return outcomes

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from quorumlog._standard_error import queue_standard_error
 from quorumlog_cli.console.exits import complain
-from quorumlog_server.descriptors import raise_limit, warn_if_few, with_limit_advice
+from quorumlog_server.descriptors import raise_limit, warn_if_limit_low, with_limit_advice
 from quorumlog_server.event_loop import run_to_end
 from quorumlog_server.log_lines import LineFormatter, log_to_standard_error
 from quorumlog_server.settings.sources import add_flags
@@ -71,7 +71,7 @@ def run(args: argparse.Namespace) -> int:
         for warning in config.warnings:
             logger.warning("%s", warning)
         raise_limit()
-        warn_if_few()
+        warn_if_limit_low()
         run_to_end(process.run(config))
     except ConfigError as error:
         for fault in error.faults:

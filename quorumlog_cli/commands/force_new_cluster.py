@@ -109,7 +109,7 @@ def _force(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]] | None:
         lines = [text, *report, *_next_steps(old_data, policy)]
         return {"data_dir": data_dir, "old_data": old_data, "suspended_ack_policy": policy or None}, lines
     with stopped_member(data_dir, new_cluster.WORK_PREFIX, data_dir) as stopped:
-        name, survivor = new_cluster.own_entry(stopped).name, new_cluster.survivor_of(stopped)
+        name, survivor = new_cluster.own_entry(stopped).name, new_cluster.describe_survivor(stopped)
         recovery, old_revision = survivor.recovery(), stopped.member.store.revision
         bump = _bump(old_revision, args.bump_revision)
         if not args.yes and not confirms(_warning(stopped, name, recovery.report)):

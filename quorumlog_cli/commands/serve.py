@@ -18,7 +18,7 @@ from kvstore.server import shown_with_tls
 from kvstore.storage.errors import StateError
 from quorumlog._standard_error import queue_standard_error
 from quorumlog_cli.console.exits import complain
-from quorumlog_server.descriptors import raise_limit, warn_if_few, with_limit_advice
+from quorumlog_server.descriptors import raise_limit, warn_if_limit_low, with_limit_advice
 from quorumlog_server.event_loop import run_to_end
 from quorumlog_server.log_lines import LineFormatter, log_to_standard_error
 from quorumlog_server.member.ports import LEADER_ACK_STATEMENT
@@ -90,7 +90,7 @@ def run(args: argparse.Namespace) -> int:
     for warning in config.warnings:
         logger.warning("%s", warning)
     raise_limit()
-    warn_if_few()
+    warn_if_limit_low()
     try:
         run_to_end(MemberProcess(config, _complain).run())
     except ConfigError as error:

@@ -220,15 +220,15 @@ def _find(
     archives: Sequence[Archive], target: Target, on_progress: OnProgress
 ) -> tuple[Archive, Survey] | str:
     """Return an archive and its survey with a plan for `target`, or the reason why none can restore it."""
-    from quorumlog_server.archive.catalog import newest_of
+    from quorumlog_server.archive.catalog import newest_archive
     from quorumlog_server.archive.survey import NEWEST, survey_for
 
-    newest = newest_of(archives)
+    newest = newest_archive(archives)
     searched = archives if target != NEWEST else [newest] if newest else []
     surveys = {each: survey_for(each.files, target, on_progress) for each in searched}
     if candidates := [each for each in surveys if surveys[each].plan]:
-        if (best := newest_of(candidates)) and all(
-            each is best or best.has_cluster_of(each) for each in candidates
+        if (best := newest_archive(candidates)) and all(
+            each is best or best.is_same_cluster_as(each) for each in candidates
         ):
             return best, surveys[best]
         return f"the archives of several clusters have this moment. {_choices(candidates)}"
@@ -264,13 +264,13 @@ def _refusal(survey: Survey, target: Target, reasons: Sequence[str] = ()) -> str
 
 def run_status(args: argparse.Namespace) -> Exit:
     from quorumlog_cli.console.format import duration
-    from quorumlog_server.archive.catalog import newest_of
+    from quorumlog_server.archive.catalog import newest_archive
     from quorumlog_server.archive.survey import NEWEST, Survey
 
     command, start_s = f"quorumlog {args.command}", time.time()
     with _reading(args.file), Progress() as progress:
         archives = _archives(args.file, args.archive_number)
-        if (archive := newest_of(archives)) is None:
+        if (archive := newest_archive(archives)) is None:
             raise UsageError(f"{_NO_NEWEST}. {_choices(archives)}")
         older = [each for each in archives if each is not archive]
         older_cells = list(map(_archive_cells, older))

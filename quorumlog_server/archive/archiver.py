@@ -73,19 +73,20 @@ class Archiver:
         self._base_interval_s = base_interval_s
         self._retention_s = retention_s
         self._writer = Writer(directory, base_interval_s)
-        self._has_answer = False
+        self._is_cluster_confirmed = False
         """Whether a member has confirmed that the archive belongs to its cluster."""
         self._may_delete = asyncio.Event()
-        """Set on that confirmation (so a mistaken command deletes nothing), or after a disk error."""
+        """Set once expired files may be deleted: when the cluster is confirmed, or after a disk error. An
+        archiver that was pointed at the wrong cluster thus deletes nothing."""
         self._is_up_to_date = False
-        """Whether the archive contains the last response, and that response was complete."""
+        """Whether the archive has stored the last response, and that response reached the end of the log."""
         self._base: File | None = None
-        """The newest base."""
-        self._base_s = time.monotonic()
-        """The latest time at which the newest base can have been taken."""
-        self._gap_before = 0
-        """The number of the segment that follows the last gap. No earlier base leads beyond it."""
-        self._was_quick = False
+        self._base_taken_s = time.monotonic()
+        """The monotonic time at which the newest base was taken, or an upper bound on it."""
+        self._first_segment_after_gap = 0
+        """The number of the first segment after the last gap in the log. Older bases cannot be replayed past
+        the gap."""
+        self._was_fast = False
         """Whether the last commands arrived before the request was hedged."""
         self._problem = ""
         """The last reported reason that the log is not being archived."""
@@ -94,14 +95,14 @@ class Archiver:
         """Archive until cancelled. Raises ArchiveRefused, RequestRefused, and OSError if the directory cannot
         be locked. Everything else is reported and retried."""
         with locked(self._directory):
-            tasks = [asyncio.create_task(self._follow_log()), asyncio.create_task(self._keep_bases())]
+            tasks = [asyncio.create_task(self._follow_log()), asyncio.create_task(self._maintain_bases())]
             try:
                 await next(asyncio.as_completed(tasks))
             finally:
                 for task in tasks:
                     task.cancel()
                 await asyncio.wait(tasks)
-                with suppress(OSError):  # the next start finishes it
+                with suppress(OSError):  # if this fails, the next start finishes the segment
                     self._writer.finish_segment()
 
     # -- the log --------------------------------------------------------------------------------------------
@@ -113,7 +114,7 @@ class Archiver:
                 if needs_recovery:
                     self._writer.recover()
                     needs_recovery = False
-                self._writer.finish_segment_if_due()  # so that copies include a lost cluster's last writes
+                self._writer.finish_segment_if_due()  # even if polls fail, so that copies get the last writes
                 try:
                     await self._poll()
                 except _OtherCluster as other:
@@ -143,7 +144,7 @@ class Archiver:
             f"{self._directory} is the archive of another cluster: {other}. Restore the cluster from it, or "
             "give this one a new directory"
         )
-        if not self._has_answer:
+        if not self._is_cluster_confirmed:
             raise ArchiveRefused(problem)
         self._report(problem)
 
@@ -157,16 +158,16 @@ class Archiver:
         writer, written_s, self._is_up_to_date = self._writer, -math.inf, False
         with suppress(_LogCompacted):
             await self._check_last_command()
-        self._was_quick = False  # the next commands may be large, and may have caused this retry
+        self._was_fast = False  # the next commands may be large, and may have caused this retry
         while True:
             requested_ms = _now_ms()
             response, after = await self._fetch_next()
-            self._has_answer = True
+            self._is_cluster_confirmed = True
             self._may_delete.set()
             record = response.record
             record.time_ms = _now_ms()
             if record.time_ms - requested_ms > MOMENT_AGE_MS_MAX:
-                record.revision = 0  # the cluster may have moved on long ago
+                record.revision = 0  # a late response may be stale, so it marks no restorable moment
             if record.index != writer.index or time.monotonic() - written_s >= IDLE_RECORD_S:
                 if after != writer.index:
                     self._begin_after_gap()
@@ -179,7 +180,7 @@ class Archiver:
                 await asyncio.sleep(POLL_S)
 
     def _begin_after_gap(self) -> None:
-        self._gap_before = self._writer.number + 1
+        self._first_segment_after_gap = self._writer.number + 1
         if self._writer.index is not None:
             logger.warning(
                 "the archive has a gap: no member's log still has the entries after %d. Taking a new base",
@@ -198,7 +199,8 @@ class Archiver:
         return response, response.record.index if after is None else after
 
     async def _check_last_command(self) -> None:
-        """Reject a cluster whose disks were all rolled back and that has written other commands since."""
+        """Verify that the cluster's log has the archive's last command. This detects a cluster whose disks
+        were all rolled back, and which has written different commands since."""
         if (last := self._writer.last_command) is not None:
             response = await self._fetch(last.index - 1)
             if response.record.commands[:1] != [last]:
@@ -212,14 +214,14 @@ class Archiver:
         with copies that all time out. After a slow or failed call, a small request therefore finds a
         responsive member first, and that member gets a longer timeout.
         """
-        was_quick, self._was_quick = self._was_quick, False
-        if not was_quick:
+        was_fast, self._was_fast = self._was_fast, False
+        if not was_fast:
             await self._request_log(None)
         started_s, timeout_s = time.monotonic(), max(TRANSFER_S, self._client._timeout_s)
         response = await (
-            self._request_log(after) if was_quick else self._request_log(after, timeout_s, timeout_s / 2)
+            self._request_log(after) if was_fast else self._request_log(after, timeout_s, timeout_s / 2)
         )
-        self._was_quick = time.monotonic() - started_s < HEDGE_S
+        self._was_fast = time.monotonic() - started_s < HEDGE_S
         return response
 
     async def _request_log(
@@ -230,7 +232,7 @@ class Archiver:
         request = ArchiveLogRequest(after=after, is_up_to_date=self._is_up_to_date)
         rejections: dict[str, Exception] = {}
 
-        def verdict() -> Exception | None:
+        def best_rejection() -> Exception | None:
             """Return the most informative rejection, preferring those from the archived cluster."""
             kinds = (_LogCompacted, _OtherCluster)
             return next(
@@ -253,17 +255,17 @@ class Archiver:
                 else:
                     rejections[endpoint] = _LogCompacted()
             if len(rejections) == len(self._client.endpoints):
-                raise verdict() or ArchiveRefused(_UNSUPPORTED)
+                raise best_rejection() or ArchiveRefused(_UNSUPPORTED)
             raise Unavailable(_UNSUPPORTED, code="UNAVAILABLE", endpoint=endpoint)
 
         try:
             return await self._client._calls.first_answer(request_from, timeout_s, hedge_s)
         except Unavailable as error:
-            raise verdict() or error from None
+            raise best_rejection() or error from None
 
     # -- bases and retention --------------------------------------------------------------------------------
 
-    async def _keep_bases(self) -> None:
+    async def _maintain_bases(self) -> None:
         await self._may_delete.wait()
         is_surveyed, pause_s, cleaned_segment = False, RETRY_S, -1
         while True:
@@ -275,7 +277,7 @@ class Archiver:
                     if not is_surveyed:
                         self._base, is_surveyed = await _in_thread(self._find_base), True
                     if self._is_base_due():
-                        self._base, self._base_s = await self._take_base(), time.monotonic()
+                        self._base, self._base_taken_s = await self._take_base(), time.monotonic()
                 pause_s = RETRY_S
             except (OSError, ClientError) as error:
                 pause_s = min(2 * pause_s, BASE_RETRY_S_MAX)
@@ -284,10 +286,13 @@ class Archiver:
             await asyncio.sleep(pause_s)
 
     async def _delete_expired(self) -> None:
-        """Delete the files that expired both by the wall clock and by the count of later bases plus the time
-        since the last one. A clock jump thus cannot expire everything at once."""
-        uncounted_s = self._retention_s - (time.monotonic() - self._base_s)
-        spared = max(math.ceil(uncounted_s / self._base_interval_s), 0)
+        """Delete the files that are past the retention period.
+
+        A file must have expired by two measures: the wall clock, and the age implied by the number of later
+        bases plus the time since the last one. A clock jump thus cannot expire everything at once.
+        """
+        remaining_s = self._retention_s - (time.monotonic() - self._base_taken_s)
+        spared = max(math.ceil(remaining_s / self._base_interval_s), 0)
         old_ms = (now_ms := _now_ms()) - int(self._retention_s * 1000)
         await _in_thread(partial(delete_before, self._directory, old_ms, now_ms=now_ms, spared_bases=spared))
 
@@ -300,7 +305,7 @@ class Archiver:
 
     @property
     def _has_base(self) -> bool:
-        return self._base is not None and self._base.number >= self._gap_before
+        return self._base is not None and self._base.number >= self._first_segment_after_gap
 
     def _is_base_due(self) -> bool:
         if self._base is not None and self._base.number == self._writer.number:
@@ -353,13 +358,13 @@ def _now_ms() -> int:
 
 async def _in_thread[T](work: Callable[[OnProgress], T]) -> T:
     """Run `work` in a thread. After a cancellation, it is aborted at its next progress report."""
-    is_wanted = True
+    is_awaited = True
 
     def check(stage: str, fraction: float) -> None:
-        if not is_wanted:
+        if not is_awaited:
             raise asyncio.CancelledError
 
     try:
         return await asyncio.to_thread(work, check)
     finally:
-        is_wanted = False
+        is_awaited = False

@@ -76,7 +76,8 @@ class Archive:
             return False
         if header.directory_id:
             return True
-        # Archives from 0.12.0 have no ids. All start at 1, so in a copy one may overwrite part of another.
+        # Archives written by 0.12.0 have no ids, and all number their files from 1. In a mirrored copy, one
+        # may thus have overwritten part of another, so compare their contents.
         if difference(current.origin, header.origin):
             return False
         if file.kind == BASE and header.index < self._last_base.log_index:
@@ -84,14 +85,14 @@ class Archive:
         reached = self.last_header if header.time_ms >= self.last_header.time_ms else self.end
         return header.index >= reached.log_index
 
-    def has_cluster_of(self, other: Archive) -> bool:
+    def is_same_cluster_as(self, other: Archive) -> bool:
         is_same_id = self.header.origin.cluster_id == other.header.origin.cluster_id
         return is_same_id and not self.incarnations.isdisjoint(other.incarnations)
 
     def supersedes(self, other: Archive) -> bool:
         if self.header.directory_id == other.header.directory_id != 0:
             return self.number > other.number
-        if self.has_cluster_of(other):
+        if self.is_same_cluster_as(other):
             return self.end.log_index >= other.end.log_index and self.end.time_ms >= other.end.time_ms
         is_restored = self.header.origin.parent_cluster_id == other.header.origin.cluster_id != 0
         return is_restored and self.began_ms >= other.end.time_ms
@@ -101,8 +102,8 @@ def difference(known: ArchiveOrigin, origin: ArchiveOrigin) -> str | None:
     """Return the evidence that `origin` and `known` are different clusters, or None."""
     if origin.cluster_id != known.cluster_id:
         return f"that has the id {known.cluster_id:x}, and this one {origin.cluster_id:x}"
-    before = {member.id: member.incarnation for member in known.members}
-    if {each.incarnation == before[each.id] for each in origin.members if each.id in before} == {False}:
+    by_id = {member.id: member.incarnation for member in known.members}
+    if {each.incarnation == by_id[each.id] for each in origin.members if each.id in by_id} == {False}:
         return "this cluster has the same id, but all its data directories are new"
     return None
 
@@ -128,7 +129,7 @@ def archives_in(directory: str) -> list[Archive]:
     return archives
 
 
-def newest_of(archives: Sequence[Archive]) -> Archive | None:
+def newest_archive(archives: Sequence[Archive]) -> Archive | None:
     """Return the archive that supersedes all others, or None."""
     for candidate in reversed(archives):
         reached = [candidate]
@@ -143,5 +144,5 @@ def is_successor(origin: ArchiveOrigin, archives: Sequence[Archive]) -> bool:
     """Return whether a cluster is new to these archives and was restored from one of their clusters, or from
     the parent of one."""
     known = [archive.header.origin for archive in archives]
-    family = {number for each in known for number in (each.cluster_id, each.parent_cluster_id)} - {0}
-    return origin.parent_cluster_id in family and all(difference(each, origin) for each in known)
+    lineage = {number for each in known for number in (each.cluster_id, each.parent_cluster_id)} - {0}
+    return origin.parent_cluster_id in lineage and all(difference(each, origin) for each in known)

@@ -29,7 +29,7 @@ class Moment(NamedTuple):
     revision: int
     time_ms: int
     base: File
-    """The newest base that leads to this moment."""
+    """The newest base from which this moment can be replayed."""
 
 
 @dataclass(slots=True)
@@ -104,16 +104,17 @@ class Survey:
         self.begins_in_gap = False
         """Whether the archive has whole segments before its first intact base."""
         self.ends_in_gap = False
-        """Whether the archive has, or had, commands after its last span that no base leads to."""
-        self._bases: list[Moment] = []
+        """Whether the archive has, or had, commands after its last span that cannot be replayed from any
+        base."""
+        self._pending_bases: list[Moment] = []
         """The intact bases that the log has not reached yet."""
         self._base: File | None = None
-        """The base that leads to `_index`."""
+        """The base from which the log can be replayed up to `_index`."""
         self._index = self._segment = 0
 
     def _finish(self) -> None:
-        through = 0 if self._base is None or self._bases else self._index
-        self._leave_log(before=2**64)
+        through = 0 if self._base is None or self._pending_bases else self._index
+        self._add_unreached_bases(end_index=2**64)
         if self.spans and not self.ends_in_gap:
             self.tail = Plan(self.spans[-1].last, through)
         if self._target == NEWEST:
@@ -130,32 +131,33 @@ class Survey:
         self.cluster_id = header.origin.cluster_id
         if file.kind == BASE:
             yield from map(len, file.payloads())
-            self.begins_in_gap |= bool(self._segment and not self.spans and not self._bases)
-            self._bases.append(Moment(header.index, header.revision, header.time_ms, file))
+            self.begins_in_gap |= bool(self._segment and not self.spans and not self._pending_bases)
+            self._pending_bases.append(Moment(header.index, header.revision, header.time_ms, file))
             self.ends_in_gap = False
             return
         if header.index != self._index:
             self._base, self._index = None, header.index
-            self._leave_log(before=header.index)
+            self._add_unreached_bases(end_index=header.index)
         for payload in islice(file.payloads(), 1, None):
             self._add_record(ArchiveRecord.FromString(payload))
             yield len(payload)
 
-    def _leave_log(self, before: int) -> None:
-        """Add the bases before this index, which the log never reaches. Each is a span of one moment."""
-        while self._bases and self._bases[0].log_index < before:
-            self._add(self._bases.pop(0), follows_gap=True)
+    def _add_unreached_bases(self, end_index: int) -> None:
+        """Add the pending bases before `end_index`, which the archived log does not reach. Each forms a span
+        with a single moment."""
+        while self._pending_bases and self._pending_bases[0].log_index < end_index:
+            self._add(self._pending_bases.pop(0), follows_gap=True)
 
     def _add_record(self, record: ArchiveRecord) -> None:
         self._index = record.index
         follows_gap = self._base is None
-        while self._bases and self._bases[0].log_index <= record.index:
-            base = self._bases.pop(0)
+        while self._pending_bases and self._pending_bases[0].log_index <= record.index:
+            base = self._pending_bases.pop(0)
             self._base = base.base
             if follows_gap and (base.log_index < record.index or not record.revision):
                 self._add(base._replace(time_ms=min(base.time_ms, record.time_ms)), follows_gap=True)
                 follows_gap = False
-        self.ends_in_gap = self._base is None and not self._bases
+        self.ends_in_gap = self._base is None and not self._pending_bases
         if self._base is not None and record.revision:
             self._add(Moment(record.index, record.revision, record.time_ms, self._base), follows_gap)
 

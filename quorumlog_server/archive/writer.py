@@ -38,7 +38,7 @@ def locked(directory: str) -> Iterator[None]:
     """Create the directory if necessary, and lock out other archivers. Raises ArchiveRefused, OSError."""
     os.makedirs(directory, 0o700, exist_ok=True)
     sync_path(os.path.dirname(os.path.abspath(directory)))
-    with open(os.path.join(directory, "lock"), "ab", opener=_private) as lock:
+    with open(os.path.join(directory, "lock"), "ab", opener=_open_private) as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -49,7 +49,7 @@ def locked(directory: str) -> Iterator[None]:
         yield
 
 
-def _private(path: str, flags: int) -> int:
+def _open_private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
 
 
@@ -64,7 +64,6 @@ class Writer:
         self._file: BinaryIO | None = None
         self._opened_s = 0.0
         self.number = 0
-        """The number of the newest segment."""
         self.directory_id = 0
         self.first_number: int | None = None
         """The number of the archive's first segment; None if the next segment starts an archive."""
@@ -131,13 +130,14 @@ class Writer:
     def _open_segment(self, header: ArchiveHeader) -> None:
         number = self.number + 1
         if self.first_number is None:
-            # Start at the Unix time, so that in a copy no archive from an earlier directory is overwritten.
-            # Skip a number, so that even a file without a header can be assigned to its archive.
+            # Number a new archive from the Unix time, so that in a mirrored copy it cannot overwrite an
+            # archive from an earlier directory. Leave a gap of at least one number, so that even a file
+            # without a header can be assigned to its archive.
             number = self.first_number = max(number + 1, min(header.time_ms // 1000, _FIRST_NUMBER_MAX))
             self.directory_id = self.directory_id or secrets.randbits(64)
         header.directory_id, header.first_number = self.directory_id, self.first_number
         path = File(self._directory, number, files.OPEN_SEGMENT).path
-        self._file = open(path, "xb", buffering=0, opener=_private)  # noqa: SIM115
+        self._file = open(path, "xb", buffering=0, opener=_open_private)  # noqa: SIM115
         self._write(files.pack_header(header))
         sync_path(self._directory)
         self.number, self.origin, self._opened_s = number, header.origin, time.monotonic()
@@ -175,9 +175,12 @@ class Writer:
 def delete_before(
     directory: str, time_ms: int, on_progress: OnProgress, *, now_ms: int, spared_bases: int = 0
 ) -> None:
-    """Delete the files, including earlier archives', that no moment from `time_ms` on needs. The base that
-    replaces them is verified first, and is never one of the last `spared_bases`, regardless of their times.
-    Blocking. Raises OSError."""
+    """Delete the files that are not needed to restore any moment from `time_ms` on, including those of
+    earlier archives. Blocking. Raises OSError.
+
+    The oldest base that is kept is verified before anything is deleted. It is never one of the last
+    `spared_bases` bases, whatever their timestamps.
+    """
     existing = list_files(directory)
     bases = [file for file in existing if file.kind == files.BASE]
     headers = ((base, intact_header(base)) for base in bases[: max(len(bases) - spared_bases, 0)])

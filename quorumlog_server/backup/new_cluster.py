@@ -31,8 +31,8 @@ from quorumlog_server.backup.restore import (
     LOST_AND_FOUND,
     NEW_NAMES,
     build,
-    give_to_owner,
-    move_in,
+    chown_like,
+    install_member_files,
     space_warnings,
 )
 from quorumlog_server.backup.stopped_member import Stopped
@@ -62,17 +62,17 @@ def own_entry(stopped: Stopped) -> InitialMember:
     return InitialMember(published[node_id].name if node_id in published else f"{node_id:x}", info.peer_urls)
 
 
-def survivor_of(stopped: Stopped) -> Survivor:
+def describe_survivor(stopped: Stopped) -> Survivor:
     """Return the member's view of its old cluster. Raises StorageError."""
     directory, published = stopped.found.directory, stopped.member.store.published_members()
     assert directory is not None
-    earlier = stopped.undismissed_recovery()
+    previous_recovery = stopped.undismissed_recovery()
     return Survivor(
         directory.identity.node_id,
         logged_membership(stopped.found),
         {node_id: record.name for node_id, record in published.items()},
         stopped.member.replayed.has_lost_data,
-        earlier.policy if earlier is not None else "",
+        previous_recovery.policy if previous_recovery is not None else "",
     )
 
 
@@ -105,31 +105,33 @@ def prepare(
         for warning in space_warnings(file, new, SpaceLimits(reserve_bytes=0)):
             warn(warning)
         node_id = member_id(entry.peer_urls, NO_TOKEN)
-        summary = build(file, size_bytes, node_id, {node_id: entry}, new, bump_revision, survivor_of(stopped))
-    kept = os.path.join(directory.path, f"{KEPT_PREFIX}{directory.identity.cluster_id:x}")
-    shutil.rmtree(os.path.join(kept, NEW), ignore_errors=True)  # left by an earlier attempt
-    os.makedirs(kept, 0o700, exist_ok=True)
-    give_to_owner(os.path.join(directory.path, IDENTITY), kept, new)
+        summary = build(
+            file, size_bytes, node_id, {node_id: entry}, new, bump_revision, describe_survivor(stopped)
+        )
+    old_data_dir = os.path.join(directory.path, f"{KEPT_PREFIX}{directory.identity.cluster_id:x}")
+    shutil.rmtree(os.path.join(old_data_dir, NEW), ignore_errors=True)  # left by an earlier attempt
+    os.makedirs(old_data_dir, 0o700, exist_ok=True)
+    chown_like(os.path.join(directory.path, IDENTITY), old_data_dir, new)
     sync_path(new)
-    _move(NEW, stopped.work, kept)
-    return kept, summary
+    _move(NEW, stopped.work, old_data_dir)
+    return old_data_dir, summary
 
 
-def finish(data_dir: str, kept: str) -> None:
+def finish(data_dir: str, old_data_dir: str) -> None:
     """Replace the old member with the new one. Call it again after a crash. Raises OSError."""
-    new = os.path.join(kept, NEW)
+    new = os.path.join(old_data_dir, NEW)
     if IDENTITY in os.listdir(new):
         for name in sorted(os.listdir(data_dir), key=lambda name: name != IDENTITY):
             is_new = name in NEW_NAMES and name not in os.listdir(new)
-            if not is_new and not _stays(name):
-                _move(name, data_dir, kept)
-        move_in(new, data_dir)
-    if _LOG not in os.listdir(kept):
-        _move(_LOG, data_dir, kept)
+            if not is_new and not _stays_in_place(name):
+                _move(name, data_dir, old_data_dir)
+        install_member_files(new, data_dir)
+    if _LOG not in os.listdir(old_data_dir):
+        _move(_LOG, data_dir, old_data_dir)
     shutil.rmtree(new)
 
 
-def _stays(name: str) -> bool:
+def _stays_in_place(name: str) -> bool:
     return name in ("LOCK", LOST_AND_FOUND, _LOG) or name.startswith((WORK_PREFIX, KEPT_PREFIX))
 
 

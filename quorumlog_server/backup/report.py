@@ -20,17 +20,19 @@ _YEAR_2026_S: Final = 1_767_225_600
 _CLOCK_REVISION_MAX: Final = 2**52
 """Reached in 2168. Revisions stay exact as floating-point numbers."""
 BUMP_WITHOUT_CLOCK: Final = 2**30
-"""The bump for force-new-cluster if `safe_bump` returns None, since it must not fail during a failover."""
+"""The revision bump that force-new-cluster falls back on if `safe_bump` returns None. A wrong clock must not
+block a failover."""
 
 
 def safe_bump(revision: int, saved_s: float, now_s: float) -> int | None:
-    """Return the bump that takes `revision` past every revision created since it was saved. Return None if
-    the clock is unusable: out of range, or not past `saved_s`.
+    """Return a bump that takes `revision` past every revision created since the data was saved. Return None
+    if the clock is unusable: out of range, or not past `saved_s`.
 
     The new revision is the number of microseconds since 2026. No cluster writes that fast, so it exceeds the
-    revisions of the old cluster and of every earlier recovery, from any backup. A fixed margin would put a
-    cluster ahead of the clock, where the next recovery could not overtake it. Data that was ahead when saved
-    keeps its lead, as does data without a timestamp (0).
+    revisions of the old cluster and of every earlier recovery, from any backup. No fixed margin is added,
+    since that would put the cluster ahead of the clock, and the next recovery could not overtake it. If
+    `revision` was already ahead of the clock when it was saved, or `saved_s` is unknown (0), that lead is
+    preserved.
     """
     saved, now = (int((unix_s - _YEAR_2026_S) * 1_000_000) for unix_s in (saved_s, now_s))
     bump = now - min(revision, max(saved, 0))
@@ -61,9 +63,9 @@ class Survivor(NamedTuple):
             text = f"the ack policy `{policy}` stays suspended, as it has been since an earlier recovery"
         else:
             text = "the ack policy was off, and stays off"
-        return Recovery(policy=policy, report=f"{text}. {self._writes()}")
+        return Recovery(policy=policy, report=f"{text}. {self._describe_data_loss()}")
 
-    def _writes(self) -> str:
+    def _describe_data_loss(self) -> str:
         name, policy = self._name(self.node_id), self.membership.ack.policy
         if self.has_all_writes:
             return (
@@ -93,7 +95,8 @@ class Survivor(NamedTuple):
             learners_next=old.learners_next - members,
         )
         policy = old.ack.policy
-        # A joint configuration ends automatically, and its leader may be a member that does not count.
+        # The policy guarantees nothing under a joint configuration, which ends automatically and whose leader
+        # may be a member that does not count towards the policy.
         is_enforced = policy.on_timeout is OnTimeout.FAIL and not old.is_joint
         return is_enforced and bool(unsatisfiable_reasons(policy.requirement, others))
 

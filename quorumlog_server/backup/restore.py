@@ -126,9 +126,9 @@ def restore(
             mark(work)
             if os.geteuid() == 0:
                 with suppress(PermissionError):  # root in a container may lack this capability
-                    give_to_owner(target, work)
+                    chown_like(target, work)
             check_is_new(target)
-            move_in(work, target)
+            install_member_files(work, target)
     except BaseException:
         if was_created:
             with suppress(OSError):
@@ -138,7 +138,7 @@ def restore(
     return summary
 
 
-def give_to_owner(old: str, *made: str) -> None:
+def chown_like(old: str, *made: str) -> None:
     """Recursively chown the directories `made` to the owner of the path `old`. The member may run as a
     different user than the operator. Raises OSError."""
     owner = os.stat(old)
@@ -150,7 +150,7 @@ def give_to_owner(old: str, *made: str) -> None:
                     os.chown(os.path.join(parent, name), owner.st_uid, owner.st_gid)
 
 
-def move_in(work: str, target: str) -> None:
+def install_member_files(work: str, target: str) -> None:
     """Move `build`'s output from `work` to `target`, making it a member. Call this again after a crash.
     Raises OSError."""
     for name in NEW_NAMES:
@@ -172,7 +172,7 @@ def build(
     skip_hash_check: bool = False,
     on_progress: OnProgress = no_progress,
 ) -> SnapshotSummary:
-    """Create the files of a member in `work`, for `move_in`. Raises the same errors as `restore`.
+    """Create a member's files in `work`, for `install_member_files`. Raises the same errors as `restore`.
 
     `survivor` is the member that continues alone, if the backup was just made from its data.
     """
@@ -202,7 +202,7 @@ def build(
         extra_fields: dict[str, object] = {"from_cluster": origin, "revision": header.revision}
         recovery = backup_recovery(summary) if survivor is None else survivor.recovery()
         is_unknown = survivor is None and summary.ack_policy is None and not summary.is_from_etcd
-        if recovery.policy or is_unknown:  # otherwise an operator has nothing to decide
+        if recovery.policy or is_unknown:  # in all other cases there is no policy to decide on
             extra_fields["recovery"] = {"policy": recovery.policy, "report": recovery.report}
         write_note(work, base, extra_fields)
     finally:

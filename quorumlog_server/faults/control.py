@@ -83,8 +83,6 @@ class FaultRequestError(ValueError):
 
 
 class FaultControl:
-    """Executes the requests that arrive at the socket."""
-
     def __init__(
         self,
         own: NodeId,
@@ -104,7 +102,8 @@ class FaultControl:
     async def answer(self, line: bytes) -> dict[str, Any]:
         """Return the response to one request line, even a malformed one."""
         try:
-            # Numbers may be too large for Python, and brackets nested too deeply.
+            # Besides ValueError, this raises OverflowError or RecursionError for huge numbers or deep
+            # nesting.
             request = json.loads(line)
             extra_fields = await self._execute(request)
         except (FaultRequestError, RaftError, TimeoutError) as error:
@@ -147,19 +146,19 @@ class FaultControl:
             directions = _DIRECTIONS.get(_text(change.get("direction", "both")))
             if directions is None:
                 raise FaultRequestError("direction: both, out or in")
-            fields = _fields(change)
-            for node_id in self._named(change.get("peers"), others):
+            fields = _rule_fields(change)
+            for node_id in self._resolve_peers(change.get("peers"), others):
                 for direction in directions:
                     link = Link(node_id, direction)
-                    rules[link] = _changed(rules.get(link, LinkRule()), fields)
+                    rules[link] = _update_rule(rules.get(link, LinkRule()), fields)
         self._transport.set_rules(rules)
 
-    def _named(self, peers: Any, others: list[MemberName]) -> list[NodeId]:
+    def _resolve_peers(self, peers: Any, others: list[MemberName]) -> list[NodeId]:
         if peers == "all":
             return [member.node_id for member in others]
         if not isinstance(peers, list) or not all(isinstance(peer, str) for peer in peers):
             raise FaultRequestError('peers: a list of names, ids or peer URLs, or "all"')
-        return [_find(peer, others) for peer in peers]
+        return [_find_member(peer, others) for peer in peers]
 
     def _state(self) -> dict[str, Any]:
         members = {member.node_id: member for member in self._members()}
@@ -167,7 +166,7 @@ class FaultControl:
         for link, rule in self._transport.rules.items():
             links.append(
                 {
-                    "peer": _shown(members.get(link.peer, MemberName(link.peer, "", ()))),
+                    "peer": _member_json(members.get(link.peer, MemberName(link.peer, "", ()))),
                     "direction": link.direction.value,
                     "cut": rule.is_cut,
                     "delay_ms": rule.delay_ms,
@@ -179,7 +178,7 @@ class FaultControl:
         links.sort(key=lambda link: (peer_name(link["peer"]), link["direction"] == Direction.IN.value))
         return {
             "ok": True,
-            "member": _shown(members.get(self._own_id, MemberName(self._own_id, "", ()))),
+            "member": _member_json(members.get(self._own_id, MemberName(self._own_id, "", ()))),
             "links": links,
             "counters": asdict(self._transport.fault_stats),
         }
@@ -189,11 +188,11 @@ def failure(text: str) -> dict[str, Any]:
     return {"ok": False, "error": text}
 
 
-def _shown(member: MemberName) -> dict[str, Any]:
+def _member_json(member: MemberName) -> dict[str, Any]:
     return {"id": member.node_id, "name": member.name, "peer_urls": list(member.peer_urls)}
 
 
-def _find(text: str, others: Iterable[MemberName]) -> NodeId:
+def _find_member(text: str, others: Iterable[MemberName]) -> NodeId:
     matches = {
         member.node_id
         for member in others
@@ -216,8 +215,7 @@ def _text(value: Any) -> str:
     return value if isinstance(value, str) else ""
 
 
-def _fields(change: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields of a rule that the request changes."""
+def _rule_fields(change: Mapping[str, Any]) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     for key, name, kind in (
         ("cut", "is_cut", bool),
@@ -234,7 +232,7 @@ def _fields(change: Mapping[str, Any]) -> dict[str, Any]:
     return fields
 
 
-def _changed(rule: LinkRule, fields: Mapping[str, Any]) -> LinkRule:
+def _update_rule(rule: LinkRule, fields: Mapping[str, Any]) -> LinkRule:
     try:
         return replace(rule, **fields)
     except ValueError as error:
@@ -353,12 +351,12 @@ def observe(node: Node, store: Store, after: LogIndex) -> dict[str, Any]:
 
 
 def _entries(node: Node, indexes: range) -> list[dict[str, Any]]:
-    newest = [*_described(node, reversed(indexes[-NEWEST_ENTRIES_MAX:]))]
+    newest = [*_describe_entries(node, reversed(indexes[-NEWEST_ENTRIES_MAX:]))]
     older = indexes[: len(indexes) - len(newest)]
-    return [*_described(node, older[:OLDEST_ENTRIES_MAX]), *reversed(newest)]
+    return [*_describe_entries(node, older[:OLDEST_ENTRIES_MAX]), *reversed(newest)]
 
 
-def _described(node: Node, indexes: Iterable[LogIndex]) -> Iterator[dict[str, Any]]:
+def _describe_entries(node: Node, indexes: Iterable[LogIndex]) -> Iterator[dict[str, Any]]:
     read_bytes = 0
     for index in indexes:
         if read_bytes >= READ_BYTES_MAX or (entry := node.log_entry(index)) is None:

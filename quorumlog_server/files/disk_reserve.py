@@ -19,11 +19,11 @@ from typing import Final
 logger = logging.getLogger("quorumlog.serve")
 
 FILE_NAME: Final = "reserve"
-_SEPARATE: Final = ("log", "state")
+_SUBDIRECTORIES: Final = ("log", "state")
 """Parts of a data directory that may be on separate disks."""
 _WRITE_BYTES_MAX: Final = 1 << 20
-RECENT_S: Final = 20.0
-"""How long a shortage is remembered: longer than a member takes to stop after a failed write."""
+SHORTAGE_WINDOW_S: Final = 20.0
+"""How long a shortage counts as recent. This is longer than a member takes to stop after a failed write."""
 
 
 class DiskReserve:
@@ -33,8 +33,8 @@ class DiskReserve:
         self._data_dir = data_dir
         self._path = os.path.join(data_dir, FILE_NAME)
         self._reserve_bytes = reserve_bytes
-        self._file_bytes = reserve_bytes // 3
-        self._short_s = -math.inf
+        self._ballast_bytes = reserve_bytes // 3
+        self._last_shortage_s = -math.inf
 
     def open(self) -> None:
         """Free the space that startup needs."""
@@ -43,12 +43,12 @@ class DiskReserve:
 
     def free_bytes(self) -> int:
         """Return the free space, not counting the ballast file."""
-        return min([free_bytes(self._data_dir), *self._free_elsewhere()])
+        return min([free_bytes(self._data_dir), *self._free_on_other_disks()])
 
     @property
     def start_bytes(self) -> int:
         """The free space that startup may need."""
-        return self._file_bytes
+        return self._ballast_bytes
 
     def has_space_for_start(self) -> bool:
         return self.free_bytes() >= self.start_bytes
@@ -58,8 +58,8 @@ class DiskReserve:
         return self.spare_bytes() >= 0
 
     def was_short(self) -> bool:
-        """Return whether the disk is nearly full now, or was measured below the reserve within `RECENT_S`."""
-        return not self.has_spare_space() or time.monotonic() - self._short_s < RECENT_S
+        """Return whether the disk is nearly full now, or was recently measured below the reserve."""
+        return not self.has_spare_space() or time.monotonic() - self._last_shortage_s < SHORTAGE_WINDOW_S
 
     def spare_bytes(self) -> int:
         """Return how much may be written before `has_spare_space` becomes false; negative if it is false."""
@@ -69,7 +69,7 @@ class DiskReserve:
         """Remove the ballast if its space is needed, or create it if it fits."""
         free = free_bytes(self._data_dir)
         if free < self._reserve_bytes:
-            self._short_s = time.monotonic()
+            self._last_shortage_s = time.monotonic()
         if self._has_ballast and free < self._reserve_bytes // 4:
             self._remove_ballast()
         else:
@@ -81,7 +81,7 @@ class DiskReserve:
         if (
             not self._has_ballast
             and reserve
-            and free_bytes(self._data_dir) >= reserve // 2 + self._file_bytes
+            and free_bytes(self._data_dir) >= reserve // 2 + self._ballast_bytes
         ):
             self._create_ballast()
 
@@ -89,15 +89,15 @@ class DiskReserve:
     def _has_ballast(self) -> bool:
         return os.path.exists(self._path)
 
-    def _free_elsewhere(self) -> list[int]:
+    def _free_on_other_disks(self) -> list[int]:
         device = os.stat(self._data_dir).st_dev
-        paths = [os.path.join(self._data_dir, name) for name in _SEPARATE]
+        paths = [os.path.join(self._data_dir, name) for name in _SUBDIRECTORIES]
         return [free_bytes(path) for path in paths if os.stat(path).st_dev != device]
 
     def _create_ballast(self) -> None:
         descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            _allocate(descriptor, self._file_bytes)
+            _allocate(descriptor, self._ballast_bytes)
         except OSError:
             os.unlink(self._path)
             raise

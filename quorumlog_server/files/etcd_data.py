@@ -17,7 +17,6 @@ _PATTERNS: Final = ("member/snap", "member/wal", "*/member/snap/db", "snap/db", 
 
 
 def has_etcd_data(path: str) -> bool:
-    """Return whether etcd has used the directory at `path`."""
     return any(glob(os.path.join(escape(path), pattern)) for pattern in _PATTERNS)
 
 

@@ -16,13 +16,13 @@ IDENTITY: Final = "identity.json"
 def unfinished(data_dir: str) -> str | None:
     """Return the directory of the old data if force-new-cluster was interrupted; None if it was not."""
     staged = glob(os.path.join(escape(data_dir), f"{KEPT_PREFIX}*", NEW))
-    kept = map(os.path.dirname, staged)
-    return next((path for path in kept if os.path.exists(os.path.join(path, IDENTITY))), None)
+    old_data_dirs = map(os.path.dirname, staged)
+    return next((path for path in old_data_dirs if os.path.exists(os.path.join(path, IDENTITY))), None)
 
 
 def interruption(data_dir: str) -> str | None:
-    """Explain that force-new-cluster was interrupted, and what to do; None if it was not. Without this
-    the directory looks damaged or unused."""
+    """Return an error message if force-new-cluster was interrupted, or None. Without this check, the
+    directory would be reported as damaged or unused."""
     if unfinished(data_dir) is None:
         return None
     return (

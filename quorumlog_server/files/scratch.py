@@ -29,7 +29,7 @@ def scratch_directory(parent: str, prefix: str) -> Iterator[str]:
     try:
         with open(os.path.join(directory, "new"), "xb") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            os.rename(lock.name, os.path.join(directory, _LOCK))  # so it is never seen unlocked
+            os.rename(lock.name, os.path.join(directory, _LOCK))  # renamed only once it is locked
             os.mkdir(work := os.path.join(directory, "work"), 0o700)
             yield work
     finally:
@@ -39,7 +39,7 @@ def scratch_directory(parent: str, prefix: str) -> Iterator[str]:
 def _remove(directory: str) -> None:
     """Remove a scratch directory, the lock last, so that the next process can finish after a crash."""
     removed = os.path.join(directory, "removed")
-    with suppress(OSError):  # a running thread cannot add files after this
+    with suppress(OSError):  # rename first, so that a running thread cannot add more files
         os.rename(os.path.join(directory, "work"), removed)
     shutil.rmtree(removed, ignore_errors=True)
     shutil.rmtree(directory, ignore_errors=True)

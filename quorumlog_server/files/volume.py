@@ -23,23 +23,24 @@ class Volume:
         """Return whether the path now refers to another directory, or to none."""
         return _inode(self._path) != self._inode
 
-    async def wait_hidden(self) -> StorageError:
+    async def wait_until_shadowed(self) -> StorageError:
         """Wait until another data directory appears at the path, and return the error to stop with. A running
         member creates and removes files by path, so it would damage the new directory."""
-        is_hidden = False
-        while not is_hidden:
+        is_shadowed = False
+        while not is_shadowed:
             await asyncio.sleep(POLL_INTERVAL_S)
-            is_hidden = await asyncio.to_thread(self._is_hidden)
+            is_shadowed = await asyncio.to_thread(self._is_shadowed)
         return StorageError(
             f"another data directory has appeared at {self._path} while this member ran, as when a volume is "
             "mounted late. What to do: start the member again, which then uses that one. What it has stored "
             "until now stays in the former directory, beneath the mount"
         )
 
-    def _is_hidden(self) -> bool:
+    def _is_shadowed(self) -> bool:
         if self.has_changed():
             return DataDirectory.is_used(self._path)
-        # The state may have its own volume. So may the log, but a member cannot start without its log.
+        # The state directory may be a separate volume that is mounted late. The log directory needs no such
+        # check, because a member cannot start without its log.
         return _inode(os.path.join(self._path, "state")) not in (None, self._state_inode)
 
 

@@ -29,5 +29,4 @@ def monitored_certificates(config: ServeConfig) -> Certificates:
 
 
 def transport_options(config: ServeConfig) -> TransportOptions:
-    """Return the settings for connections between members."""
     return TransportOptions(tls=None if config.peer_tls is None else PeerTls(*config.peer_tls))

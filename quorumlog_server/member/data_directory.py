@@ -19,7 +19,7 @@ from quorumlog_server.files.interrupted import IDENTITY, interruption
 from quorumlog_server.files.restored_note import read_base
 from quorumlog_server.ids import NO_TOKEN, member_id
 from quorumlog_server.member.join import Waiting, create_directory, is_obsolete, open_as_founder
-from quorumlog_server.settings.addresses import urls_of_members
+from quorumlog_server.settings.addresses import format_member_urls
 from quorumlog_server.settings.flags import ServeConfig
 from raft import DataDirectory, StorageError, WrongIdentity, bootstrap
 
@@ -45,7 +45,7 @@ async def _open_or_create(config: ServeConfig, waiting: Waiting) -> DataDirector
     if set_aside.is_unfinished(config.data_dir):
         with bootstrap.locked(config.data_dir):
             logger.warning("has finished setting its old data aside, in %s", set_aside.move(config.data_dir))
-    directory = _used_directory(config)
+    directory = _open_existing(config)
     if directory is not None:
         with ExitStack() as stack:
             stack.callback(directory.close)
@@ -57,14 +57,14 @@ async def _open_or_create(config: ServeConfig, waiting: Waiting) -> DataDirector
     return await create_directory(config, waiting)
 
 
-def has_founded(directory: DataDirectory) -> bool:
+def is_founding_member(directory: DataDirectory) -> bool:
     """Return whether this member formed its cluster from an empty directory rather than a backup."""
     return not directory.is_joined and not read_base(directory.path)
 
 
 async def _discard_if_obsolete(config: ServeConfig, directory: DataDirectory) -> bool:
     """Discard a blank directory's obsolete identity, and return True if so. Raises SecondCluster."""
-    if not (directory.is_joined or has_founded(directory)):
+    if not (directory.is_joined or is_founding_member(directory)):
         return False
     if not bootstrap.is_blank(directory) or not await is_obsolete(config, directory):
         second_cluster.check(config.data_dir)
@@ -79,7 +79,7 @@ async def _discard_if_obsolete(config: ServeConfig, directory: DataDirectory) ->
     return True
 
 
-def _used_directory(config: ServeConfig) -> DataDirectory | None:
+def _open_existing(config: ServeConfig) -> DataDirectory | None:
     """Return the directory if this member used it before, judging by the settings."""
     if problem := interruption(config.data_dir):
         raise StorageError(problem)
@@ -90,7 +90,7 @@ def _used_directory(config: ServeConfig) -> DataDirectory | None:
     _warn_if_root(config.data_dir)
     if not config.is_cluster_given or directory.is_joined:
         return directory
-    if config.is_joining or _is_own(config, directory):
+    if config.is_joining or _matches_config(config, directory):
         _warn_of_other_cluster(config, directory)
         return directory
     directory.close()
@@ -100,7 +100,7 @@ def _used_directory(config: ServeConfig) -> DataDirectory | None:
             "start with the token that it had then, or without one if it had none. If it has just been "
             "restored, you can instead restore all members again with this token"
         )
-    return None  # the caller reopens it under the configured id, and that error names its owner
+    return None  # the caller reopens it with the configured id, which raises an error naming its owner
 
 
 def _warn_if_root(data_dir: str) -> None:
@@ -117,7 +117,7 @@ def _warn_if_root(data_dir: str) -> None:
         )
 
 
-def _is_own(config: ServeConfig, directory: DataDirectory) -> bool:
+def _matches_config(config: ServeConfig, directory: DataDirectory) -> bool:
     """Return whether the directory was created for the configured member: under its current peer URLs or, if
     it has moved, under its name and token."""
     node_id = directory.identity.node_id
@@ -137,7 +137,7 @@ def _warn_of_other_cluster(config: ServeConfig, directory: DataDirectory) -> Non
             "%s began with other addresses (%s) than --initial-cluster names. If it is the right directory, "
             "and all members have moved, leave that setting out",
             config.data_dir,
-            urls_of_members(member.peer_urls for member in directory.members.values()),
+            format_member_urls(member.peer_urls for member in directory.members.values()),
         )
 
 
@@ -145,7 +145,7 @@ def warn_of_outdated_initial_cluster(config: ServeConfig, directory: DataDirecto
     """Warn if --initial-cluster was corrected after the first start. Call this while the cluster has not
     formed, because with an outdated list it never will."""
     initial, configured = (
-        urls_of_members(member.peer_urls for member in members.values())
+        format_member_urls(member.peer_urls for member in members.values())
         for members in (directory.members, config.members)
     )
     if config.is_cluster_given and initial != configured:

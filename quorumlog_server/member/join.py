@@ -47,7 +47,7 @@ from raft.internal import address_of
 
 logger = logging.getLogger("quorumlog.serve")
 
-UNLISTED_S: Final = 5.0
+REJECTION_GRACE_S: Final = 5.0
 """How long an added member keeps retrying after a rejection, since the responding member may lag."""
 
 _NO_MAJORITY: Final = (
@@ -138,18 +138,18 @@ async def create_directory(config: ServeConfig, waiting: Waiting) -> DataDirecto
             )
             await stack.enter_async_context(listening)
         outcome = await _discover(config, discovery, volume, waiting)
-    if outcome is None or _has_appeared(config, volume):
+    if outcome is None or _was_directory_replaced(config, volume):
         return None
     if not has_member(config.data_dir):
         mark(config.data_dir)
     if isinstance(outcome, bootstrap.Place):
-        return take_place(config, outcome, discovery.incarnation)
+        return adopt_identity(config, outcome, discovery.incarnation)
     logger.info(
         "no data in %s: this member begins a new, empty cluster with the others. If they have lost data, "
         "stop them all, and restore a backup (`quorumlog manual backup`)",
         config.data_dir,
     )
-    _forget_earlier_join(config.data_dir)
+    _remove_stale_restore_note(config.data_dir)
     return open_as_founder(config)
 
 
@@ -163,15 +163,16 @@ def open_as_founder(config: ServeConfig) -> DataDirectory:
     )
 
 
-def _forget_earlier_join(data_dir: str) -> None:
-    """Remove a restored.json that has no state beside it. An interrupted restore does leave a state."""
+def _remove_stale_restore_note(data_dir: str) -> None:
+    """Remove a restored.json left by an earlier join attempt. If there is a state beside it, it comes from an
+    interrupted restore instead, and is kept."""
     with suppress(FileNotFoundError):
         if any(Path(data_dir, "state").iterdir()):
             return
     forget_base(data_dir)
 
 
-def _has_appeared(config: ServeConfig, volume: Volume) -> bool:
+def _was_directory_replaced(config: ServeConfig, volume: Volume) -> bool:
     """Return whether the data directory is no longer the empty one that this member started with."""
     return volume.has_changed() or DataDirectory.is_used(config.data_dir)
 
@@ -200,12 +201,12 @@ async def _discover(
     deadline_s = math.inf
     while not waiting.ended.is_set():
         outcome = await discovery.step()
-        if _has_appeared(config, volume):
+        if _was_directory_replaced(config, volume):
             return None
         if isinstance(outcome, bootstrap.Place) or outcome.step is bootstrap.Step.FOUND:
             return outcome
         if error := _refusal(config, outcome):
-            deadline_s = min(deadline_s, now_s() + UNLISTED_S)
+            deadline_s = min(deadline_s, now_s() + REJECTION_GRACE_S)
             if not config.is_joining or now_s() > deadline_s:
                 raise error
         advice = _NO_MAJORITY if config.auto_join and outcome.step is bootstrap.Step.WAIT else ""
@@ -238,7 +239,7 @@ def _refusal(config: ServeConfig, decision: bootstrap.Decision) -> ConfigError |
     return None
 
 
-def take_place(config: ServeConfig, place: bootstrap.Place, incarnation: int) -> DataDirectory:
+def adopt_identity(config: ServeConfig, place: bootstrap.Place, incarnation: int) -> DataDirectory:
     """Store the identity assigned by the cluster, and return the open directory."""
     cluster, node_id = place
     if cluster.application:

@@ -23,7 +23,7 @@ from quorumlog_server.member.out_of_space import (
     Step,
     SteppedAside,
     is_disk_full,
-    reading_context,
+    read_only_context,
     wait_for_space,
 )
 from quorumlog_server.member.parts import start_parts
@@ -79,7 +79,7 @@ class Member:
             cause = Cause.UNUSABLE_DIRECTORY
         else:
             raise error
-        self._host.on_stepped_aside()
+        self._host.on_restart_pending()
         if cause is Cause.UNUSABLE_DIRECTORY:
             with self._serving_only_probes(cause):
                 await rejoin(config, error, Waiting(self._stopped, self._unready.explain))
@@ -92,11 +92,12 @@ class Member:
         config = self._config
         tls = None if config.client_tls is None else server_credentials(*config.client_tls)
         urls = (*config.listen_client_urls, *config.listen_metrics_urls)
-        with self._unready.lasting(cause), listening(StoreHttpServer(self._unready.answer), urls, tls):
+        with self._unready.while_down(cause), listening(StoreHttpServer(self._unready.answer), urls, tls):
             yield
 
     async def _wait_out_shortage(self, cause: Cause) -> None:
-        """Wait for space while the others have a leader. Otherwise, serve reads if a restart cannot fit."""
+        """Wait for disk space, or until the other members lose their leader and need this one. In that case,
+        serve only reads for as long as there is too little space to restart."""
         await self._wait_for_space(cause)
         while self._lacks_space_to_start():
             await self._serve_reads()
@@ -127,7 +128,7 @@ class Member:
         config = self._config
         async with AsyncExitStack() as stack:
             listen_for_probes(config, stack)
-            reading = reading_context(config.data_dir, api_settings(config))
+            reading = read_only_context(config.data_dir, api_settings(config))
             context = await asyncio.to_thread(stack.enter_context, reading)
             await listen_for_clients(config, stack, build_methods(context), answer_unready, [])
             needed = f"{self._reserve.start_bytes >> 20} MiB"

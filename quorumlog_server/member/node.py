@@ -15,7 +15,7 @@ from kvstore.tasks.state_repair import StateRepair
 from quorumlog_server.files import second_cluster
 from quorumlog_server.files.restored_note import read_base
 from quorumlog_server.member.certificates import transport_options
-from quorumlog_server.member.data_directory import has_founded
+from quorumlog_server.member.data_directory import is_founding_member
 from quorumlog_server.member.run import EndedEarly, Run
 from quorumlog_server.monitoring.unready import Cause
 from quorumlog_server.settings.flags import ServeConfig
@@ -39,12 +39,12 @@ HEARTBEAT_TICKS: Final = 2
 COMMAND_SLACK_BYTES: Final = 64 * 1024
 """The log accepts this much more than the API, so that large requests get etcd's error from the API."""
 
-TIGHT_LOG_SHARE: Final = 8
-"""While the disk is nearly full, the log keeps only this fraction of --log-bytes-max: one eighth."""
+LOW_SPACE_LOG_DIVISOR: Final = 8
+"""While the disk is nearly full, the log is limited to --log-bytes-max divided by this."""
 
 FLUSH_PERCENTS: Final = (100, 90, 80)
-"""Members flush their states at these percentages of --state-flush-bytes. All apply the same writes, so a
-common limit would keep all disks busy at the same time."""
+"""Members flush their states at these percentages of --state-flush-bytes. They all apply the same writes, so
+with a single threshold all their disks would be busy at the same time."""
 
 STOP_DRAIN_S: Final = 3.0
 """How long shutdown waits for writes in the log. With a majority they take milliseconds, unless the disk is
@@ -62,7 +62,7 @@ async def start_node(run: Run, directory: DataDirectory) -> tuple[Node, Store]:
 
     def has_space_for_snapshot() -> bool:  # on the thread that receives it
         has_space = reserve.has_spare_space()
-        if not has_space and not store.has_retained_states():  # otherwise StateRepair frees space
+        if not has_space and not store.has_retained_states():  # retained states are freed by StateRepair
             loop.call_soon_threadsafe(run.step_aside, Cause.NO_ROOM_FOR_SNAPSHOT)
         return has_space
 
@@ -82,7 +82,7 @@ async def start_node(run: Run, directory: DataDirectory) -> tuple[Node, Store]:
     run.spawn(StateRepair(store, node).run(), "repair")
     if not reserve.has_spare_space():  # don't wait for the next measurement
         store.report_space(is_short=True)
-        node.keep_log(config.log_bytes_max // TIGHT_LOG_SHARE)
+        node.keep_log(config.log_bytes_max // LOW_SPACE_LOG_DIVISOR)
     store.start(scrub_pause_s=config.corrupt_check_s)
     return node, store
 
@@ -161,7 +161,7 @@ def _node_config(config: ServeConfig, directory: DataDirectory, outdated: set[No
         members=members,
         transport=replace(transport_options(config), outdated=outdated),
         founds_by_majority=config.allows_missing,
-        detects_second_cluster=has_founded(directory),
+        detects_second_cluster=is_founding_member(directory),
         peer_urls=config.advertise_peer_urls,
         learners_max=config.learners_max,
         cluster_token=config.chosen_token,

@@ -65,16 +65,15 @@ POLL_INTERVAL_S: Final = 1.0
 LEADERLESS_ELECTIONS: Final = 3
 """The member returns once the others have had no leader for this many election timeouts."""
 
-GROWTH: Final = 1.1
+SNAPSHOT_GROWTH_FACTOR: Final = 1.1
 """The safety factor for a snapshot's size, since the state grows while it is sent."""
 
 REPORT_INTERVAL_S: Final = 2.0
 """How often a running member measures its state for absent members."""
 
 SPACE_POLL_INTERVAL_S: Final = 1.0
-"""The interval between free space checks."""
 
-_MEMORY: Final = "/dev/shm"  # noqa: S108  # the directory created there is private
+_SHARED_MEMORY_DIR: Final = "/dev/shm"  # noqa: S108  # the directory created there is private
 
 
 class SteppedAside(Exception):
@@ -99,7 +98,6 @@ class LocalState(NamedTuple):
 
     node_id: int
     last_index: int
-    """The index of the last entry in its log."""
     state_bytes: int
     spare_bytes: int
     """The bytes that its disk can take before writes are rejected; negative if it is already too full."""
@@ -108,24 +106,23 @@ class LocalState(NamedTuple):
 def next_step(cause: Cause, own: LocalState, answers: Sequence[ClusterDescription]) -> Step:
     """Choose a step from the non-empty `answers` of other voters that have a leader."""
     if any(own.node_id in each.removed for each in answers):
-        return Step.RETURN  # its start then reports the removal
+        return Step.RETURN  # the restart then reports the removal
     if cause is Cause.FULL_DISK and own.spare_bytes >= 0:
         return Step.RETURN
-    complete = [each for each in answers if each.state_bytes and each.applied_index >= own.last_index]
-    if not complete:
+    up_to_date = [each for each in answers if each.state_bytes and each.applied_index >= own.last_index]
+    if not up_to_date:
         return Step.WAIT
-    needed_bytes = GROWTH * min(each.state_bytes for each in complete)  # the others have more garbage
+    # Use the smallest size, since the larger states only contain more garbage.
+    needed_bytes = SNAPSHOT_GROWTH_FACTOR * min(each.state_bytes for each in up_to_date)
     if own.spare_bytes >= needed_bytes:
         return Step.RETURN
     voters = max(sum(not member.is_learner for member in each.members) for each in answers)
-    if 2 * len(complete) > voters and own.spare_bytes + own.state_bytes >= needed_bytes:
+    if 2 * len(up_to_date) > voters and own.spare_bytes + own.state_bytes >= needed_bytes:
         return Step.REPLACE_STATE
     return Step.WAIT
 
 
 class OtherVoters:
-    """The other voters in a stopped member's cluster."""
-
     def __init__(
         self, config: ServeConfig, cluster_id: int, own_id: int, members: Mapping[int, MemberInfo]
     ) -> None:
@@ -193,7 +190,7 @@ async def wait_for_space(
 
 def _measure(directory: DataDirectory, inspection: Inspection, reserve: DiskReserve) -> LocalState:
     with suppress(OSError):  # another program took the space
-        reserve.replenish()  # do this first, or it would later take the space that the member needs
+        reserve.replenish()  # recreate the ballast first, so that it does not count as spare space
     return LocalState(
         node_id=directory.identity.node_id,
         last_index=max((segment.last_index for segment in inspection.segments), default=0),
@@ -230,7 +227,7 @@ def is_disk_full(error: Exception, data_dir: str, reserve: DiskReserve) -> bool:
 
 
 @contextmanager
-def reading_context(data_dir: str, settings: ApiSettings) -> Iterator[ApiContext]:
+def read_only_context(data_dir: str, settings: ApiSettings) -> Iterator[ApiContext]:
     """Load the stopped member in `data_dir`, and yield an API context that serves it. Blocks.
 
     Raises StorageError, StateError, OSError.
@@ -243,7 +240,7 @@ def reading_context(data_dir: str, settings: ApiSettings) -> Iterator[ApiContext
 
     The other members see it as down. As soon as there is space, it starts normally.
     """
-    remove_left_over(data_dir)
+    remove_stale_scratch(data_dir)
     with stopped_member(data_dir, _prefix(data_dir), _scratch_parent(data_dir), is_served=True) as stopped:
         member = stopped.member
         context = ApiContext(member.store, ReadOnlyReplica(stopped.found, member.replayed), settings)
@@ -251,7 +248,7 @@ def reading_context(data_dir: str, settings: ApiSettings) -> Iterator[ApiContext
         yield context
 
 
-def remove_left_over(data_dir: str) -> None:
+def remove_stale_scratch(data_dir: str) -> None:
     """Remove the temporary files left by a killed process."""
     for directory in _temporary_directories():
         for path in glob(os.path.join(escape(directory), f"{_prefix(data_dir)}*")):
@@ -265,7 +262,7 @@ def _prefix(data_dir: str) -> str:
 
 def _temporary_directories() -> list[str]:
     """Return the writable directories for temporary files. A container may have none."""
-    directories = [_MEMORY]
+    directories = [_SHARED_MEMORY_DIR]
     with suppress(FileNotFoundError):
         directories.append(tempfile.gettempdir())
     return [

@@ -44,8 +44,8 @@ from quorumlog_server.files.volume import Volume
 from quorumlog_server.member.certificates import check_certificates
 from quorumlog_server.member.data_directory import open_directory, warn_of_outdated_initial_cluster
 from quorumlog_server.member.join import StoreJoinPolicy
-from quorumlog_server.member.node import TIGHT_LOG_SHARE, catch_up, start_node
-from quorumlog_server.member.out_of_space import remove_left_over, report_state_size
+from quorumlog_server.member.node import LOW_SPACE_LOG_DIVISOR, catch_up, start_node
+from quorumlog_server.member.out_of_space import remove_stale_scratch, report_state_size
 from quorumlog_server.member.ports import (
     explain_to_probes,
     listen_for_probes,
@@ -77,7 +77,7 @@ TRANSACTIONS_COMPACTION: Final = AutoCompaction("periodic", 3600)
 async def start_parts(run: Run) -> None:
     """Start everything. Raises EndedEarly if the run ends first."""
     config = run.config
-    directory = await _take_directory(run)
+    directory = await _acquire_directory(run)
     probes = listen_for_probes(config, run.stack)
     node, store = await start_node(run, directory)
     if run.faults is not None:
@@ -106,7 +106,7 @@ async def start_parts(run: Run) -> None:
     run.host.on_started(node, monitor)
 
 
-async def _take_directory(run: Run) -> DataDirectory:
+async def _acquire_directory(run: Run) -> DataDirectory:
     """Lock the data directory, and check that the rest of startup has the resources it needs."""
     config = run.config
     check_certificates(config)
@@ -123,16 +123,16 @@ async def _take_directory(run: Run) -> DataDirectory:
 
     run.stack.callback(close_directory)
     run.reserve.open()  # again, in case a volume was mounted late
-    run.spawn(_end_if_hidden(run, Volume(config.data_dir)), "volume")
-    remove_left_over(config.data_dir)
+    run.spawn(_abort_if_shadowed(run, Volume(config.data_dir)), "volume")
+    remove_stale_scratch(config.data_dir)
     for url in (*config.listen_client_urls, *config.listen_peer_urls, *config.listen_metrics_urls):
         check_can_listen(address_of(url, may_be_https=True))
     return directory
 
 
-async def _end_if_hidden(run: Run, volume: Volume) -> None:
-    run.fail(await volume.wait_hidden())
-    run.host.abort(run.fatal)  # a clean stop would write into the other directory
+async def _abort_if_shadowed(run: Run, volume: Volume) -> None:
+    run.fail(await volume.wait_until_shadowed())
+    run.host.abort(run.fatal)  # a clean shutdown would write into the newly mounted directory
 
 
 async def start_fault_injection(run: Run, faults: FaultyTransport, node: Node, store: Store) -> None:
@@ -161,8 +161,8 @@ async def start_fault_injection(run: Run, faults: FaultyTransport, node: Node, s
 async def track_outdated(store: Store, outdated: set[int]) -> None:
     """Keep `outdated` filled with the ids of members that run an outdated release, until cancelled.
 
-    Run this after `publish_member`. Before that, the state may predate the members' upgrades, and a member
-    that rejected them would never be corrected.
+    Start this only after `publish_member`. Before that, the local state may predate the other members'
+    upgrades. This member would then reject them, and so never receive the entries that show the upgrades.
 
     The release is inferred from published attributes. This function can be removed once the previous release
     reports its number (raft/release.py).
@@ -183,8 +183,8 @@ async def watch_space(run: Run, monitor: Monitor, node: Node) -> SpaceMonitor:
         reserve.adjust()
         return Space(reserve.free_bytes())
 
-    def limit_log(is_tight: bool) -> None:
-        node.keep_log(config.log_bytes_max // (TIGHT_LOG_SHARE if is_tight else 1))
+    def limit_log(is_low_on_space: bool) -> None:
+        node.keep_log(config.log_bytes_max // (LOW_SPACE_LOG_DIVISOR if is_low_on_space else 1))
 
     limits = SpaceLimits(config.disk_reserve_bytes, config.quota_backend_bytes)
     space = SpaceMonitor(context, limits, measure, limit_log, partial(run.step_aside, Cause.FULL_DISK))
@@ -196,7 +196,6 @@ async def watch_space(run: Run, monitor: Monitor, node: Node) -> SpaceMonitor:
 
 
 async def _free_bytes(run: Run, store: Store) -> dict[str, int]:
-    """Return the bytes that are left under each limit."""
     free_bytes = {DISK: await asyncio.to_thread(run.reserve.free_bytes) - run.config.disk_reserve_bytes}
     if quota_bytes := run.config.quota_backend_bytes:
         free_bytes[QUOTA] = quota_bytes - store.usage().in_use_bytes
@@ -204,7 +203,6 @@ async def _free_bytes(run: Run, store: Store) -> dict[str, int]:
 
 
 async def compact(settings: AutoCompaction, context: ApiContext) -> None:
-    """Compact old history until cancelled."""
     compactor = AutoCompactor(
         settings,
         context.replica,
@@ -217,7 +215,6 @@ async def compact(settings: AutoCompaction, context: ApiContext) -> None:
 
 
 async def run_coordinator(run: Run, settings: CoordinatorConfig, monitor: Monitor, node: Node) -> None:
-    """Take part in distributed transactions."""
     from quorumlog_server.coordinator.service import (
         coordinating,  # imported late: it takes 150 ms
         signing_keys,
@@ -256,7 +253,7 @@ async def publish(run: Run, context: ApiContext, space: SpaceMonitor) -> None:
         context, config.name, config.advertise_client_urls, coordinator_urls=coordinator_urls
     )
     run.spawn(track_outdated(context.store, run.outdated), "outdated members")
-    await asyncio.to_thread(context.store.remove_damaged)  # in case the replay alone did not allow it
+    await asyncio.to_thread(context.store.remove_damaged)  # in case it was still needed after the replay
     run.host.on_ready()
     addresses = ",".join(run.config.listen_client_urls)
     logger.info("ready to serve client requests on %s", addresses)

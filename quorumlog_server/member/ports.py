@@ -59,12 +59,14 @@ async def serve_clients(run: Run, node: Node, store: Store, probes: StoreHttpSer
         probes.disconnect()
 
     run.stack.callback(end_monitor)
-    await listen_for_clients(run.config, run.stack, methods, monitor.answer, monitor.servers, run.wait_left_s)
+    await listen_for_clients(
+        run.config, run.stack, methods, monitor.answer, monitor.servers, run.remaining_grace_s
+    )
 
     async def wind_down() -> None:
         for server in monitor.servers:
             server.refuse()
-        await node.drain(timeout_s=run.wait_left_s())
+        await node.drain(timeout_s=run.remaining_grace_s())
 
     run.stack.push_async_callback(wind_down)
     return monitor
@@ -93,13 +95,13 @@ async def listen_for_clients(
     methods: Mapping[str, AnyMethod],
     pages: Handler,
     servers: list[GrpcServer],
-    wait_left_s: Callable[[], float] = lambda: GRPC_GRACE_S,
+    remaining_grace_s: Callable[[], float] = lambda: GRPC_GRACE_S,
 ) -> None:
-    """Start a server for each URL, and add it to `servers`. `wait_left_s` returns the maximum grace period
+    """Start a server for each URL, and add it to `servers`. `remaining_grace_s` returns the longest time
     that a stopping server may give its clients."""
 
     async def stop(server: GrpcServer) -> None:
-        await server.stop(min(GRPC_GRACE_S, wait_left_s()))
+        await server.stop(min(GRPC_GRACE_S, remaining_grace_s()))
 
     tls = config.client_tls
     settings = GrpcServerSettings(

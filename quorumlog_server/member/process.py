@@ -30,7 +30,7 @@ EXIT_FATAL: Final = 1
 LAST_MESSAGE_S_MAX: Final = DRAIN_S_MAX + 1.0
 """The timeout for the last message of a member whose event loop hangs."""
 
-END_S_MAX: Final = 15.0
+EXIT_TIMEOUT_S: Final = 15.0
 """The deadline for the process to exit, even if something hangs."""
 
 POLL_INTERVAL_S: Final = 1.0
@@ -54,35 +54,35 @@ class LoopWatchdog:
     ) -> None:
         """Create a watchdog that calls `ended` once if the loop makes no progress for `limit_s`."""
         self._limit_s = limit_s
-        self._ended = ended
+        self._on_stall = ended
         self._interval_s = interval_s
-        self._rounds = 0
+        self._ticks = 0
         self._loop_thread = 0
         self._stopped = threading.Event()
 
     def start(self) -> None:
         self._loop_thread = threading.get_native_id()
-        self._count_round(asyncio.get_running_loop())
+        self._tick(asyncio.get_running_loop())
         threading.Thread(target=self._run, name="quorumlog loop watch", daemon=True).start()
 
     def stop(self) -> None:
         self._stopped.set()
 
-    def _count_round(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._rounds += 1
+    def _tick(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._ticks += 1
         if not self._stopped.is_set():
-            loop.call_later(self._interval_s / 2, self._count_round, loop)
+            loop.call_later(self._interval_s / 2, self._tick, loop)
 
     def _run(self) -> None:
-        seen, stalled_s, queued_before_s = -1, 0.0, 0.0
+        last_ticks, stalled_s, queued_before_s = -1, 0.0, 0.0
         while not self._stopped.wait(self._interval_s):
             queued_s = queued_for_cpu_s(self._loop_thread)
-            if self._rounds != seen:
-                seen, stalled_s, queued_before_s = self._rounds, 0.0, queued_s
+            if self._ticks != last_ticks:
+                last_ticks, stalled_s, queued_before_s = self._ticks, 0.0, queued_s
                 continue
             stalled_s += self._interval_s
             if stalled_s - (queued_s - queued_before_s) >= self._limit_s:
-                self._ended(stalled_s)
+                self._on_stall(stalled_s)
                 return
 
 
@@ -101,7 +101,7 @@ class MemberProcess(Host):
     def __init__(self, config: ServeConfig, complain: Callable[[str], None]) -> None:
         """Report the reason for a forced exit to `complain`, since no exception reaches the caller then."""
         self._config = config
-        self._complain = complain
+        self._report_error = complain
         self._member = Member(config, _host=self)
         self._is_signalled = False
         _null_device()  # shutdown needs it, and descriptors may have run out by then
@@ -116,7 +116,7 @@ class MemberProcess(Host):
     @contextmanager
     def watching_loop(self) -> Iterator[None]:
         limit_s = max(self._config.log_stall_exit_s, 3 * self._config.election_timeout_ms / 1000)
-        watchdog = LoopWatchdog(limit_s, self._end_hanging)
+        watchdog = LoopWatchdog(limit_s, self._exit_on_stall)
         watchdog.start()
         try:
             yield
@@ -131,16 +131,16 @@ class MemberProcess(Host):
         gc.set_threshold(10_000)
 
     def on_stopping(self) -> None:
-        _end_process_after(END_S_MAX)
+        _force_exit_after(EXIT_TIMEOUT_S)
 
-    def on_stepped_aside(self) -> None:
+    def on_restart_pending(self) -> None:
         gc.unfreeze()
         if not self._is_signalled:
             faulthandler.cancel_dump_traceback_later()
 
     def abort(self, error: BaseException | None) -> None:
         if error is not None:
-            self._complain(str(error))
+            self._report_error(str(error))
         _exit_now(EXIT_FATAL)
 
     def _on_signal(self, number: int) -> None:
@@ -150,17 +150,17 @@ class MemberProcess(Host):
             _exit_now(EXIT_FATAL)
         logger.info("%s: stopping", name)
         self._is_signalled = True
-        _end_process_after(END_S_MAX)
+        _force_exit_after(EXIT_TIMEOUT_S)
         self._member.stop()
 
-    def _end_hanging(self, hung_s: float) -> None:
+    def _exit_on_stall(self, hung_s: float) -> None:
         """Exit because the event loop hangs. Called in the watchdog's thread.
 
         The loop may hold any lock, including the log output's. The error message then blocks, but the exit
         does not.
         """
-        _end_process_after(LAST_MESSAGE_S_MAX)
-        self._complain(
+        _force_exit_after(LAST_MESSAGE_S_MAX)
+        self._report_error(
             f"the event loop of the member in {self._config.data_dir} has stood still for {hung_s:.3g} s: "
             "most likely the disk hangs. Acknowledged writes are on disk; writes that were not answered "
             "may or may not have been applied. What to do: repair the disk, then start the member again",
@@ -168,7 +168,7 @@ class MemberProcess(Host):
         _exit_now(EXIT_FATAL)
 
 
-def _end_process_after(after_s: float) -> None:
+def _force_exit_after(after_s: float) -> None:
     """Exit with EXIT_FATAL after `after_s`, regardless of what the process is doing.
 
     Closing LevelDB waits for its background thread, and no Python code can run meanwhile. If the disk hangs,

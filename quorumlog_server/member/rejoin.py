@@ -31,7 +31,7 @@ from quorumlog_server.files.disk_reserve import free_bytes
 from quorumlog_server.files.restored_note import DamagedNote
 from quorumlog_server.files.volume import Volume
 from quorumlog_server.member.certificates import transport_options
-from quorumlog_server.member.join import RETRY_INTERVAL_S, Waiting, empty_member, take_place
+from quorumlog_server.member.join import RETRY_INTERVAL_S, Waiting, adopt_identity, empty_member
 from quorumlog_server.settings.flags import ServeConfig
 from raft import NO_NODE, MemberRemoved, Node, NodeId, RaftError, bootstrap, inspect_directory
 from raft.internal import address_of, logged_members
@@ -72,14 +72,14 @@ async def rejoin(config: ServeConfig, error: Exception, waiting: Waiting) -> Non
             transport,
             owner,
             is_removed=isinstance(error, MemberRemoved),
-            obstacle=partial(_obstacle, data_dir, needed_bytes),
+            obstacle=partial(_disk_problem, data_dir, needed_bytes),
             logged_urls=urls,
         )
         async with transport.listening(
             [address_of(url) for url in config.listen_peer_urls],
             [address_of(url) for url in config.advertise_peer_urls],
             cluster_id=owner.identity.cluster_id,
-            node_id=NO_NODE,  # no initial member may count it as empty
+            node_id=NO_NODE,  # so that no initial member counts it as an empty peer
             on_dialled=rejoining.learn,
             text=set_aside.WAITS_TO_REJOIN,
         ):
@@ -98,7 +98,7 @@ async def rejoin(config: ServeConfig, error: Exception, waiting: Waiting) -> Non
         if is_outdated
         else "What to do: check this disk, and delete that directory",
     )
-    take_place(config, place, rejoining.incarnation).close()
+    adopt_identity(config, place, rejoining.incarnation).close()
 
 
 async def delete_outdated(node: Node) -> None:
@@ -107,7 +107,7 @@ async def delete_outdated(node: Node) -> None:
     if outdated:
         await _catch_up(node)
     for successor, path in outdated.items():
-        if successor in (node.node_id, *node.removed_members):  # else this is another cluster
+        if successor in (node.node_id, *node.removed_members):  # skip data from another cluster
             try:
                 await asyncio.to_thread(shutil.rmtree, path)
             except OSError as error:
@@ -132,7 +132,7 @@ def _logged_urls_and_labels(data_dir: str) -> tuple[dict[NodeId, tuple[str, ...]
     members = logged_members(inspection) if inspection.directory is not None else {}
     if owner := bootstrap.logged_owner(inspection):
         members[owner.node_id], labels = owner, owner.labels
-    else:  # it never caught up, so the directory of its predecessor may still be there
+    else:  # this member never caught up, so look in the directory of its predecessor
         labels = next(filter(None, map(_logged_labels, set_aside.outdated(data_dir).values())), ())
     return {node_id: member.peer_urls for node_id, member in members.items()}, labels
 
@@ -149,7 +149,7 @@ def _owner_to_replace(data_dir: str, error: Exception) -> bootstrap.Owner | None
     if (log := Path(data_dir, "log")).is_dir() and not any(log.iterdir()):
         return None  # a mount point whose volume is not mounted yet
     owner = bootstrap.find_owner(data_dir)
-    # Damage that a second read does not find was not on the disk.
+    # If rereading the directory finds no damage, the error did not come from the disk, so keep the data.
     if owner is not None and isinstance(error, bootstrap.DAMAGE_ERRORS) and not owner.is_damaged:
         return None
     return owner
@@ -181,7 +181,7 @@ def _cause(error: Exception) -> str:
     return str(error).partition(". What to do: ")[0]
 
 
-def _obstacle(data_dir: str, needed_bytes: int) -> str | None:
+def _disk_problem(data_dir: str, needed_bytes: int) -> str | None:
     """Return why the disk cannot take a new member now; None if it can. This avoids a futile replacement."""
     kept = sorted({*set_aside.directories(data_dir)} - {*set_aside.outdated(data_dir).values()})
     if len(kept) >= SET_ASIDE_MAX:

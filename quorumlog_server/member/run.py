@@ -24,7 +24,7 @@ logger = logging.getLogger("quorumlog.serve")
 STOP_S_MAX: Final = 10.0
 """The timeout of a clean stop. If it took longer, a supervisor might kill the process first."""
 
-STOP_WAITS_S_MAX: Final = 6.0
+SHUTDOWN_GRACE_S: Final = 6.0
 """The total time that shutdown may wait for participants, proposals and clients. Without a quorum each step
 would use up its own timeout, and their sum exceeds `STOP_S_MAX`. A leader's handover does not count, since
 cutting it short would hurt the other members."""
@@ -55,7 +55,7 @@ class Host:
     def on_stopping(self) -> None:
         """Called when the member starts shutting down."""
 
-    def on_stepped_aside(self) -> None:
+    def on_restart_pending(self) -> None:
         """Called when the member has stopped and will restart."""
 
     def abort(self, error: BaseException | None) -> None:
@@ -67,8 +67,8 @@ class EndedEarly(Exception):
 
 
 def is_from_closed_store(error: BaseException) -> bool:
-    """Return whether an error only means that the store is closed, which a failing node does before it
-    reports the cause."""
+    """Return whether an error only says that the store is closed. A failing node closes its store before it
+    reports the real cause."""
     return isinstance(error, ApiError) and error.message == SERVER_STOPPED.message
 
 
@@ -90,7 +90,7 @@ class Run:
         self.outdated: set[int] = set()
         """The members that the transport rejects unless they report their release (`track_outdated`)."""
         self._is_stopping = False
-        self._waits_end_s = math.inf
+        self._grace_deadline_s = math.inf
 
     async def serve(self, start: Callable[[Run], Coroutine[Any, Any, None]]) -> None:
         """Call `start`, wait for `ended`, and stop what was started. Raises the fatal error, if any."""
@@ -100,15 +100,15 @@ class Run:
             await self.ended.wait()
         except Exception as error:
             if is_from_closed_store(error):
-                await self.ended.wait()  # for the node's own error
-            if self.fatal is None:  # otherwise startup failed because the node had stopped
+                await self.ended.wait()  # wait for the node to report the real cause
+            if self.fatal is None:  # an earlier fatal error takes precedence
                 if not isinstance(error, (RaftError, StateError, OSError)):
                     raise
                 self.fatal = error
         finally:
             self._is_stopping = True
-            self._waits_end_s = asyncio.get_running_loop().time() + STOP_WAITS_S_MAX
-            if self.fatal is None:  # otherwise the process fails, or continues and systemd would kill it
+            self._grace_deadline_s = asyncio.get_running_loop().time() + SHUTDOWN_GRACE_S
+            if self.fatal is None:  # after STOPPING=1, systemd would kill a member that restarts in place
                 notify("STOPPING=1\nSTATUS=stopping")
             self.host.on_stopping()
             try:
@@ -124,17 +124,17 @@ class Run:
             raise self.fatal
         logger.info("stopped")
 
-    def wait_left_s(self) -> float:
+    def remaining_grace_s(self) -> float:
         """Return how much longer shutdown may wait for other parties."""
-        return max(self._waits_end_s - asyncio.get_running_loop().time(), 0.0)
+        return max(self._grace_deadline_s - asyncio.get_running_loop().time(), 0.0)
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        """Run `work` in the background. A failure ends the run, unless it merely results from the node
-        stopping, which has its own cause."""
+        """Run `work` as a background task. An exception in it ends the run, unless the exception only results
+        from the node shutting down: the node then reports the real cause."""
         task = asyncio.ensure_future(work)
         task.set_name(f"serve {name}")
 
-        async def end() -> None:
+        async def cancel_and_wait() -> None:
             task.cancel()
             await asyncio.wait([task])
 
@@ -144,7 +144,7 @@ class Run:
                 self.fail(error)
 
         task.add_done_callback(ended)
-        self.stack.push_async_callback(end)
+        self.stack.push_async_callback(cancel_and_wait)
 
     def fail(self, error: BaseException) -> None:
         if self.fatal is None and not self._is_stopping:

@@ -54,7 +54,8 @@ class Certificates:
         chains, trusted = {}, {}
         for port, context in self._contexts.items():
             chains[port], trusted[port] = map(from_pem, pem_in_use(context))
-        # Clients trust a CA that is often only in the file of another port.
+        # Search the CAs of all ports for the issuer, since the CA that a port's clients trust is often
+        # configured only on another port.
         all_trusted = [each for authorities in trusted.values() for each in authorities]
         for port, chain in chains.items():
             if chain:
@@ -62,7 +63,8 @@ class Certificates:
                 authorities = trusted[port] if port is Port.PEER else all_trusted
                 if issuers := _issuers(chain, authorities):
                     yield port, Role.ISSUER, first_to_expire(issuers, authorities)
-            # Each member reports its own chain, so a CA that no member uses any more does not matter.
+            # Skip the trusted CAs of the peer port. Each member reports its own chain, and a CA that no
+            # member uses may expire without harm.
             if trusted[port] and port is not Port.PEER:
                 yield port, Role.TRUSTED, next_to_expire(trusted[port], time.time())
 
@@ -75,19 +77,19 @@ class Certificates:
 
         text = "Unix time at which a certificate of this port expires, or one of its CAs."
         family = GaugeMetricFamily(EXPIRY_METRIC, text, labels=["port", "role", "common_name"])
-        chain_ends_s: dict[Port, float] = {}
+        expiry_s: dict[Port, float] = {}
         for port, role, certificate in self.expiring():
             family.add_metric([port, role, certificate.common_name], certificate.expires_s)
             if role is not Role.TRUSTED:
-                chain_ends_s[port] = min(certificate.expires_s, chain_ends_s.get(port, certificate.expires_s))
+                expiry_s[port] = min(certificate.expires_s, expiry_s.get(port, certificate.expires_s))
         families: list[Metric] = [family] if family.samples else []
-        if Port.CLIENT in chain_ends_s:
+        if Port.CLIENT in expiry_s:
             text = "Unix time at which the certificate chain of the client port expires."
-            families.append(gauge(SERVER_METRIC, text, chain_ends_s[Port.CLIENT]))
+            families.append(gauge(SERVER_METRIC, text, expiry_s[Port.CLIENT]))
         if peer_tls is not None:
             accepted_until_s = peer_tls.examine().expires_s
             text = "Unix time at which the peer certificate chain expires; 0 if peers reject it."
-            families.append(gauge(PEER_METRIC, text, min(accepted_until_s, chain_ends_s.get(Port.PEER, 0))))
+            families.append(gauge(PEER_METRIC, text, min(accepted_until_s, expiry_s.get(Port.PEER, 0))))
         return families
 
 

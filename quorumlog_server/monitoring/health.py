@@ -52,10 +52,8 @@ class Health:
             CheckId("readyz", "non_learner"): self._non_learner,
         }
         self.passed: Counter[CheckId] = Counter()
-        """How often each check passed."""
         self.failed: Counter[CheckId] = Counter()
         self.successes = 0
-        """How often /health reported true."""
         self.failures = 0
 
     async def failure_reason(self, *, is_serializable: bool, excluded: Collection[str] = ()) -> str | None:
@@ -83,7 +81,6 @@ class Health:
         return is_healthy, "".join(lines)
 
     async def results(self) -> Mapping[CheckId, bool]:
-        """Return whether each check passes now."""
 
         async def passes(check: CheckId) -> bool:
             try:

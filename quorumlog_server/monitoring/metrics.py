@@ -106,7 +106,7 @@ def lost_log_lines() -> Metric:
     return counter("quorumlog_log_lines_lost", text, lost_lines())
 
 
-class _Read(Collector):
+class _StaticCollector(Collector):
     def __init__(self, metrics: Sequence[Metric]) -> None:
         self._metrics = metrics
 
@@ -116,7 +116,7 @@ class _Read(Collector):
 
 def as_text(metrics: Sequence[Metric]) -> str:
     """Format the metrics. This takes ten milliseconds or more."""
-    return generate_latest(_Read(metrics)).decode()
+    return generate_latest(_StaticCollector(metrics)).decode()
 
 
 def _raft(node: Node, version: str) -> Iterator[Metric]:
@@ -290,8 +290,8 @@ def _unreachable_voters(node: Node) -> Metric:
 
 
 def _calls(servers: Sequence[Mapping[str, Calls]]) -> Iterator[Metric]:
-    """Yield counters for every code up front. If a series started at its first failure, monitors would miss
-    the increase."""
+    """Yield the gRPC call counters, with a series for every status code even if it is still zero. If a series
+    appeared only with its first failure, monitors would miss that increase."""
     started = Metric("grpc_server_started", "Client RPCs started.", "counter")
     handled = Metric("grpc_server_handled", "Client RPCs completed, successfully or not.", "counter")
     for path in servers[0] if servers else ():

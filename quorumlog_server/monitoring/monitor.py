@@ -69,9 +69,9 @@ class Monitor:
         }
         for kind in ("livez", "readyz"):
             checks = [check for check in self.health.checks if check.kind == kind]
-            self._pages[f"/{kind}"] = partial(self._checked, checks)
+            self._pages[f"/{kind}"] = partial(self._run_checks, checks)
             for check in checks:
-                self._pages[f"/{kind}/{check.name}"] = partial(self._checked, [check])
+                self._pages[f"/{kind}/{check.name}"] = partial(self._run_checks, [check])
 
     async def answer(self, request: Request) -> Response:
         page = self._pages.get(request.path)
@@ -99,7 +99,7 @@ class Monitor:
             return text_response(HTTPStatus.SERVICE_UNAVAILABLE, text + "\n")
         return text_response(HTTPStatus.OK, text)
 
-    async def _checked(self, checks: Sequence[CheckId], query: Query) -> Response:
+    async def _run_checks(self, checks: Sequence[CheckId], query: Query) -> Response:
         excluded: Collection[str] = query.get("exclude", ())
         is_healthy, lines = await self.health.run([check for check in checks if check.name not in excluded])
         if not is_healthy:
@@ -121,8 +121,8 @@ class Monitor:
         self._metrics = self._metrics or Metrics(self._node, self.context, self.health, self.servers)
         families = [*self._metrics.read(await self.health.results()), *ack_metrics(self.context)]
         families += self.unready.metrics()
-        kept = await in_thread(set_aside.directories, self._node.config.data_dir)
-        families.append(gauge(set_aside.METRIC, "Unusable data directories that were set aside.", len(kept)))
+        paths = await in_thread(set_aside.directories, self._node.config.data_dir)
+        families.append(gauge(set_aside.METRIC, "Unusable data directories that were set aside.", len(paths)))
         families += await in_thread(self.certificates.metrics, self._node.config.transport.tls)
         families.append(self.forecast.metric())
         if self.coordinator is not None:

@@ -43,7 +43,6 @@ async def answer_unready(request: Request, reason: str = UNREADY_REASON) -> Resp
 
 
 def health_json(health: str, reason: str) -> str:
-    """Return the body of /health."""
     return json.dumps({"health": health, "reason": reason}, separators=(",", ":"))
 
 
@@ -79,7 +78,7 @@ class UnreadyStatus:
     rebuilt from the log, which would fill the disk again."""
 
     @contextmanager
-    def lasting(self, cause: Cause) -> Iterator[None]:
+    def while_down(self, cause: Cause) -> Iterator[None]:
         """Count the member as having stopped serving during the block."""
         self.cause, self.reason = cause, f"this member has stepped aside: {cause.text}"
         self.steps += 1
@@ -111,7 +110,6 @@ class UnreadyStatus:
         ]
 
     async def answer(self, request: Request) -> Response:
-        """Handle any request to a member that has stopped serving."""
         if request.path != "/metrics":
             return await answer_unready(request, self.reason)
         from quorumlog_server.monitoring.metrics import as_text

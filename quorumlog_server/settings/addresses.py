@@ -75,7 +75,7 @@ _SUITES: Final = {
     for cipher, name in _CIPHERS.items()
 }
 """OpenSSL's name for each TLS 1.2 suite that Go supports."""
-_SUITES_OF_TLS_1_3: Final = (
+_TLS_1_3_SUITES: Final = (
     "TLS_AES_128_GCM_SHA256",
     "TLS_AES_256_GCM_SHA384",
     "TLS_CHACHA20_POLY1305_SHA256",
@@ -119,7 +119,7 @@ class Addresses:
     # For clients and monitors --------------------------------------------------------------------------
 
     def client_listen(self) -> tuple[str, ...]:
-        urls = self._listen("listen-client-urls", self._parsed)
+        urls = self._listen("listen-client-urls", self._parse_urls)
         verifies_clients = bool(self._values["trusted-ca-file"])
         self._check_loopback(
             "listen-client-urls",
@@ -127,15 +127,15 @@ class Addresses:
             "clients need no certificate there; they do at https URLs with --trusted-ca-file",
         )
         if self._for_clients.needs_certificate and not (verifies_clients and any(map(is_https, urls))):
-            self._refuse(CLIENT_OPTIONS, "https in --listen-client-urls, and --trusted-ca-file")
+            self._reject_options(CLIENT_OPTIONS, "https in --listen-client-urls, and --trusted-ca-file")
         return urls
 
     def client_advertised(self, listen: tuple[str, ...]) -> tuple[str, ...]:
-        return self._advertised("advertise-client-urls", "listen-client-urls", listen, self._parsed)
+        return self._advertised("advertise-client-urls", "listen-client-urls", listen, self._parse_urls)
 
     def metrics_listen(self) -> tuple[str, ...]:
         """Return the metrics URLs. They expose no data, so they need not be on loopback."""
-        return self._parsed("--listen-metrics-urls", self._values["listen-metrics-urls"])
+        return self._parse_urls("--listen-metrics-urls", self._values["listen-metrics-urls"])
 
     def client_tls(self, urls: Sequence[str], *, asks_clients: bool) -> TlsFiles | None:
         """Return the files for https URLs, or None if there are none.
@@ -162,10 +162,10 @@ class Addresses:
 
         Beyond loopback, clients must authenticate: with a token or with a certificate.
         """
-        values, urls = self._values, self._parsed("--listen-coordinator-urls", text)
+        values, urls = self._values, self._parse_urls("--listen-coordinator-urls", text)
         authorities = values["coordinator-trusted-ca-file"] or values["trusted-ca-file"]
         restrictions = self._for_clients
-        if authorities != values["trusted-ca-file"]:  # these clients differ from the store's
+        if authorities != values["trusted-ca-file"]:  # the store's allowed names do not apply
             restrictions = restrictions._replace(hosts=(), common_names=())
         if authorities == "none":
             authorities, restrictions = "", restrictions._replace(crl="")
@@ -221,18 +221,18 @@ class Addresses:
         one of them may have this member's name."""
         token = self._values["initial-cluster-token"]
         text = self._values["initial-cluster"]
-        urls_of: dict[str, list[str]] = {}
+        member_urls: dict[str, list[str]] = {}
         if not text:
-            urls_of[name] = list(advertised)
+            member_urls[name] = list(advertised)
         for part in split_list(text):
             member, equals, url = split_pair(part)
             if not member or not equals:
                 self._errors.append(f"--initial-cluster: {part!r} is not NAME=URL")
                 continue
-            urls_of.setdefault(member, []).extend(self._peer_urls("--initial-cluster", url))
+            member_urls.setdefault(member, []).extend(self._peer_urls("--initial-cluster", url))
         members: dict[NodeId, InitialMember] = {}
         seen: set[str] = set()
-        for member, urls in urls_of.items():
+        for member, urls in member_urls.items():
             for url in urls:
                 if url in seen:
                     self._errors.append(f"--initial-cluster: {url} is given twice")
@@ -240,14 +240,14 @@ class Addresses:
             if urls:
                 members[member_id(tuple(urls), token)] = InitialMember(member, tuple(sorted(urls)))
         assert NO_NODE not in members
-        lists_others = bool(seen) and (may_succeed or name not in urls_of) and seen.isdisjoint(advertised)
+        lists_others = bool(seen) and (may_succeed or name not in member_urls) and seen.isdisjoint(advertised)
         if not is_first_start or (may_join and lists_others):
             return members
-        if name not in urls_of:
+        if name not in member_urls:
             self._errors.append(f"--initial-cluster has no member called {name}, which is --name")
-        elif sorted(urls_of[name]) != sorted(advertised):
+        elif sorted(member_urls[name]) != sorted(advertised):
             self._errors.append(
-                f"--initial-cluster gives {name} the URLs {','.join(urls_of[name])}, but "
+                f"--initial-cluster gives {name} the URLs {','.join(member_urls[name])}, but "
                 f"--initial-advertise-peer-urls are {','.join(advertised)}"
             )
         return members
@@ -262,7 +262,7 @@ class Addresses:
             if any(files):
                 self.warnings.append("no TLS between members: the peer certificates need https peer URLs")
             if self._for_peers.needs_certificate:
-                self._refuse(PEER_OPTIONS, "https peer URLs")
+                self._reject_options(PEER_OPTIONS, "https peer URLs")
             return None
         if not all(files):
             errors.append("https peer URLs need --peer-cert-file, --peer-key-file and --peer-trusted-ca-file")
@@ -277,11 +277,11 @@ class Addresses:
 
     # Helpers -------------------------------------------------------------------------------------------
 
-    def _refuse(self, options: Iterable[Option], needed: str) -> None:
+    def _reject_options(self, options: Iterable[Option], needed: str) -> None:
         """Reject restrictions that would have no effect."""
         self._errors += (f"--{option.name} needs {needed}" for option in options if self._values[option.name])
 
-    def _parsed(self, setting: str, text: str) -> tuple[str, ...]:
+    def _parse_urls(self, setting: str, text: str) -> tuple[str, ...]:
         """Return URLs in the form SCHEME://host:port, which ids and comparisons use."""
         urls = []
         for part in split_list(text):
@@ -294,7 +294,7 @@ class Addresses:
         return tuple(urls)
 
     def _peer_urls(self, setting: str, text: str) -> tuple[str, ...]:
-        urls = self._parsed(setting, text)
+        urls = self._parse_urls(setting, text)
         self._is_peer_https.update(map(is_https, urls))
         return tuple(f"http://{address_of(url, may_be_https=True)}" for url in urls)
 
@@ -323,7 +323,7 @@ class Addresses:
                 )
 
 
-def urls_of_members(members: Iterable[Iterable[str]]) -> str:
+def format_member_urls(members: Iterable[Iterable[str]]) -> str:
     """Return the URLs of several members as one string, in a stable order."""
     return ", ".join(sorted("+".join(sorted(urls)) for urls in members))
 
@@ -363,7 +363,6 @@ def _host(url: str) -> str:
 
 
 def parse_restrictions(values: Mapping[str, str], errors: list[str]) -> tuple[Restrictions, Restrictions]:
-    """Return the restrictions for clients and for peers."""
     common = _protocol_restrictions(values, errors)
     clients = common._replace(
         crl=values["client-crl-file"],
@@ -382,7 +381,7 @@ def _protocol_restrictions(values: Mapping[str, str], errors: list[str]) -> Rest
     lowest = _version(values, "tls-min-version", UNRESTRICTED.min_version, errors)
     highest = _version(values, "tls-max-version", UNRESTRICTED.max_version, errors)
     suites = _names(values, "cipher-suites", errors)
-    unknown = [suite for suite in suites if suite not in _SUITES and suite not in _SUITES_OF_TLS_1_3]
+    unknown = [suite for suite in suites if suite not in _SUITES and suite not in _TLS_1_3_SUITES]
     errors += (f"--cipher-suites: {suite!r} is not Go's name of a cipher suite" for suite in unknown)
     ciphers = tuple(_SUITES[suite] for suite in suites if suite in _SUITES)
     if lowest > highest:

@@ -79,8 +79,6 @@ class SourcedValue(NamedTuple):
 
 
 class Findings(NamedTuple):
-    """The errors and warnings found so far in the settings."""
-
     errors: list[str]
     warnings: list[str]
 
@@ -138,7 +136,6 @@ def collect(
 def config_file(
     arguments: argparse.Namespace, environ: Mapping[str, str], errors: list[str]
 ) -> ConfigFile | None:
-    """Return the file of --config-file, if there is one."""
     path = arguments.config_file or plain_setting(environ, ENV_PREFIX + "CONFIG_FILE")
     return read_file(path, "--config-file", errors) if path else None
 

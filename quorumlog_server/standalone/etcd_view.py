@@ -59,14 +59,14 @@ class EtcdView:
         """The latest responses, by endpoint."""
         self._errors: dict[str, ClientError] = {}
         """The errors of the endpoints that returned no status."""
-        self._member_at: dict[str, int] = {}
+        self._member_by_endpoint: dict[str, int] = {}
         """The member that last responded at each endpoint. A member may advertise another address."""
         self.is_full = False
         self.requires_login = False
 
     async def run(self) -> None:
-        """Keep the view up to date. Raises ConfigError once etcd rejects the password: a new process would
-        reread it, whereas this one would only burden etcd with logins."""
+        """Keep the view up to date. Raises ConfigError once etcd rejects the password, so that the process
+        exits: a restart rereads the password, whereas retrying would only burden etcd with failed logins."""
         while True:
             await asyncio.sleep(REFRESH_INTERVAL_S)
             await self.refresh()
@@ -81,9 +81,9 @@ class EtcdView:
         answers, _ = await asyncio.gather(
             self._client.status_all(timeout_s=timeout_s), self._list_members(timeout_s)
         )
-        self.statuses = {at: each for at, each in answers.items() if isinstance(each, MemberStatus)}
-        self._errors = {at: each for at, each in answers.items() if isinstance(each, ClientError)}
-        self._member_at |= {at: each.header.member_id for at, each in self.statuses.items()}
+        self.statuses = {url: each for url, each in answers.items() if isinstance(each, MemberStatus)}
+        self._errors = {url: each for url, each in answers.items() if isinstance(each, ClientError)}
+        self._member_by_endpoint |= {url: each.header.member_id for url, each in self.statuses.items()}
         if self.statuses:
             self._set_full(
                 any(NO_SPACE_ALARM in text for each in self.statuses.values() for text in each.errors)
@@ -134,25 +134,25 @@ class EtcdView:
         refusals = [error for error in self._errors.values() if isinstance(error, RequestRefused)]
         if refusals and not self.statuses:
             raise NotFound(f"etcd does not tell this process the state of its members: {refusals[0].message}")
-        answered = {status.header.member_id: status for status in self.statuses.values()}
-        term = max((status.raft_term for status in answered.values()), default=0)
-        leader = max((each.leader for each in answered.values() if each.raft_term == term), default=0)
-        members = [self._describe(member, leader, answered) for member in self._members]
+        statuses = {status.header.member_id: status for status in self.statuses.values()}
+        term = max((status.raft_term for status in statuses.values()), default=0)
+        leader = max((each.leader for each in statuses.values() if each.raft_term == term), default=0)
+        members = [self._describe(member, leader, statuses) for member in self._members]
         return Cluster(
             node=self._name,
             leader=next((member.name for member in members if member.role == "leader"), None),
             term=term,
-            commit_index=max((status.raft_index for status in answered.values()), default=0),
+            commit_index=max((status.raft_index for status in statuses.values()), default=0),
             members=sorted(members, key=lambda member: member.name),
             store="etcd",
         )
 
-    def _describe(self, member: client.Member, leader: int, answered: Mapping[int, MemberStatus]) -> Member:
-        status = answered.get(member.member_id)
+    def _describe(self, member: client.Member, leader: int, statuses: Mapping[int, MemberStatus]) -> Member:
+        status = statuses.get(member.member_id)
         errors = [
             f"{endpoint}: {error.message}"
             for endpoint, error in self._errors.items()
-            if self._member_at.get(endpoint) == member.member_id
+            if self._member_by_endpoint.get(endpoint) == member.member_id
             or {endpoint, f"http://{endpoint}"}.intersection(member.client_urls)
         ]
         return Member(

@@ -128,7 +128,7 @@ PLANTED_BUGS: Final = {
     "a waiter takes the lock after one deletion": PlantedBug(Lock, "_previous", _wait_once, "locks"),
     # It withdraws them, and so forgets calls that were made.
     "an executor adopts the intents of a dead one": PlantedBug(
-        Runner, "_is_own", lambda *_: True, "transactions"
+        Runner, "_is_own_intent", lambda *_: True, "transactions"
     ),
     "after the first leader, some reads are refused": PlantedBug(
         FastPathKv, "_wait_for_log", _refuse_now_and_then, "readers"

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.client import Client, ClientError
 from quorumlog import Coordinator, Saga
-from quorumlog_server.member.run import STOP_WAITS_S_MAX
+from quorumlog_server.member.run import SHUTDOWN_GRACE_S
 from tests.cluster_simulator.scripted import VirtualCluster, simulated
 
 
@@ -41,7 +41,7 @@ async def test_a_stop_without_a_quorum_ends_well_within_its_limit(world) -> None
         await asyncio.sleep(0.1)
         began_s = world.loop.time()
         assert await cluster.stop(leader) == 0
-        assert world.loop.time() - began_s < STOP_WAITS_S_MAX + 1
+        assert world.loop.time() - began_s < SHUTDOWN_GRACE_S + 1
         callers.cancel()
         with suppress(asyncio.CancelledError):
             await callers

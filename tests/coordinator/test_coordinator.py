@@ -781,8 +781,8 @@ async def test_a_node_that_could_not_read_tries_again() -> None:
         world.participants.answers["action"] = [Result.ONGOING]
         await leader.coordinator.submit(saga())
         await asyncio.sleep(1)  # from now on it pauses, and the store sends no changes
-        other.coordinator._timers._stored.clear()
-        other.coordinator._timers._next.clear()
+        other.coordinator._timers._entries.clear()
+        other.coordinator._timers._next_run.clear()
         read = other.range
 
         async def fail_once(start: str, end: str, **_) -> list:

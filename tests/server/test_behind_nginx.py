@@ -116,7 +116,7 @@ async def test_an_export_arrives_line_by_line_and_never_looks_complete_after_a_f
             await has_arrived.acquire()
         raise Unavailable("no majority", "no")
 
-    monkeypatch.setattr(v1.V1, "_lines", lines)
+    monkeypatch.setattr(v1.V1, "_export_lines", lines)
     async with (
         behind_nginx(tmp_path, version, "coordinator") as session,
         session.get("/v1/export", raise_for_status=True) as stream,

@@ -80,7 +80,7 @@ def test_a_shortage_is_remembered_for_a_while(disk: Disk, monkeypatch: pytest.Mo
     held_after(disk, reserve, 0)
     held_after(disk, reserve, 9 * RESERVE)
     assert reserve.was_short()
-    monkeypatch.setattr(disk_reserve, "RECENT_S", 0.0)
+    monkeypatch.setattr(disk_reserve, "SHORTAGE_WINDOW_S", 0.0)
     assert not reserve.was_short()
 
 

@@ -18,7 +18,7 @@ from quorumlog_cli.main import build_parser
 from quorumlog_server.member.data_directory import open_directory
 from quorumlog_server.migrations import MARKER_NAME
 from quorumlog_server.settings.addresses import TlsFiles
-from quorumlog_server.settings.etcd.flags import FLAGS, Implemented, NoEffect, Refused, variable_of
+from quorumlog_server.settings.etcd.flags import FLAGS, Implemented, NoEffect, Refused, variable_name
 from quorumlog_server.settings.flags import OPTIONS, ServeConfig, load
 from tests.server.settings import (
     CLIENTS_TOO,
@@ -94,7 +94,7 @@ def test_every_flag_in_the_help_of_etcd_has_a_treatment() -> None:
 
 @pytest.mark.parametrize("name", FLAGS)
 def test_a_flag_is_treated_as_the_table_says(name: str) -> None:
-    treatment, variable = FLAGS[name], variable_of(name)
+    treatment, variable = FLAGS[name], variable_name(name)
     assert (name in OWN) == (treatment == Implemented())
     if isinstance(treatment, Implemented):
         assert (treatment.alias_of or name) in OWN
@@ -140,7 +140,7 @@ def test_the_variables_of_kubespray() -> None:
     used = {"election-timeout": "5000", "heartbeat-interval": "250", "auto-compaction-retention": "8"}
     used |= MEMBER | {"initial-cluster-token": "k8s_etcd", "peer-client-cert-auth": "True"}
     unused = {"metrics": "basic", "proxy": "off", "enable-v2": "true", "max-wals": "5"}
-    env = {variable_of(name): value for name, value in (used | unused).items()}
+    env = {variable_name(name): value for name, value in (used | unused).items()}
     config = settings(env=env | {"ETCDCTL_CACERT": "other", "ETCD_UNSUPPORTED_ARCH": "arm64"})
     assert quiet(config) == settings(*as_flags(used)) and len(config.warnings) == len(unused)
 

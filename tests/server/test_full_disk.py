@@ -100,7 +100,7 @@ def test_what_a_killed_process_has_left_is_removed(tmp_path: Path, monkeypatch: 
     Disk(tmp_path / "elsewhere", monkeypatch)
     for name in (f"{out_of_space._prefix(str(tmp_path))}x", "quorumlog-1-1-x"):
         (tmp_path / "elsewhere" / name).mkdir()
-    out_of_space.remove_left_over(str(tmp_path))
+    out_of_space.remove_stale_scratch(str(tmp_path))
     assert os.listdir(tmp_path / "elsewhere") == ["quorumlog-1-1-x"]
 
 
@@ -108,7 +108,7 @@ def test_there_may_be_no_place_for_temporary_files(tmp_path: Path, monkeypatch: 
     """tests/process/test_read_only_root.py starts a member so."""
     monkeypatch.setattr(tempfile, "tempdir", None)
     monkeypatch.setattr(tempfile, "_candidate_tempdir_list", list)
-    monkeypatch.setattr(out_of_space, "_MEMORY", str(tmp_path / "missing"))
-    out_of_space.remove_left_over(str(tmp_path))
+    monkeypatch.setattr(out_of_space, "_SHARED_MEMORY_DIR", str(tmp_path / "missing"))
+    out_of_space.remove_stale_scratch(str(tmp_path))
     with pytest.raises(OSError, match="neither in memory nor elsewhere"):
         out_of_space._scratch_parent(str(tmp_path))

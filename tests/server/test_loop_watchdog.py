@@ -40,7 +40,7 @@ class Looks:
     def wait(self, _: float) -> bool:
         if not self._came_round:
             return True
-        self._watch._rounds += self._came_round.pop(0)
+        self._watch._ticks += self._came_round.pop(0)
         return False
 
 
@@ -79,6 +79,6 @@ async def test_it_ends_with_its_process() -> None:
     watch = LoopWatchdog(3600.0, lambda _: None, interval_s=0.01)
     watch.start()
     watch.stop()
-    before = watch._rounds
+    before = watch._ticks
     await asyncio.sleep(0.03)
-    assert watch._rounds <= before + 1
+    assert watch._ticks <= before + 1

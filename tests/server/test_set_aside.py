@@ -81,7 +81,7 @@ async def test_a_directory_with_the_log_of_another_has_no_owner(tmp_path: Path) 
 def test_a_disk_that_cannot_take_a_member_is_an_obstacle(
     tmp_path: Path, needed_bytes, failure, reason
 ) -> None:
-    assert rejoin._obstacle(str(tmp_path), 0) is None
+    assert rejoin._disk_problem(str(tmp_path), 0) is None
     with patch.object(set_aside, "sync_file", side_effect=failure):
-        assert reason in rejoin._obstacle(str(tmp_path), needed_bytes)
+        assert reason in rejoin._disk_problem(str(tmp_path), needed_bytes)
     assert not list(tmp_path.iterdir())

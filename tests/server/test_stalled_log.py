@@ -88,7 +88,7 @@ async def test_a_coordinator_answers_and_stops() -> None:
     arguments += ["--listen-metrics-urls", metrics, "--listen-coordinator-urls", api]
     logs_three_lines = f"""{TINY_QUEUE}
 from quorumlog_cli.commands import coordinator
-coordinator.warn_if_few = lambda: [coordinator.logger.warning("x" * 70_000) for _ in range(3)]"""
+coordinator.warn_if_limit_low = lambda: [coordinator.logger.warning("x" * 70_000) for _ in range(3)]"""
 
     async def has_lost_lines() -> bool:
         try:
@@ -107,7 +107,7 @@ coordinator.warn_if_few = lambda: [coordinator.logger.warning("x" * 70_000) for 
     [
         ("raise OSError('the disk failed')", "quorumlog serve: the disk failed"),
         ("self.abort(OSError('the disk hangs'))", "quorumlog serve: the disk hangs"),
-        ("self._end_hanging(60)", "has stood still for 60 s"),
+        ("self._exit_on_stall(60)", "has stood still for 60 s"),
         ("self._on_signal(15); self._on_signal(15)", "SIGTERM again: leaving at once"),
         ("raise KeyError('a bug')", "KeyError: 'a bug'"),
     ],

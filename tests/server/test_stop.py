@@ -42,7 +42,7 @@ HANG = """
 import ctypes
 from quorumlog_server.member import process as member
 
-member._end_process_after(0.1)
+member._force_exit_after(0.1)
 ctypes.PyDLL(None).sleep(600)
 """
 

@@ -197,7 +197,7 @@ def client_gets_claim():
 @plant("special")
 def functions_ignored():
     """A worker gets workflows whose function it has not announced."""
-    return patch.object(Service, "functions_of", lambda service, worker: None)
+    return patch.object(Service, "announced_functions", lambda service, worker: None)
 
 
 @plant("(attempts=1.*){2}")
@@ -439,7 +439,7 @@ def constant_token():
 @plant("(Lock.*){2}")
 def lock_waiters_not_woken():
     """Nobody tells a workflow that the lock for which it waits is free."""
-    return patch.object(Service, "_wake_if_locked", lambda service, gid: None)
+    return patch.object(Service, "_wake_if_lock_granted", lambda service, gid: None)
 
 
 @plant("Lock.*Child.*Lock")

@@ -89,24 +89,26 @@ class EtcdKV:
         self._mirror.close()
 
     async def catch_up(self) -> None:
-        before = self._mirror.revision
+        since = self._mirror.revision
         try:
             found = await self._client.range(MARKER, timeout_s=TIMEOUT_S)
         except ClientError as error:
             raise KVUnavailable(f"etcd: {error.message}", may_be_applied=False) from error
-        await self._reach(found.header, before, found.kvs[0].mod_revision if found.kvs else 0, is_write=False)
+        await self._await_mirror(
+            found.header, since, found.kvs[0].mod_revision if found.kvs else 0, is_write=False
+        )
 
     async def get(self, key: str) -> Item | None:
         try:
             return self._mirror.items.get(key)
         except sqlite3.Error as error:
-            raise self._lose(MirrorLost.of_file(error), may_be_applied=False) from error
+            raise self._mark_lost(MirrorLost.of_file(error), may_be_applied=False) from error
 
     async def range(self, start: str, end: str, *, limit: int = 0, backwards: bool = False) -> list[Item]:
         try:
             return self._mirror.items.range(start, end, limit=limit, backwards=backwards)
         except sqlite3.Error as error:
-            raise self._lose(MirrorLost.of_file(error), may_be_applied=False) from error
+            raise self._mark_lost(MirrorLost.of_file(error), may_be_applied=False) from error
 
     async def write(self, write: Write) -> int | None:
         if self._lost is not None:
@@ -121,15 +123,15 @@ class EtcdKV:
 
         This cannot put the marker, so the `catch_up` of other processes does not wait for it.
         """
-        before = self._mirror.revision
+        since = self._mirror.revision
         if self._lost is not None:
             raise KVUnavailable(str(self._lost), may_be_applied=False)
         try:
             result = await self._client.delete(start, end, timeout_s=TIMEOUT_S)
         except ClientError as error:
-            raise _failure(error) from error
-        revision = result.header.revision if result.deleted else 0  # otherwise it has no event
-        await self._reach(result.header, before, revision, is_write=True)
+            raise _caller_error(error) from error
+        revision = result.header.revision if result.deleted else 0  # an empty delete produces no event
+        await self._await_mirror(result.header, since, revision, is_write=True)
 
     def follow(self, prefix: str, receive: Receiver, ignored: Sequence[str] = ()) -> Callable[[], None]:
         return self._mirror.follow(prefix, receive, (*ignored, MARKER))
@@ -138,7 +140,7 @@ class EtcdKV:
         try:
             await self._mirror.run()
         except MirrorLost as error:
-            self._lose(error, may_be_applied=False)
+            self._mark_lost(error, may_be_applied=False)
 
     async def _probe(self) -> None:
         while True:
@@ -157,19 +159,19 @@ class EtcdKV:
                 sending = tasks.create_task(self._send_batch(waiting, self._pacer.begin(now_s, len(waiting))))
                 await asyncio.wait([sending], timeout=min(self._pacer.wait_s(now_s), GROUP_WAIT_S_MAX))
 
-    async def _send_batch(self, batch: Sequence[_PendingWrite], begun: Round) -> None:
+    async def _send_batch(self, batch: Sequence[_PendingWrite], pacer_round: Round) -> None:
         """Send writes in as many concurrent txns as they need."""
         groups = txn_groups(pending.write for pending in batch)
         answered = await asyncio.gather(*(self._send([batch[each] for each in group]) for group in groups))
-        self._pacer.end(asyncio.get_running_loop().time(), begun, was_replicated=all(answered))
+        self._pacer.end(asyncio.get_running_loop().time(), pacer_round, was_replicated=all(answered))
 
     async def _send(self, group: Sequence[_PendingWrite]) -> bool:
         """Send one txn, and pass its results to the callers of its writes. Return False after an error."""
-        before = self._mirror.revision
+        since = self._mirror.revision
         try:
-            txn = txn_of([pending.write for pending in group])
+            txn = build_group_txn([pending.write for pending in group])
             result = await self._client.txn(txn, timeout_s=TIMEOUT_S)
-            await self._reach(result.header, before, result.header.revision, is_write=True)
+            await self._await_mirror(result.header, since, result.header.revision, is_write=True)
         except Exception as error:
             _fail(group, error)
             return False
@@ -179,20 +181,20 @@ class EtcdKV:
                 pending.revision.set_result(result.header.revision if response.succeeded else None)
         return True
 
-    async def _reach(self, header: Header, before: int, revision: int, *, is_write: bool) -> None:
-        """Wait until the mirror reaches the revision of a response. `before` is the mirror's revision when
-        the request was sent. Raises KVUnavailable."""
+    async def _await_mirror(self, header: Header, since: int, revision: int, *, is_write: bool) -> None:
+        """Wait until the mirror reaches the revision of a response. `since` is the mirror's
+        revision when the request was sent. Raises KVUnavailable."""
         try:
-            self._mirror.check(header, before)
+            self._mirror.check(header, since)
             async with asyncio.timeout(TIMEOUT_S):
                 await self._mirror.reach(revision)
         except MirrorLost as error:
-            raise self._lose(error, may_be_applied=is_write) from error
+            raise self._mark_lost(error, may_be_applied=is_write) from error
         except TimeoutError:
             late = f"etcd has answered, but its watch has not caught up within {TIMEOUT_S:g} s"
             raise KVUnavailable(late, may_be_applied=is_write) from None
 
-    def _lose(self, error: MirrorLost, *, may_be_applied: bool) -> KVUnavailable:
+    def _mark_lost(self, error: MirrorLost, *, may_be_applied: bool) -> KVUnavailable:
         """Stop `run`, and return the error for the request that detected the loss."""
         self._lost = self._lost or error
         self._is_lost.set()
@@ -202,10 +204,10 @@ class EtcdKV:
 def _fail(writes: Sequence[_PendingWrite], error: Exception) -> None:
     for pending in writes:
         if not pending.revision.done():
-            pending.revision.set_exception(_failure(error))
+            pending.revision.set_exception(_caller_error(error))
 
 
-def _failure(error: Exception) -> Exception:
+def _caller_error(error: Exception) -> Exception:
     """Return the exception for the caller of a failed write. Each gets its own KVUnavailable, since raising
     an exception modifies it."""
     if isinstance(error, ClientError):
@@ -227,7 +229,7 @@ class _Group:
 
 def txn_groups(writes: Iterable[Write]) -> list[list[int]]:
     """Divide concurrent writes among txns. Return the positions of the writes of each."""
-    alone: list[list[int]] = []
+    solo_groups: list[list[int]] = []
     shared: list[_Group] = []
     for position, write in enumerate(writes):
         if (
@@ -235,7 +237,7 @@ def txn_groups(writes: Iterable[Write]) -> list[list[int]]:
             or write.deleted_ranges
             or _width(write) > WIDTH_MAX - GROUP_WRITES_MAX - 1
         ):
-            alone.append([position])
+            solo_groups.append([position])
             continue
         changed = {*write.puts, *write.deletes}
         size_bytes = sum(map(len, (*write.conditions, *changed, *write.puts.values())))
@@ -246,7 +248,7 @@ def txn_groups(writes: Iterable[Write]) -> list[list[int]]:
         group.compared.update(write.conditions)
         group.changed |= changed
         group.size_bytes += size_bytes
-    return [group.positions for group in shared] + alone
+    return [group.positions for group in shared] + solo_groups
 
 
 def _fits(group: _Group, write: Write, changed: set[str], size_bytes: int) -> bool:
@@ -263,13 +265,13 @@ def _width(write: Write) -> int:
     return max(len(write.conditions), write.operations)
 
 
-def txn_of(group: Sequence[Write]) -> Txn:
+def build_group_txn(group: Sequence[Write]) -> Txn:
     """Return the txn of one group. Its first responses are those of the writes."""
     width_left = WIDTH_MAX - len(group) - 1
-    return Txn(success=(*(_nested(write, width_left) for write in group), PUT_MARKER))
+    return Txn(success=(*(_nested_txn(write, width_left) for write in group), PUT_MARKER))
 
 
-def _nested(write: Write, width_left: int) -> Txn:
+def _nested_txn(write: Write, width_left: int) -> Txn:
     conditions = tuple(Compare("MOD", key, "=", revision) for key, revision in write.conditions.items())
     operations: tuple[Operation, ...] = (
         *(Put(key, value) for key, value in write.puts.items()),

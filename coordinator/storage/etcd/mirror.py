@@ -107,8 +107,8 @@ class Mirror:
         self._followers: list[_Follower] = []
         self._waiters: list[tuple[int, int, asyncio.Future[None]]] = []
         """A heap, ordered by awaited revision."""
-        self._numbers = count()
-        self._needed = 0
+        self._waiter_ids = count()
+        self._awaited_revision = 0
         """The latest revision that is known to have an event."""
         self._stall_s = STALL_S_MIN
 
@@ -123,9 +123,9 @@ class Mirror:
     async def reach(self, revision: int) -> None:
         """Wait until the mirror has a revision, which must have changed one of its keys."""
         if revision > self.revision:
-            self._needed = max(self._needed, revision)
+            self._awaited_revision = max(self._awaited_revision, revision)
             reached = asyncio.get_running_loop().create_future()
-            heapq.heappush(self._waiters, (revision, next(self._numbers), reached))
+            heapq.heappush(self._waiters, (revision, next(self._waiter_ids), reached))
             await reached
 
     def check(self, header: Header, revision_before: int) -> None:
@@ -188,10 +188,10 @@ class Mirror:
         watching = asyncio.create_task(self._watch())
         try:
             while True:
-                before, is_behind = self.revision, self._needed > self.revision
+                previous_revision, is_behind = self.revision, self._awaited_revision > self.revision
                 if (await asyncio.wait([watching], timeout=self._stall_s))[0]:
                     return watching.result()
-                if self.revision > before:
+                if self.revision > previous_revision:
                     self._stall_s = STALL_S_MIN
                 elif is_behind:
                     logger.info("etcd's watch has sent nothing for %g s; opening another", self._stall_s)
@@ -252,7 +252,7 @@ async def read_pages(client: Client, revision: int) -> AsyncGenerator[RangeResul
     request therefore covers only the common prefix of the previous page's keys. When that prefix is
     exhausted, it is shortened.
     """
-    within = PREFIX.encode()
+    prefix = PREFIX.encode()
     limit = PAGE_KEYS
     async with client.elsewhere(client.endpoints, response_bytes_max=PAGE_BYTES_MAX) as bounded:
 
@@ -262,15 +262,15 @@ async def read_pages(client: Client, revision: int) -> AsyncGenerator[RangeResul
                 key, range_end, limit=limit, revision=revision, timeout_s=PAGE_TIMEOUT_S
             )
 
-        pager = Pager(read_range, *prefix_range(within), revision=revision, page_bytes=PAGE_BYTES)
+        pager = Pager(read_range, *prefix_range(prefix), revision=revision, page_bytes=PAGE_BYTES)
         while True:
             page = await pager.read(limit)
             yield page
             if pager.has_more:
-                limit = min(2 * len(page), PAGE_KEYS)  # a few small values say little about the next ones
-                within = commonprefix([page.kvs[0].key, page.kvs[-1].key]) or within  # noqa: RUF071
-            elif len(within) > len(PREFIX):
-                pager.key, within = pager.range_end, within[:-1]
+                limit = min(2 * len(page), PAGE_KEYS)  # grow gradually: later values may be much larger
+                prefix = commonprefix([page.kvs[0].key, page.kvs[-1].key]) or prefix  # noqa: RUF071
+            elif len(prefix) > len(PREFIX):
+                pager.key, prefix = pager.range_end, prefix[:-1]
             else:
                 return
-            _, pager.range_end = prefix_range(within)
+            _, pager.range_end = prefix_range(prefix)

@@ -51,15 +51,15 @@ _ONE_CERTIFICATE: Final = Refused(
 )
 
 
-def _off(alternative: str) -> Refused:
+def _only_false(alternative: str) -> Refused:
     return Refused(alternative, ("false",), is_switch=True)
 
 
-def _on(alternative: str) -> Refused:
+def _only_true(alternative: str) -> Refused:
     return Refused(alternative, ("true",), is_switch=True)
 
 
-def _renamed(name: str, treatment: Treatment) -> dict[str, Treatment]:
+def _with_experimental_alias(name: str, treatment: Treatment) -> dict[str, Treatment]:
     """Return both names of a flag that was experimental in 3.5."""
     return {name: treatment, f"experimental-{name}": Implemented(name) if treatment is _SAME else treatment}
 
@@ -75,7 +75,7 @@ FLAGS: Final[Mapping[str, Treatment]] = {
     "snapshot-count": _LOG,
     "max-snapshots": _LOG,
     "max-wals": _LOG,
-    **_renamed("snapshot-catchup-entries", _LOG),
+    **_with_experimental_alias("snapshot-catchup-entries", _LOG),
     "heartbeat-interval": _SAME,
     "election-timeout": _SAME,
     "initial-election-tick-advance": _TIMING._replace(is_switch=True),
@@ -91,7 +91,9 @@ FLAGS: Final[Mapping[str, Treatment]] = {
     "max-txn-ops": _SAME,
     "max-request-bytes": _SAME,
     "max-concurrent-streams": _SAME,
-    "enable-grpc-gateway": _on("the JSON gateway cannot be disabled; it has the same access rules as gRPC"),
+    "enable-grpc-gateway": _only_true(
+        "the JSON gateway cannot be disabled; it has the same access rules as gRPC"
+    ),
     "grpc-keepalive-min-time": NoEffect("clients may ping as often as they like"),
     "grpc-keepalive-interval": _SAME,
     "grpc-keepalive-timeout": _SAME,
@@ -128,7 +130,7 @@ FLAGS: Final[Mapping[str, Treatment]] = {
     "pre-vote": NoEffect("elections always begin with a pre-vote", is_switch=True),
     "auto-compaction-retention": _SAME,
     "auto-compaction-mode": _SAME,
-    **_renamed("max-learners", _SAME),
+    **_with_experimental_alias("max-learners", _SAME),
     # Security
     "cert-file": _SAME,
     "key-file": _SAME,
@@ -138,23 +140,23 @@ FLAGS: Final[Mapping[str, Treatment]] = {
     "client-crl-file": _SAME,
     "client-cert-allowed-hostname": _SAME,
     "trusted-ca-file": _SAME,
-    "auto-tls": _off("no certificates are generated; give --cert-file and --key-file"),
+    "auto-tls": _only_false("no certificates are generated; give --cert-file and --key-file"),
     "peer-cert-file": _SAME,
     "peer-key-file": _SAME,
     "peer-client-cert-auth": _SAME,
     "peer-trusted-ca-file": _SAME,
     "peer-cert-allowed-cn": _SAME,
     "peer-cert-allowed-hostname": _SAME,
-    "peer-auto-tls": _off(
+    "peer-auto-tls": _only_false(
         "no certificates are generated; give --peer-cert-file, --peer-key-file and --peer-trusted-ca-file"
     ),
     "peer-client-cert-file": _ONE_CERTIFICATE,
     "peer-client-key-file": _ONE_CERTIFICATE,
     "self-signed-cert-validity": _UNUSED,
     "peer-crl-file": _SAME,
-    **_renamed(
+    **_with_experimental_alias(
         "peer-skip-client-san-verification",
-        _on(
+        _only_true(
             "a peer's certificate is never compared with the address that it connects from; use "
             "--peer-cert-allowed-hostname"
         ),
@@ -186,13 +188,13 @@ FLAGS: Final[Mapping[str, Treatment]] = {
     "log-outputs": _STDERR,
     "enable-log-rotation": _STDERR._replace(is_switch=True),
     "log-rotation-config-json": _STDERR,
-    **_renamed("warning-apply-duration", _TIMING),
-    **_renamed("warning-unary-request-duration", _TIMING),
-    **_renamed("enable-distributed-tracing", _UNUSED_SWITCH),
-    **_renamed("distributed-tracing-address", _UNUSED),
-    **_renamed("distributed-tracing-service-name", _UNUSED),
-    **_renamed("distributed-tracing-instance-id", _UNUSED),
-    **_renamed("distributed-tracing-sampling-rate", _UNUSED),
+    **_with_experimental_alias("warning-apply-duration", _TIMING),
+    **_with_experimental_alias("warning-unary-request-duration", _TIMING),
+    **_with_experimental_alias("enable-distributed-tracing", _UNUSED_SWITCH),
+    **_with_experimental_alias("distributed-tracing-address", _UNUSED),
+    **_with_experimental_alias("distributed-tracing-service-name", _UNUSED),
+    **_with_experimental_alias("distributed-tracing-instance-id", _UNUSED),
+    **_with_experimental_alias("distributed-tracing-sampling-rate", _UNUSED),
     # The v2 API, which kubespray enables although Kubernetes does not use it
     "enable-v2": _V2._replace(is_switch=True),
     "experimental-enable-v2v3": _V2,
@@ -204,27 +206,26 @@ FLAGS: Final[Mapping[str, Treatment]] = {
     "proxy-write-timeout": _UNUSED,
     "proxy-read-timeout": _UNUSED,
     # Experimental in 3.5
-    **_renamed("watch-progress-notify-interval", _SAME),
-    **_renamed("corrupt-check-time", _SAME),
-    **_renamed("compact-hash-check-time", _HASHES),
+    **_with_experimental_alias("watch-progress-notify-interval", _SAME),
+    **_with_experimental_alias("corrupt-check-time", _SAME),
+    **_with_experimental_alias("compact-hash-check-time", _HASHES),
     "experimental-initial-corrupt-check": _HASHES._replace(is_switch=True),
     "experimental-compact-hash-check-enabled": _HASHES._replace(is_switch=True),
     "experimental-enable-lease-checkpoint": _LEASES,
     "experimental-enable-lease-checkpoint-persist": _LEASES,
-    **_renamed("compaction-batch-limit", _BBOLT),
-    **_renamed("compaction-sleep-interval", _BBOLT),
-    **_renamed("downgrade-check-time", _UNUSED),
-    **_renamed("memory-mlock", _BBOLT_SWITCH),
-    **_renamed("bootstrap-defrag-threshold-megabytes", _BBOLT),
+    **_with_experimental_alias("compaction-batch-limit", _BBOLT),
+    **_with_experimental_alias("compaction-sleep-interval", _BBOLT),
+    **_with_experimental_alias("downgrade-check-time", _UNUSED),
+    **_with_experimental_alias("memory-mlock", _BBOLT_SWITCH),
+    **_with_experimental_alias("bootstrap-defrag-threshold-megabytes", _BBOLT),
     "experimental-txn-mode-write-with-shared-buffer": _BBOLT_SWITCH,
     "experimental-stop-grpc-service-on-defrag": _BBOLT_SWITCH,
     # Unsafe
-    "force-new-cluster": _off("run `quorumlog force-new-cluster` once, on the stopped member"),
+    "force-new-cluster": _only_false("run `quorumlog force-new-cluster` once, on the stopped member"),
     "unsafe-no-fsync": NoEffect("writes are always synced", is_switch=True),
 }
 """The treatments by flag name, without the leading dashes."""
 
 
-def variable_of(flag: str) -> str:
-    """Return the name of the environment variable that etcd reads for a flag."""
+def variable_name(flag: str) -> str:
     return "ETCD_" + flag.upper().replace("-", "_")

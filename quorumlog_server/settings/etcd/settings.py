@@ -18,7 +18,7 @@ from quorumlog._text.words import unquoted
 from quorumlog_server.environment import BYTE_ORDER_MARK, read_variable
 from quorumlog_server.files.etcd_data import check_left_behind
 from quorumlog_server.migrations import MARKER_NAME, has_member, ignores_variables
-from quorumlog_server.settings.etcd.flags import FLAGS, Implemented, NoEffect, variable_of
+from quorumlog_server.settings.etcd.flags import FLAGS, Implemented, NoEffect, variable_name
 from quorumlog_server.settings.sources import (
     SWITCH_VALUES,
     ConfigFile,
@@ -116,12 +116,12 @@ def collect_with_etcd(
         etcd,
         {name: SourcedValue(text, f"--{name}") for name, text in flags.items() if text is not None},
     ]
-    implemented, without_effect = _treat(layers, findings.errors)
+    implemented, without_effect = _apply_treatments(layers, findings.errors)
     for name in [name for name in native if name in implemented]:
         overridden = implemented.pop(name)
         if overridden.text != native[name]:
             without_effect.append(f"{overridden.source} has no effect: --{name} is set, and overrides it")
-            if name == "data-dir" and not has_member(data_dir_of(native)):
+            if name == "data-dir" and not has_member(get_data_dir(native)):
                 without_effect += check_left_behind(overridden.text)
     verbatim = {option.name for option in options if option.is_verbatim}
     texts = {name: text if name in verbatim else unquoted(text) for name, (text, _) in implemented.items()}
@@ -129,17 +129,18 @@ def collect_with_etcd(
     return Settings(with_defaults(options, texts | native, findings.errors), sources, without_effect)
 
 
-def data_dir_of(values: Mapping[str, str]) -> str:
-    """Return the data directory that these settings name."""
+def get_data_dir(values: Mapping[str, str]) -> str:
     return values.get("data-dir") or f"{values.get('name', 'default')}.quorumlog"
 
 
 def _variables(environ: Mapping[str, str]) -> dict[str, SourcedValue]:
     """Return the variables that name a flag. Others are not etcd's, such as Kubernetes' ETCD_PORT."""
     environ = {name.removeprefix(BYTE_ORDER_MARK): text for name, text in environ.items()}
-    texts = {name: read_variable(environ, variable_of(name)) for name in (_CONFIG_FILE, *FLAGS)}
+    texts = {name: read_variable(environ, variable_name(name)) for name in (_CONFIG_FILE, *FLAGS)}
     return {
-        name: SourcedValue(text, variable_of(name)) for name, text in texts.items() if text and unquoted(text)
+        name: SourcedValue(text, variable_name(name))
+        for name, text in texts.items()
+        if text and unquoted(text)
     }
 
 
@@ -147,7 +148,7 @@ def _from_file(
     file: ConfigFile, variables: Mapping[str, SourcedValue], names: Collection[str], findings: Findings
 ) -> dict[str, SourcedValue]:
     if variables:
-        findings.warnings.append(f"{_listed(variables)}: ignored, as in etcd, because {file.path} is given")
+        findings.warnings.append(f"{_sources(variables)}: ignored, as in etcd, because {file.path} is given")
     return read_yaml(file, names, findings)
 
 
@@ -159,28 +160,32 @@ def _from_environment(
     if path := settings.pop(_CONFIG_FILE, None):
         file = read_file(unquoted(path.text), path.source, local.errors)
         settings = _from_file(file, settings, names, local) if file else {}
-    without = data_dir_of(own)
-    followed = data_dir_of({name: text for name, (text, _) in settings.items()} | dict(own))
-    is_moved = has_member(without) and not (has_member(followed) and os.path.samefile(without, followed))
-    if variables and ignores_variables(without):
+    native_dir = get_data_dir(own)
+    etcd_dir = get_data_dir({name: text for name, (text, _) in settings.items()} | dict(own))
+    is_moved = has_member(native_dir) and not (
+        has_member(etcd_dir) and os.path.samefile(native_dir, etcd_dir)
+    )
+    if variables and ignores_variables(native_dir):
         findings.warnings.append(
-            f"{_listed(variables)}: ignored, because {without} was made by a release that did not read "
-            f"them. To use them, create the file {os.path.join(without, MARKER_NAME)}: see {_MANUAL}"
+            f"{_sources(variables)}: ignored, because {native_dir} was made by a release that did not read "
+            f"them. To use them, create the file {os.path.join(native_dir, MARKER_NAME)}: see {_MANUAL}"
         )
-        if is_moved and has_member(followed) and not ignores_variables(followed):
+        if is_moved and has_member(etcd_dir) and not ignores_variables(etcd_dir):
             findings.errors.append(
-                f"{without} has a member that ignores etcd's variables, but they name another, in "
-                f"{followed}. What to do: choose one with --data-dir"
+                f"{native_dir} has a member that ignores etcd's variables, but they name another, in "
+                f"{etcd_dir}. What to do: choose one with --data-dir"
             )
         return {}
     if is_moved:
-        local.warnings.append(f"etcd's variables name {followed}, so the member in {without} is not started")
+        local.warnings.append(
+            f"etcd's variables name {etcd_dir}, so the member in {native_dir} is not started"
+        )
     findings.errors.extend(local.errors)
     findings.warnings.extend(local.warnings)
     return settings
 
 
-def _treat(
+def _apply_treatments(
     layers: Iterable[Mapping[str, SourcedValue]], errors: list[str]
 ) -> tuple[dict[str, SourcedValue], list[str]]:
     """Return the implemented settings by native name, and a line for each setting without effect. A later
@@ -204,7 +209,7 @@ def _treat(
     return implemented, without_effect
 
 
-def _listed(variables: Mapping[str, SourcedValue]) -> str:
+def _sources(variables: Mapping[str, SourcedValue]) -> str:
     return ", ".join(sorted(source for _, source in variables.values()))
 
 
@@ -243,7 +248,7 @@ def _entries(
     file: ConfigFile, content: dict[Any, Any], own_names: Collection[str], findings: Findings
 ) -> Iterator[tuple[str, str, Any]]:
     """Yield the key, the flag and the value of each setting that has a value."""
-    for key, value in _with_values(content):
+    for key, value in _non_null_items(content):
         if key in FLAGS or key in own_names:
             yield key, key, value
         elif key not in _SECTIONS:
@@ -252,7 +257,7 @@ def _entries(
             findings.errors.append(f"{file.source}: {key} must be a mapping")
         else:
             flags = _SECTIONS[key]
-            for inner, inner_value in _with_values(value):
+            for inner, inner_value in _non_null_items(value):
                 if flags.get(inner):
                     yield f"{key}.{inner}", flags[inner], inner_value
                 elif inner in flags:
@@ -262,7 +267,7 @@ def _entries(
                     findings.errors.append(f"{file.source}: {key} has no setting {inner}{hint}")
 
 
-def _with_values(mapping: dict[Any, Any]) -> Iterator[tuple[str, Any]]:
+def _non_null_items(mapping: dict[Any, Any]) -> Iterator[tuple[str, Any]]:
     return ((str(key), value) for key, value in mapping.items() if value is not None)
 
 

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 import pytest
 from aiohttp.test_utils import TestClient
 
-from coordinator.api.acks import behind_barrier
+from coordinator.api.acks import with_ack_barrier
 from coordinator.api.app import api_routes
 from coordinator.api.messages import Request, Response
 from coordinator.storage.kv import KVUnavailable
@@ -102,7 +102,7 @@ async def test_every_route_that_changes_something_reports_the_policy(world: Worl
     routes = [route for route in api_routes(coordinator, SETTINGS) if route.role not in (None, "read")]
     silent = set()
     for route in routes:
-        guarded = behind_barrier(route._replace(handler=succeed), coordinator.ack_barrier)
+        guarded = with_ack_barrier(route._replace(handler=succeed), coordinator.ack_barrier)
         response = await guarded.handler(Request(route.method, route.path))
         if (response.status, "ack" in json.loads(response.body)) != (503, True):
             silent.add(route.path)

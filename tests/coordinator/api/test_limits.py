@@ -134,7 +134,7 @@ async def test_schedules_and_those_that_were_stored_beyond_a_limit(monkeypatch) 
         assert [await schedule(api, name, name, arguments=large) for name in "abc"] == [200] * 3
         monkeypatch.setattr(schedules, "ARGUMENTS_BYTES_MAX", 100)
         monkeypatch.setattr(schedules, "ALL_SCHEDULES_MAX", 2)
-        monkeypatch.setattr(schedules, "READ_MAX", 2)
+        monkeypatch.setattr(schedules, "READ_PAGE_SIZE", 2)
         await world.living.stop()
         await world.living.start()
         assert len((await api.ok(TOKEN, "GET /v1/schedules"))["schedules"]) == 3

@@ -24,7 +24,7 @@ ENGINEERS = Recipient(3_600_000, "/bin/page")
 def early_attention(monkeypatch):
     """Calls then need attention within 100 s. Each virtual second costs a few heartbeats."""
     monkeypatch.setattr("coordinator.transaction.DEFAULT_BACKOFF_S", 1)
-    monkeypatch.setattr("coordinator.attention.detection.FAILING_MS", 60_000)
+    monkeypatch.setattr("coordinator.attention.detection.FAILURE_THRESHOLD_MS", 60_000)
 
 
 def alerts_of(world, sent, answers=(), engineers=ENGINEERS):
@@ -138,7 +138,7 @@ async def test_a_notice_sent_before_a_crash_is_sent_again_with_the_same_id() -> 
 
 @virtually
 async def test_many_transactions_do_not_hide_an_older_cause(monkeypatch) -> None:
-    monkeypatch.setattr(module, "SCANNED_MAX", 4)
+    monkeypatch.setattr(module, "SCAN_TRANSACTIONS_MAX", 4)
     async with World() as world:
         world.participants.answers["action"] = [Result.BAD_ANSWER]
         await world.client.submit(saga_at("stock", "stock.example"))
@@ -158,7 +158,7 @@ async def test_many_transactions_do_not_hide_an_older_cause(monkeypatch) -> None
 @virtually
 async def test_a_cause_among_many_transactions_is_found_and_notified_once(monkeypatch) -> None:
     """Even if a pass over all of them takes longer than `RESOLVED_AFTER_MS`."""
-    monkeypatch.setattr(module, "SCANNED_MAX", 2)
+    monkeypatch.setattr(module, "SCAN_TRANSACTIONS_MAX", 2)
     async with World() as world:
         world.participants.answers["action"] = [Result.BAD_ANSWER]
         for number in range(9):

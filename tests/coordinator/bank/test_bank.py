@@ -32,7 +32,7 @@ def forget_outcomes(monkeypatch: pytest.MonkeyPatch) -> None:
     load = Runner._load
 
     async def load_only(self) -> None:
-        self._ended.clear()
+        self._unsaved.clear()
         await load(self)
 
     monkeypatch.setattr(Runner, "_load", load_only)
@@ -47,7 +47,7 @@ def hurry_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the calls of write-ahead intents together with the calls before them."""
 
     async def begin_intents(self, transaction) -> None:
-        if self._deps.clock.now() < self._write_by:
+        if self._deps.clock.now() < self._write_deadline:
             slots = self._admit(transaction, self._intents)
             self._intents = [key for key in self._intents if key not in slots]
             self._calls.begin(transaction, slots)

@@ -45,7 +45,7 @@ async def test_the_next_executor_completes_it() -> None:
         await world.finished("new")
         await asyncio.sleep(1)
         assert listed(world) == {"old", "new"}
-        assert await records.lists_models(world.nodes[0])
+        assert await records.is_model_index_complete(world.nodes[0])
 
 
 @virtually
@@ -75,5 +75,5 @@ async def test_a_complete_index_is_not_compared_again() -> None:
         world.leader = heir
         await world.client.submit(saga("g2"))
         await asyncio.sleep(10)
-        assert await records.lists_models(heir)
+        assert await records.is_model_index_complete(heir)
         assert read and not any(start.startswith(keys.MODEL) for start in read)

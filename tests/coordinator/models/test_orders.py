@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator.models.orders import Cycle, in_order, simplified, steps_before
+from coordinator.models.orders import Cycle, topological_order, transitive_dependencies, transitive_reduction
 
 
 @st.composite
@@ -26,11 +26,11 @@ def all_before(orders, step):
 @given(orders())
 def test_simplified_orders_have_the_same_effect(given_orders):
     count, orders = given_orders
-    placed = in_order(orders, count)
+    placed = topological_order(orders, count)
     assert sorted(placed) == [*range(count)]
     assert all(all_before(orders, step) <= {*placed[: placed.index(step)]} for step in placed)
-    simple = simplified(orders, count)
-    for step, before in enumerate(steps_before(orders, count)):
+    simple = transitive_reduction(orders, count)
+    for step, before in enumerate(transitive_dependencies(orders, count)):
         assert {earlier for earlier in range(count) if before >> earlier & 1} == all_before(orders, step)
         assert all_before(simple, step) == all_before(orders, step)
         for earlier in simple.get(step, ()):
@@ -40,7 +40,7 @@ def test_simplified_orders_have_the_same_effect(given_orders):
 
 def test_steps_that_wait_for_all_earlier_ones_form_a_chain():
     orders = {step: range(step) for step in range(1, 300)}
-    assert simplified(orders, 300) == {step: (step - 1,) for step in range(1, 300)}
+    assert transitive_reduction(orders, 300) == {step: (step - 1,) for step in range(1, 300)}
 
 
 @pytest.mark.parametrize(
@@ -49,4 +49,4 @@ def test_steps_that_wait_for_all_earlier_ones_form_a_chain():
 )
 def test_a_cycle_is_named(orders, cycle):
     with pytest.raises(Cycle, match=f"^{cycle}$"):
-        simplified(orders, 4)
+        transitive_reduction(orders, 4)

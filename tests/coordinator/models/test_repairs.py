@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from coordinator.execution.outcomes import begin, record
 from coordinator.models import saga
-from coordinator.models.orders import sequential, steps_before
+from coordinator.models.orders import sequential, transitive_dependencies
 from coordinator.operations import repairs
 from coordinator.transaction import Result, Status
 from tests.coordinator.models.machine import transaction_of
@@ -39,7 +39,9 @@ def test_no_step_is_compensated_before_those_that_followed_it(transaction, forwa
     transaction.branches[count:] = steps(count + 1)[count:]  # a last step, so that the others can all be done
     orders = {**options.orders, count: tuple(range(count))}
     options.orders = orders if options.concurrent else {}
-    before = steps_before(options.orders if options.concurrent else sequential(count + 1), count + 1)
+    before = transitive_dependencies(
+        options.orders if options.concurrent else sequential(count + 1), count + 1
+    )
     owed = set()
     """The steps that may have had an effect, and that nobody has compensated or skipped."""
 

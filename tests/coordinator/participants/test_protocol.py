@@ -11,7 +11,7 @@ from coordinator.participants.protocol import (
     check_query,
     classify,
     compose,
-    may_be_either,
+    is_ambiguous_response,
     reason,
     redirect,
 )
@@ -166,7 +166,7 @@ def test_the_status_says_what_happened(status, body, result):
 )
 def test_an_error_is_not_an_unclear_answer(status, body, is_json_rpc, is_unclear):
     assert classify(status, body, is_json_rpc=is_json_rpc) is Result.BAD_ANSWER
-    assert may_be_either(status, body, is_json_rpc=is_json_rpc) == is_unclear
+    assert is_ambiguous_response(status, body, is_json_rpc=is_json_rpc) == is_unclear
 
 
 def test_the_reason_is_in_the_message():

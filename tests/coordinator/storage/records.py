@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
 from typing import Any, cast
 
-from coordinator.attention.detection import FAILING_MS, Attention
+from coordinator.attention.detection import FAILURE_THRESHOLD_MS, Attention
 from coordinator.participants.reports import Participant
 from coordinator.storage import keys
 from coordinator.storage.kv import Item, Write
@@ -36,11 +36,11 @@ class KV:
         return [self.disk.items[key] for key in found]
 
 
-def stored(transactions: list[Transaction], *, lists_models: bool = True) -> KV:
+def stored(transactions: list[Transaction], *, is_model_index_complete: bool = True) -> KV:
     kv = KV()
     for transaction in transactions:
         kv.disk.write(Stored(transaction).update())
-    kv.disk.write(Write(puts={keys.MODELS: keys.MODELS_COMPLETE if lists_models else b"6"}))
+    kv.disk.write(Write(puts={keys.MODELS: keys.MODELS_COMPLETE if is_model_index_complete else b"6"}))
     return kv
 
 
@@ -61,7 +61,7 @@ def why(transaction: Transaction) -> str:
 @asynccontextmanager
 async def knowing_attention(kv: KV, unfinished: Collection[str]) -> AsyncIterator[Attention]:
     """Provide the index of transactions that need attention, with those that wait."""
-    attention = Attention(kv, cast(Any, unfinished), lambda: FAILING_MS + 1, why)
+    attention = Attention(kv, cast(Any, unfinished), lambda: FAILURE_THRESHOLD_MS + 1, why)
     await attention.load()
     attention.receive_participants([Participant("http://a/", False, 0, 1, 9, 9, "it fails", 1, NOW)])
     task = asyncio.create_task(attention.run())

@@ -61,7 +61,7 @@ async def pages(kv: KV, query: Query, attention: Attention) -> list[str]:
         ),
         max_size=150,
     ),
-    lists_models=st.booleans(),
+    is_model_index_complete=st.booleans(),
     conditions=st.fixed_dictionaries(
         {"limit": st.sampled_from([1, 7, 100]), "newest_first": st.booleans(), "is_bounded": st.booleans()},
         optional={
@@ -75,9 +75,9 @@ async def pages(kv: KV, query: Query, attention: Attention) -> list[str]:
         },
     ),
 )
-def test_all_matches_in_order(kinds, lists_models, conditions):
+def test_all_matches_in_order(kinds, is_model_index_complete, conditions):
     transactions = [one(number, *kind) for number, kind in enumerate(kinds)]
-    kv = stored(transactions, lists_models=lists_models)
+    kv = stored(transactions, is_model_index_complete=is_model_index_complete)
     query = Query(**conditions)
     expected = [
         (-transaction.created_unix_ms, transaction.gid)

@@ -14,10 +14,10 @@ import pytest
 
 from coordinator.storage.kv import Change, Item, KVUnavailable, Write
 from coordinator.storage.store_kv import (
+    BATCHED_WRITE_BYTES_MAX,
     ENTRY_BYTES_MAX,
     GROUP_WAIT_S_MAX,
     MERGE_INTERVAL_GROUPS,
-    SHARING_BYTES_MAX,
     StoreKV,
 )
 from kvstore.commands import CommandKind, encode_command
@@ -204,14 +204,14 @@ async def test_an_invalid_write_does_not_touch_the_others(replica: Replica) -> N
 
 
 async def test_a_write_that_is_large_or_deletes_ranges_goes_alone(replica: Replica) -> None:
-    large = put("large", value=bytes(SHARING_BYTES_MAX))
+    large = put("large", value=bytes(BATCHED_WRITE_BYTES_MAX))
     found = await combined(replica, [put("a"), large, put("b"), Write(deleted_ranges=[("a", "c")])])
     assert None not in found and not any(isinstance(each, Exception) for each in found)
     assert sorted(replica.kinds) == [CommandKind.TXN, CommandKind.TXN, CommandKind.TXNS]
 
 
 async def test_a_large_group_takes_several_entries(replica: Replica) -> None:
-    writes = [put(str(number), value=bytes(SHARING_BYTES_MAX // 3)) for number in range(40)]
+    writes = [put(str(number), value=bytes(BATCHED_WRITE_BYTES_MAX // 3)) for number in range(40)]
     assert await combined(replica, writes) == list(range(2, 42))
     assert 3 < len(replica.entries) < 6
     assert max(map(len, replica.entries)) <= 1 + ENTRY_BYTES_MAX

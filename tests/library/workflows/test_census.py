@@ -15,7 +15,7 @@ from coordinator.errors import BadRequest
 from coordinator.scope import UNBOUND, Scope
 from coordinator.storage import index_cursors
 from coordinator.storage.workflows import RunState, Schedule
-from coordinator.workflows.watchdog import NO_WORKER_S
+from coordinator.workflows.watchdog import NO_WORKER_GRACE_S
 from quorumlog import Run, WorkflowClient
 from tests.library.workflows.clients import connected, serving
 from tests.library.workflows.world import PATIENCE_S, Process, World, until, virtually
@@ -200,7 +200,7 @@ async def test_workflows_need_attention_while_no_worker_runs(world: World) -> No
             await until(lambda: world.state("nap").is_suspended and world.state("wait").is_suspended)
             worker.kill()
         await shop.start(work, "new")
-        await asyncio.sleep(NO_WORKER_S - 5)
+        await asyncio.sleep(NO_WORKER_GRACE_S - 5)
         assert await needing_attention() == []
         await asyncio.sleep(15)
         assert await needing_attention() == ["new", "work"]
@@ -219,6 +219,6 @@ async def test_a_halted_workflow_keeps_its_error_while_no_worker_runs(world: Wor
             await shop.start(unstorable, "1")
             await until(lambda: world.state("1").tried)
             error = await world.attention("1")
-        await asyncio.sleep(NO_WORKER_S + 10)
+        await asyncio.sleep(NO_WORKER_GRACE_S + 10)
         attention = await world.attention("1")
         assert attention.startswith("no running worker") and attention.endswith(f"Before that: {error}")

@@ -102,7 +102,7 @@ async def test_a_duplicate_in_any_form(world: World, first: str) -> None:
             await FORMS[first](shop, 5)
         await check()
         await asyncio.sleep(RETENTION_S * 1.5)
-        assert (await world.coordinator.workflows.of_service("1", "shop")).was_removed
+        assert (await world.coordinator.workflows.get_workflow("1", "shop")).was_removed
         await check()
         assert await shop.result("1", returns=Item) == Item("apple", 15)
 
@@ -405,5 +405,5 @@ async def test_a_late_relay_finds_the_start_of_a_caller_in_its_tombstone(world: 
             (payload,) = database.execute("SELECT payload FROM quorumlog_outbox").fetchone()
         await shop.run(double, "1", APPLE, 5)
     await asyncio.sleep(RETENTION_S * 1.5)
-    assert (await world.coordinator.workflows.of_service("1", "shop")).was_removed
+    assert (await world.coordinator.workflows.get_workflow("1", "shop")).was_removed
     assert (await world.request("start", payload)).status == 200

@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from coordinator.workflows.watchdog import UNSERVED_S
+from coordinator.workflows.watchdog import UNSERVED_GRACE_S
 from quorumlog import NeedsAttention, Rejected, Run
 from quorumlog._protocol.entries import FORMAT_FINGERPRINTS
 from quorumlog._protocol.release import RELEASE
@@ -97,7 +97,7 @@ async def test_a_journal_waits_for_a_worker_that_reads_its_format(world, monkeyp
             patch.setattr(worker, "FORMAT", FORMAT_FINGERPRINTS - 1)
             async with serving(world, fetch_both):
                 await shop.send("1", "go")
-                await asyncio.sleep(PATIENCE_S + 2 * UNSERVED_S)
+                await asyncio.sleep(PATIENCE_S + 2 * UNSERVED_GRACE_S)
                 assert "no running worker can read its journal" in await world.attention("1")
                 with pytest.raises(NeedsAttention):
                     await asyncio.wait_for(shop.result("1"), 60)

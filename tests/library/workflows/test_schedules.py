@@ -24,7 +24,7 @@ async def begin(world: World, *, has_journal: bool) -> str:
         return "1"
     await flows.schedules.put("nightly", Schedule("shop", "order", "[[], {}]", "@every 3s", "UTC", "last"))
     await asyncio.sleep(3)
-    await flows.schedules.begin_due("shop")
+    await flows.schedules.start_due_workflows("shop")
     await flows.schedules.pause("nightly", "ada")
     [gid] = flows.index.service("shop").runs
     assert world.state(gid).has_journal

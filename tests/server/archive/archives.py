@@ -16,7 +16,7 @@ from kvstore.snapshots.progress import no_progress
 from kvstore.snapshots.restore import restore_state
 from kvstore.store import Store
 from quorumlog_server.archive import files, replay
-from quorumlog_server.archive.catalog import archives_in, newest_of
+from quorumlog_server.archive.catalog import archives_in, newest_archive
 from quorumlog_server.archive.survey import NEWEST, Survey, Target, survey_for
 from quorumlog_server.archive.writer import Writer
 from raft import Command
@@ -81,7 +81,7 @@ class Recorder:
 
 
 def newest_files(directory: Path) -> list[files.File]:
-    newest = newest_of(archives_in(str(directory)))
+    newest = newest_archive(archives_in(str(directory)))
     return newest.files if newest else []
 
 
