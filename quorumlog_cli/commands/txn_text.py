@@ -18,7 +18,7 @@ import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from quorumlog._text.autocorrect import quoted_meant
+from quorumlog._text.autocorrect import intended_quoting
 from quorumlog._text.files import decoded
 from quorumlog_cli.commands import kv
 from quorumlog_cli.console.arguments import OperationParser, to_bytes
@@ -157,7 +157,7 @@ def split_words(line: str) -> list[str]:
 
 def _scan_word(line: str, start: int, stop: str = _BLANKS) -> tuple[str, int]:
     """Return the word at `start` without its quotes, and the position of its end. Raises UsageError."""
-    suggestion = quoted_meant(line[start : start + _SHOWN_CHARS])
+    suggestion = intended_quoting(line[start : start + _SHOWN_CHARS])
     if suggestion is not None:
         typed = line[start]
         raise UsageError(
@@ -195,7 +195,7 @@ def _closing_quote(line: str, start: int) -> int:
 
 
 def _not_closed(line: str) -> UsageError:
-    suggestion = quoted_meant(line[-1])
+    suggestion = intended_quoting(line[-1])
     hint = f": {line[-1]} is a typographic quote, and closes none" if suggestion else ""
     return UsageError(f"{line!r}: a quote is not closed{hint}")
 

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO, Final, NoReturn
 
 from quorumlog._text import durations
-from quorumlog._text.autocorrect import option_meant, quoted_meant
+from quorumlog._text.autocorrect import intended_option, intended_quoting
 from quorumlog._text.words import plain
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.login import add_login_options
@@ -73,7 +73,7 @@ class Parser(argparse.ArgumentParser):
         raise SystemExit(int(Exit.USAGE))
 
     def refuse_command(self, name: str, commands: Collection[str]) -> NoReturn:
-        option = option_meant(name)
+        option = intended_option(name)
         hint = f": did you mean '{option}'?" if option else did_you_mean(name, commands)
         self.error(f"there is no command {name!r}{hint}")
 
@@ -119,7 +119,7 @@ class CommandParser(Parser):
             extra = [arg for arg in unknown if arg != "--" or "--" in (args or ())]
             options = [name for action in self._actions for name in action.option_strings]
             hints = [did_you_mean(arg.partition("=")[0], options) for arg in extra if arg.startswith("--")]
-            if any(map(quoted_meant, args or ())):
+            if any(map(intended_quoting, args or ())):
                 hints.append(': the shell knows only straight quotes, "..."')
             if not any(arg.startswith("-") for arg in extra):
                 hints.append(self._hint_for_words(extra))
@@ -167,7 +167,7 @@ class CommandParser(Parser):
 
     def _reject_autocorrected(self, arg: str) -> None:
         """Reject a key or value that is probably an option mangled by autocorrect."""
-        option = option_meant(arg)
+        option = intended_option(arg)
         if option is not None:
             workaround = "give it in hexadecimal with --hex" if self.takes_program else "write it after --"
             self.error(

@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterator
 from typing import Any, BinaryIO, Final, cast
 
-from quorumlog._text.autocorrect import quoted_meant
+from quorumlog._text.autocorrect import intended_quoting
 from quorumlog._text.files import NotText, decoded_pieces
 
 STRING_CHARACTERS_MAX: Final = 128 * 1024 * 1024
@@ -116,7 +116,7 @@ class JsonStream:
         character = self.peek()
         if not character:
             return self.error(f"the file is truncated: expected {what}")
-        hint = f", but {character} is a typographic quote" if quoted_meant(character) else ""
+        hint = f", but {character} is a typographic quote" if intended_quoting(character) else ""
         return self.error(f"expected {what}{hint}")
 
     def _parts(self, opening: str, closing: str) -> Iterator[None]:

@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from quorumlog._text import files
-from quorumlog._text.autocorrect import quoted_meant
+from quorumlog._text.autocorrect import intended_quoting
 from quorumlog._text.typos import did_you_mean
 from quorumlog._text.words import plain
 from quorumlog_server.environment import ENV_PREFIX, plain_setting, read_variable
@@ -216,7 +216,7 @@ def _quotes_hint(text: str, error: str) -> str:
     place = _TOML_PLACE.search(error)
     if place is None:
         return ""
-    meant = quoted_meant(text.splitlines()[int(place[1]) - 1][int(place[2]) - 1 :])
+    meant = intended_quoting(text.splitlines()[int(place[1]) - 1][int(place[2]) - 1 :])
     return f": typographic quotes; did you mean {meant}?" if meant else ""
 
 

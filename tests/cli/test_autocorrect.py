@@ -7,7 +7,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.client import Compare, Delete, Put
-from quorumlog._text.autocorrect import option_meant, quoted_meant
+from quorumlog._text.autocorrect import intended_option, intended_quoting
 from quorumlog_cli.commands.txn_text import parse_compare, parse_operation
 from quorumlog_cli.console.exits import UsageError
 from quorumlog_cli.main import main
@@ -33,7 +33,7 @@ from quorumlog_cli.main import main
     ],
 )
 def test_the_option_that_was_meant(typed: str, meant: str | None) -> None:
-    assert option_meant(typed) == meant
+    assert intended_option(typed) == meant
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_the_option_that_was_meant(typed: str, meant: str | None) -> None:
     ],
 )
 def test_the_quotes_that_were_meant(text: str, meant: str | None) -> None:
-    assert quoted_meant(text) == meant
+    assert intended_quoting(text) == meant
 
 
 @pytest.mark.parametrize(

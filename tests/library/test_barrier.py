@@ -262,7 +262,7 @@ def test_a_compensation_waits_for_an_action_that_is_in_flight(bank: Bank, how: s
 
 
 def test_old_rows_are_forgotten(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorumlog.barrier._FORGET_ROWS", 2)
+    monkeypatch.setattr("quorumlog.barrier._FORGET_BATCH_ROWS", 2)
     monkeypatch.setattr("time.time", lambda: 1000.0)
     for number in range(5):
         bank.call("action", gid=f"old-{number}")

@@ -178,7 +178,7 @@ async def test_a_request_can_give_up_while_the_server_does_not_read_it(send: Sen
     answers = [False, False, True]
     with silent_endpoint() as silent:
         reply = await send(
-            f"http://{silent}", 600, body="x" * (16 << 20), late_s=0, gives_up=lambda: answers.pop(0)
+            f"http://{silent}", 600, body="x" * (16 << 20), late_s=0, should_abort=lambda: answers.pop(0)
         )
     assert (reply, answers) == (Reply(0, http.NO_ANSWER_IN_TIME), [])
 

@@ -11,7 +11,7 @@ from coordinator.storage import digests
 from coordinator.transaction import Branch, Status, Transaction
 from quorumlog import Barrier
 from quorumlog._protocol.identity import Identity, Match
-from quorumlog.barrier import _identity_in
+from quorumlog.barrier import _parse_identity
 
 HASHES = ["", "a", "b"]
 TRIPLES = [*product(HASHES, repeat=3)]
@@ -35,8 +35,8 @@ def test_a_call_and_a_row_of_the_barrier() -> None:
             mark + part for mark, part in zip("~# ", (row[1], recorded, row[0]), strict=True) if part
         )
         is_same = not (own[0] and row[0]) or share_a_hash(row, own)
-        assert call._identity.has_same_content(_identity_in(column)) == is_same
-        assert call._identity.compare(_identity_in(column)) is released(
+        assert call._identity.has_same_content(_parse_identity(column)) == is_same
+        assert call._identity.compare(_parse_identity(column)) is released(
             recorded, stated, has_same_content=is_same
         )
 

@@ -386,7 +386,7 @@ def suspended_despite_news():
         decision = original(run, request, *arguments)
         if request.suspend is None or request.number != run.appended + 1 or run.is_aborting:
             return decision
-        suspended = machine._released(decision.run)._replace(is_suspended=True, children=(*request.suspend,))
+        suspended = machine._release(decision.run)._replace(is_suspended=True, children=(*request.suspend,))
         return decision._replace(run=suspended)
 
     return _wrapped(machine, "append", append)
@@ -401,7 +401,7 @@ def parents_not_woken():
 @plant(SUSPENDS, "(limited.*){2}")
 def suspension_frees_slot():
     """A suspended workflow does not count against `at_once`."""
-    return _wrapped(machine, "_released", lambda original, run: original(run)._replace(keeps_slot=False))
+    return _wrapped(machine, "_release", lambda original, run: original(run)._replace(keeps_slot=False))
 
 
 @plant(SUSPENDS, "never")
@@ -413,7 +413,7 @@ def foreign_timers_ignored():
 @plant("(Lock.*){2}")
 def unlocked_before_undo():
     """A workflow releases its lock when its rollback begins."""
-    return _wrapped(machine, "_aborting", lambda original, run: original(run)._replace(locks=()))
+    return _wrapped(machine, "_start_rollback", lambda original, run: original(run)._replace(locks=()))
 
 
 @plant("(Lock.*){3}")

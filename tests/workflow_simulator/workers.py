@@ -146,7 +146,7 @@ class Router:
     def note_success(self, node, took_s):
         pass
 
-    def should_leave(self, node):
+    def should_fail_over(self, node):
         return False
 
 

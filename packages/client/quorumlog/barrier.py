@@ -97,13 +97,13 @@ _COMPENSATES: Final = {"compensate": "action", "cancel": "try", "rollback": "act
 _EXCLUDES: Final = {"confirm": "cancel", "cancel": "confirm"}
 _LOST: Final = "lost"
 _REUSED: Final = "reused"
-"""A reason that is never stored, and only defers IdReused until after the commit."""
+"""A pseudo-reason that is never stored. `call_on` raises IdReused for it after the commit."""
 _CREATE_TABLE: Final = (
     "If the table is missing, call create_table(...) once, when the service starts, or create it in a"
     " migration: `python -m quorumlog tables` prints the DDL."
 )
 _OR_UPDATE: Final = " ON CONFLICT (gid, branch_id, op, barrier_id) DO UPDATE SET reason = excluded.reason"
-_FORGET_ROWS: Final = 500
+_FORGET_BATCH_ROWS: Final = 500
 """Rows to delete per transaction, so that calls do not wait long for its locks."""
 
 
@@ -200,13 +200,13 @@ class Barrier:
         self._only_lists = False
         self.earlier_digest = ""
         """Internal: the digest of an earlier attempt with different payloads, if its work remains here."""
-        self._calls = 0
+        self._use_count = 0
         """The number of successful uses. A failed one may be retried under the same number."""
         self.expects_first_call = False
         """Internal: whether to insert the row without reading first, which saves three round trips. An
         existing row causes a conflict, and the retry reads it. Only for branches with a single operation."""
         self.has_worked = False
-        """Internal: whether the last attempt ran the work successfully, so that its commit applies it."""
+        """Internal: whether the last attempt ran the work successfully, as opposed to skipping it."""
         self.action_result = "null"
         """Internal: the action's stored result, available while its compensation runs."""
 
@@ -285,7 +285,7 @@ class Barrier:
             raise Refused(f"too late, after {row.reason}")
         if self._op == "try":
             recent_tries.add(database, self._key("try"))
-        self._calls += 1
+        self._use_count += 1
         return from_stored(row.answer, Any if returns is UNKNOWN else returns)
 
     @overload
@@ -326,7 +326,7 @@ class Barrier:
             )
             await database.limit_table_waits()
             try:
-                row = (await message._rows(database)).get("msg")
+                row = (await message._select_rows(database)).get("msg")
             except IdReused as error:
                 return error if error.refusal.work_stands else False  # raised only after the commit
             if row is None:
@@ -346,7 +346,7 @@ class Barrier:
 
     async def find(self, database: Database, op: str) -> _Row | None:
         """Internal: return the recorded outcome of an operation of this branch, or None."""
-        return (await self._rows(database)).get(op)
+        return (await self._select_rows(database)).get(op)
 
     async def begin(self, database: Database) -> None:
         """Internal: insert the row of this operation, marked as unfinished."""
@@ -391,10 +391,10 @@ class Barrier:
         await database.limit_table_waits()
         # No write follows if there is no row. The lock blocks no updates but keeps the read off a standby.
         lock = " FOR KEY SHARE" if database.is_postgres else ""
-        rows = await self._rows(database, lock)
-        if refusal := self._refusal_of_other_attempt(rows):
+        rows = await self._select_rows(database, lock)
+        if refusal := self._other_attempt_refusal(rows):
             raise IdReused(refusal)
-        if row := self._recorded(rows):
+        if row := self._recorded_outcome(rows):
             await self.rewrite(database)
         return row
 
@@ -403,7 +403,7 @@ class Barrier:
         await self._rewrite(database, self._op)
 
     async def _rewrite(self, database: Database, op: str, trans_type: str = "") -> bool:
-        """Return whether the primary has the row, with this `trans_type` if given."""
+        """Rewrite a row, matching `trans_type` if given, and return whether the primary has it."""
         if database.is_sqlite:
             return True
         await database.limit_lock_waits()
@@ -416,7 +416,7 @@ class Barrier:
             )
         return count > 0
 
-    def _recorded(self, rows: Mapping[str, _Row]) -> _Row | None:
+    def _recorded_outcome(self, rows: Mapping[str, _Row]) -> _Row | None:
         opposite = _EXCLUDES.get(self._op, "")
         if opposite in rows and rows[opposite].reason == opposite:
             raise conflict(self._op, opposite)
@@ -433,14 +433,14 @@ class Barrier:
             return await self._run_and_record(database, work, returns)
         await database.limit_table_waits()
         try:
-            rows = await self._rows(database)
+            rows = await self._select_rows(database)
         except IdReused as error:
             if self._op in _COMPENSATES and (not error.refusal.work_stands or self._trans_type == "workflow"):
                 return _Row(self._op)  # its action was refused too
-            return self._reused(str(error))
-        if refusal := self._refusal_of_other_attempt(rows) or await self._list_steps(database):
-            return self._reused(refusal)
-        if row := self._recorded(rows):
+            return self._id_reused_row(str(error))
+        if refusal := self._other_attempt_refusal(rows) or await self._list_steps(database):
+            return self._id_reused_row(refusal)
+        if row := self._recorded_outcome(rows):
             await self.rewrite(database)
             return row
         if self._op in ("action", "try", "then", "instead") and self._is_action_done:
@@ -448,7 +448,7 @@ class Barrier:
             await self.begin(database)  # gets rolled back, but fails if the read hit a lagging standby
             raise Refused(NO_RECORD)
         if refusal := await self.refusal_after_restore(database):
-            return self._reused(refusal)
+            return self._id_reused_row(refusal)
         await database.restart()  # if one of these rows appears meanwhile, it cannot be inserted
         await database.limit_lock_waits()
         if self._op == "confirm" and await self._detect_lost_try(database, rows.get("try")):
@@ -474,10 +474,10 @@ class Barrier:
         self.has_worked = row.reason == self._op
         return row
 
-    def _reused(self, refusal: str) -> _Row:
+    def _id_reused_row(self, refusal: str) -> _Row:
         return _Row(_REUSED, f"{CONFLICT}: {refusal}" if self._op in ("cancel", "rollback") else refusal)
 
-    def _refusal_of_other_attempt(self, rows: Mapping[str, _Row]) -> str | None:
+    def _other_attempt_refusal(self, rows: Mapping[str, _Row]) -> str | None:
         """Return why this call cannot build on an attempt with different payloads, or None."""
         if not self.earlier_digest:
             return None
@@ -507,11 +507,11 @@ class Barrier:
         steps = {
             step_rows.StepRow(
                 "refused" if reason == REFUSED else "undone" if branch_id in undone else "done",
-                *step_rows.label_in(kind),
+                *step_rows.parse_label(kind),
                 branch_id,
             )
             for branch_id, op, reason, kind in rows
-            if op == "action" and self._identity.has_same_content(_identity_in(kind))
+            if op == "action" and self._identity.has_same_content(_parse_identity(kind))
         }
         return step_rows.listing(sorted(steps)) if steps or self._only_lists else None
 
@@ -529,7 +529,7 @@ class Barrier:
         older = [kind for each, _, kind, at in rows if at < self._restored_unix_s and each not in undone]
         if self._op in _COMPENSATES or self._trans_type in ("tcc", "xa"):
             return BEFORE_RESTORE if older else None
-        if all(self._identity.has_same_content(_identity_in(kind)) for kind in older):
+        if all(self._identity.has_same_content(_parse_identity(kind)) for kind in older):
             return None  # the step numbering is unchanged
         return reuse_refusal(self._digest, self._op, work_stands=True)
 
@@ -538,7 +538,7 @@ class Barrier:
         if row is not None:
             return row.reason == _LOST
         if not (self._requires_try or recent_tries.has(database, self._key("try"))):
-            _warn_of_missing_try()
+            _warn_missing_try()
             return False
         await self._insert(database, "try", _Row(_LOST))  # fails on a replica that is merely lagging
         return True
@@ -571,9 +571,9 @@ class Barrier:
         return self._op in ("try", "msg") or (self._op == "action" and self._trans_type != "msg")
 
     def _key(self, op: str) -> tuple[str, str, str, str]:
-        return self._gid, self._branch_id, op, f"{self._calls + 1:02}"
+        return self._gid, self._branch_id, op, f"{self._use_count + 1:02}"
 
-    async def _rows(self, database: Database, lock: str = "") -> dict[str, _Row]:
+    async def _select_rows(self, database: Database, lock: str = "") -> dict[str, _Row]:
         """Return the rows of this branch keyed by operation. Raises IdReused."""
         gid, branch_id, _, barrier_id = self._key("")
         try:
@@ -587,17 +587,17 @@ class Barrier:
                 error.add_note(_CREATE_TABLE)
             raise
         done = {op for op, reason, _, _ in selected if reason in (op, UNFINISHED)}
-        stands, self.earlier_digest = bool(done) and done.isdisjoint(_COMPENSATES), ""
+        work_remains, self.earlier_digest = bool(done) and done.isdisjoint(_COMPENSATES), ""
         for op, _, _, kind in selected:
-            match = self._identity.compare(_identity_in(kind))
+            match = self._identity.compare(_parse_identity(kind))
             if match is Match.OTHER_USE:
                 if not await self._rewrite(database, op, kind):  # the read may have hit a lagging standby
                     raise RuntimeError(
                         f"{gid}, branch {branch_id}: the row of an earlier use of this id has just been"
                         " deleted. Nothing was changed, and it is safe to retry"
                     )
-                raise IdReused(reuse_refusal(self._digest, self._op, work_stands=stands))
-            if stands and match is Match.OTHER_ATTEMPT:
+                raise IdReused(reuse_refusal(self._digest, self._op, work_stands=work_remains))
+            if work_remains and match is Match.OTHER_ATTEMPT:
                 self.earlier_digest = kind.partition(" ")[2]
         rows = {op: _Row(reason, answer) for op, reason, answer, _ in selected}
         for op, row in rows.items():
@@ -609,7 +609,7 @@ class Barrier:
         return rows
 
     async def _insert(self, database: Database, op: str, row: _Row, suffix: str = "") -> None:
-        kind = step_rows.labelled(self._trans_type, self._step_label, room=45 - len(self._hashes))
+        kind = step_rows.labelled(self._trans_type, self._step_label, width=45 - len(self._hashes))
         created_unix_s = max(int(time.time()), self._restored_unix_s)  # even if this clock is behind
         await database.execute(
             "INSERT INTO dtm_barrier"  # noqa: S608 - only a constant
@@ -619,7 +619,7 @@ class Barrier:
         )
 
 
-def _identity_in(trans_type: str) -> Identity:
+def _parse_identity(trans_type: str) -> Identity:
     """Parse the identity from a `trans_type` column of the form `KIND:STEP~CANONICAL#FINGERPRINT DIGEST`."""
     head, _, digest = trans_type.partition(" ")
     head, _, fingerprint_hash = head.partition("#")
@@ -627,7 +627,7 @@ def _identity_in(trans_type: str) -> Identity:
 
 
 @cache  # once per process: if tries have no barrier, every confirm gets here
-def _warn_of_missing_try() -> None:
+def _warn_missing_try() -> None:
     logging.getLogger("quorumlog.client").warning(
         "a TCC confirm runs although its database has no record of the try. If the try has a barrier there,"
         " the database has lost it. To refuse such confirms, add ?%s=1 to their URL",
@@ -640,7 +640,7 @@ def conflict(op: str, earlier: str) -> Refused:
     return Refused(f"{CONFLICT}: {op} after {earlier}")
 
 
-def lacks_table(error: Exception) -> bool:
+def is_missing_table(error: Exception) -> bool:
     """Return whether the barrier could not read its table, which means the work did not run."""
     return _CREATE_TABLE in getattr(error, "__notes__", ())
 
@@ -684,13 +684,13 @@ def forget(connection: Source, older_than_s: float = KEEP_S) -> int | Awaitable[
     """
     if older_than_s < 0:
         raise ValueError("older_than_s is negative")
-    before = int(time.time() - older_than_s)
+    cutoff = int(time.time() - older_than_s)
 
-    async def remove_some(database: Database) -> int:
+    async def delete_batch(database: Database) -> int:
         keys = await database.select(
             "SELECT gid, branch_id, op, barrier_id FROM dtm_barrier WHERE created_unix_s < ? LIMIT ?",
-            before,
-            _FORGET_ROWS,
+            cutoff,
+            _FORGET_BATCH_ROWS,
         )
         for key in keys:  # by full key, so MySQL locks only the row and no adjacent gap
             await database.execute(
@@ -700,7 +700,7 @@ def forget(connection: Source, older_than_s: float = KEEP_S) -> int | Awaitable[
 
     async def remove(database: Database) -> int:
         removed = 0
-        while count := await transact(database, remove_some):
+        while count := await transact(database, delete_batch):
             removed += count
         return removed
 

@@ -33,7 +33,8 @@ class SharedBarrier:
     """A barrier for calls that share a transaction. Their rows are inserted together at the end.
 
     If another transaction records one of the calls first, the insert fails and rolls back all the work. Until
-    then a marker row stands in for them. It survives only if some work committed the transaction itself.
+    the insert, a marker row stands in for the calls' rows. It survives a failure only if some work committed
+    by itself.
     """
 
     def __init__(self) -> None:
@@ -42,14 +43,14 @@ class SharedBarrier:
 
     async def begin(self, database: Database, calls: Collection[Call]) -> set[Call]:
         """Insert the marker, and return the calls that already have a row."""
-        await insert_rows(database, BARRIER.name, [_row(self._marker, "msg", UNFINISHED)])
-        return await _recorded(database, calls)
+        await insert_rows(database, BARRIER.name, [_make_row(self._marker, "msg", UNFINISHED)])
+        return await _find_recorded(database, calls)
 
     def note_success(self, call: Call) -> None:
-        self._rows.append(_row(call, "msg", call.op))
+        self._rows.append(_make_row(call, "msg", call.op))
 
     def note_refusal(self, call: Call, text: str) -> None:
-        self._rows.append(_row(call, "msg", REFUSED, text))
+        self._rows.append(_make_row(call, "msg", REFUSED, text))
 
     async def end(self, database: Database) -> None:
         """Replace the marker with the outcome rows."""
@@ -61,25 +62,25 @@ class SharedBarrier:
 
         If so, the earlier calls get their rows, and the culprit's row is left unfinished for an operator.
         """
-        if is_committed := bool(await _recorded(database, [self._marker])):
-            await insert_rows(database, BARRIER.name, [_row(culprit, "msg", UNFINISHED)])
+        if is_committed := bool(await _find_recorded(database, [self._marker])):
+            await insert_rows(database, BARRIER.name, [_make_row(culprit, "msg", UNFINISHED)])
             await self.end(database)
         return is_committed
 
 
 async def check_barrier(database: Database) -> None:
     """Raise the driver's error unless the table can be read."""
-    await _recorded(database, [Call("", "", "")])
+    await _find_recorded(database, [Call("", "", "")])
 
 
 async def record_received(database: Database, message_ids: Iterable[str], consumer: str) -> set[str]:
     """Insert a `process_once` row for each message that has none, and return those messages' ids."""
     calls = [Call(each, consumer, "action") for each in message_ids]
-    recorded = await _recorded(database, calls)
+    recorded = await _find_recorded(database, calls)
     for call in sorted(recorded):
         await Barrier(call.gid, STORED, consumer, call.op).rewrite(database)  # a standby may not have it
     new = [call for call in calls if call not in recorded]
-    await insert_rows(database, BARRIER.name, [_row(call, STORED, call.op) for call in new])
+    await insert_rows(database, BARRIER.name, [_make_row(call, STORED, call.op) for call in new])
     return {call.gid for call in new}
 
 
@@ -93,7 +94,7 @@ async def swap_state(database: Database, partition: str, old: str, new: str) -> 
     """Compare and swap a partition's state, and return whether it was `old`. Raises RowExists."""
     key = _state_key(partition)
     if not old:
-        await insert_rows(database, BARRIER.name, [_row(key, key.op, key.op) | {"answer": new}])
+        await insert_rows(database, BARRIER.name, [_make_row(key, key.op, key.op) | {"answer": new}])
         return True
     update = f"UPDATE dtm_barrier SET answer = ?, created_unix_s = ? WHERE {_KEY} AND answer = ?"  # noqa: S608
     return await database.execute(update, new, int(time.time()), *key, old) > 0
@@ -122,34 +123,32 @@ async def find_old(database: Database, after: str, age_s: float, limit: int) -> 
 
 async def delete(database: Database, calls: Iterable[Call]) -> None:
     """Delete the calls' rows. On MySQL, use one statement per row to avoid scanning and locking the table."""
-    for rest_of_key, gids in _grouped(calls).items():
+    for rest_of_key, gids in _group_by_suffix(calls).items():
         for some in [[gid] for gid in gids] if database.is_mysql else [gids]:
-            await database.execute(f"DELETE FROM dtm_barrier WHERE {_keys(some)}", *some, *rest_of_key)  # noqa: S608
+            await database.execute(f"DELETE FROM dtm_barrier WHERE {_match_keys(some)}", *some, *rest_of_key)  # noqa: S608
 
 
-async def _recorded(database: Database, calls: Collection[Call]) -> set[Call]:
-    """Return the calls that have a row."""
+async def _find_recorded(database: Database, calls: Collection[Call]) -> set[Call]:
     recorded = set()
     async with without_scans(database):
-        for suffix, gids in _grouped(calls).items():
-            query = f"SELECT gid FROM dtm_barrier WHERE {_keys(gids)}"  # noqa: S608
+        for suffix, gids in _group_by_suffix(calls).items():
+            query = f"SELECT gid FROM dtm_barrier WHERE {_match_keys(gids)}"  # noqa: S608
             recorded |= {Call(gid, *suffix) for (gid,) in await database.select(query, *gids, *suffix)}
     return recorded.intersection(calls)
 
 
-def _grouped(calls: Iterable[Call]) -> dict[tuple[str, ...], list[str]]:
-    """Group the calls' gids by the remaining key columns."""
+def _group_by_suffix(calls: Iterable[Call]) -> dict[tuple[str, ...], list[str]]:
     groups: dict[tuple[str, ...], list[str]] = {}
     for gid, *suffix in calls:
         groups.setdefault(tuple(suffix), []).append(gid)
     return groups
 
 
-def _keys(gids: Collection[str]) -> str:
+def _match_keys(gids: Collection[str]) -> str:
     """Return the SQL condition that matches the full keys of a group."""
     return f"gid IN ({markers(gids)}) AND branch_id = ? AND op = ? AND barrier_id = ?"
 
 
-def _row(call: Call, trans_type: str, reason: str, answer: str | None = None) -> dict[str, str | int]:
+def _make_row(call: Call, trans_type: str, reason: str, answer: str | None = None) -> dict[str, str | int]:
     outcome = {"trans_type": trans_type, "reason": reason, "answer": json.dumps(answer)}
     return {**call._asdict(), **outcome, "created_unix_s": int(time.time())}

@@ -75,31 +75,31 @@ class _Server(NamedTuple):
 
 
 class _Deadline(NamedTuple):
-    """A request deadline that expires at `at`, or any time after `late_at` once `gives_up` returns true."""
+    """A request deadline that expires at `at`, or after `late_at` once `should_abort` returns true."""
 
     io: Io
     at: float
     late_at: float
-    gives_up: Callable[[], bool]
+    should_abort: Callable[[], bool]
 
     def check(self) -> None:
         """Raise TimeoutError if the deadline has expired."""
         now = self.io.now()
-        if now >= self.at or (now >= self.late_at and self.gives_up()):
+        if now >= self.at or (now >= self.late_at and self.should_abort()):
             raise TimeoutError
 
-    async def wait[Result](self, step: Callable[[float], Awaitable[Result]]) -> Result:
-        """Return the result of `step`, which takes a deadline and can be called again after timing out."""
+    async def wait[Result](self, operation: Callable[[float], Awaitable[Result]]) -> Result:
+        """Return the result of `operation`, which takes a deadline and can be retried after a timeout."""
         while True:
             try:
-                return await step(min(self.at, max(self.late_at, self.io.now() + LATE_POLL_S)))
+                return await operation(min(self.at, max(self.late_at, self.io.now() + LATE_POLL_S)))
             except TimeoutError as error:
-                if not _is_deadline(error):
+                if not _is_own_timeout(error):
                     raise
             self.check()
 
 
-def _is_deadline(error: Exception) -> bool:
+def _is_own_timeout(error: Exception) -> bool:
     """Return whether the error is our own deadline expiring. A TCP timeout has an errno."""
     return isinstance(error, TimeoutError) and error.errno is None
 
@@ -203,18 +203,18 @@ class HttpClient:
         body: str = "",
         address: str = "",
         late_s: float = inf,
-        gives_up: Callable[[], bool] = lambda: False,
+        should_abort: Callable[[], bool] = lambda: False,
     ) -> Reply:
         """Send a request, with `params` added to the URL's query, and return the response.
 
-        `address` selects one of the IP addresses of the URL's host. After `late_s`, `gives_up` is called
+        `address` selects one of the IP addresses of the URL's host. After `late_s`, `should_abort` is called
         repeatedly, and the request times out as soon as it returns true.
 
         Network errors and timeouts are returned as a reply with status 0. Raises ValueError for an invalid
         URL.
         """
         now = self._io.now()
-        deadline = _Deadline(self._io, now + timeout_s, now + late_s, gives_up)
+        deadline = _Deadline(self._io, now + timeout_s, now + late_s, should_abort)
         message = self._prepare(method, url, address, (*(params or {}).items(),), (*(headers or {}).items(),))
         try:
             async with self._io.request_slot(deadline.at):
@@ -228,21 +228,21 @@ class HttpClient:
         try:
             deadline.check()  # the wait for a slot may have been long
             while True:
-                connection, is_new = await self._take(server, deadline)
+                connection, is_new = await self._acquire(server, deadline)
                 was_sent = True
                 try:
                     reply = await connection.exchange(message, body, deadline)
                 except (OSError, h11.RemoteProtocolError) as error:
                     await connection.stream.close()
                     # Retry only if the server had closed an idle connection without reading the request.
-                    if is_new or connection.has_answered or _is_deadline(error):
+                    if is_new or connection.has_answered or _is_own_timeout(error):
                         raise
                     is_retry = True
                     continue
                 except BaseException:
                     await connection.stream.close()
                     raise
-                await self._keep(server, connection)
+                await self._release(server, connection)
                 return reply._replace(was_resent=True) if is_retry else reply
         except TimeoutError:
             return Reply(0, NO_ANSWER_IN_TIME, was_sent, is_unreachable=not was_sent)
@@ -251,7 +251,7 @@ class HttpClient:
                 return Reply(0, failure, is_retry, is_unreachable=not is_retry, is_tls_failure=True)
             return Reply(0, str(error) or type(error).__name__, was_sent, is_unreachable=not was_sent)
 
-    async def _take(self, server: _Server, deadline: _Deadline) -> tuple[_Connection, bool]:
+    async def _acquire(self, server: _Server, deadline: _Deadline) -> tuple[_Connection, bool]:
         """Return a connection, and whether it is new."""
         owner = self._io.owner()
         idle = self._idle.setdefault(server, [])
@@ -283,7 +283,7 @@ class HttpClient:
                 if not untried or handshake_failure(error):
                     raise
 
-    async def _keep(self, server: _Server, connection: _Connection) -> None:
+    async def _release(self, server: _Server, connection: _Connection) -> None:
         if connection.is_reusable and len(self._idle[server]) < IDLE_MAX:
             self._idle[server].append(connection)
         else:
@@ -320,13 +320,13 @@ def _prepare(
 ) -> _Request:
     parts = split_url(url)
     unframed = {k: v for k, v in headers if k.lower() not in ("content-length", "transfer-encoding")}
-    event = _message(method, parts, dict(params), unframed)
+    event = _build_request(method, parts, dict(params), unframed)
     return _Request(
         _server(parts, address), event, h11.Connection(h11.CLIENT).send(event).removesuffix(b"\r\n")
     )
 
 
-def _message(
+def _build_request(
     method: str, parts: SplitResult, params: Mapping[str, str], headers: Mapping[str, str]
 ) -> h11.Request:
     query = "&".join(filter(None, (parts.query, urlencode(params))))

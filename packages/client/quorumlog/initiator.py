@@ -198,7 +198,7 @@ class Coordinator:
         """
         transaction = transaction or Tcc()
         tries = Tries(transaction, self._nodes, self._keys, self.register)
-        async with self._decided(transaction, tries):
+        async with self._two_phase(transaction, tries):
             yield tries
 
     @asynccontextmanager
@@ -222,37 +222,39 @@ class Coordinator:
             Rejected, Unavailable, OutcomeUnknown: As for `submit`.
         """
         transaction = transaction or Xa()
-        async with self._decided(transaction, Branches(transaction, self._nodes, self._keys)) as branches:
+        async with self._two_phase(transaction, Branches(transaction, self._nodes, self._keys)) as branches:
             yield branches
 
     @asynccontextmanager
-    async def _decided[Phase: FirstPhase](self, transaction: Tcc | Xa, phase: Phase) -> AsyncIterator[Phase]:
+    async def _two_phase[Phase: FirstPhase](
+        self, transaction: Tcc | Xa, phase: Phase
+    ) -> AsyncIterator[Phase]:
         """Begin a two-phase transaction. Submit it if all branches vote yes in the block, or abort it."""
-        async with self._checking_earlier_commit(transaction):
+        async with self._verify_earlier_commit(transaction):
             reply = await self._prepare(transaction.to_wire())
         if redeliveries.RESTORED_FIELD in reply.text:
             phase._restored_unix_s = content_of(reply)[redeliveries.RESTORED_FIELD]
         try:
             yield phase
             if phase.pending:  # the block did not await a call, or swallowed its error
-                raise phase._rolling_back(", ".join(one.reason for one in phase.pending.values()))
+                raise phase._rollback_error(", ".join(branch.reason for branch in phase.pending.values()))
         except BaseException as error:
-            async with self._checking_earlier_commit(transaction):
-                refusals = ", ".join(one.for_operators for one in phase.pending.values())
+            async with self._verify_earlier_commit(transaction):
+                refusals = ", ".join(branch.for_operators for branch in phase.pending.values())
                 if await self._abort(transaction, error, refusals):
                     phase._note_abort(error)
             raise
         phase.ack = await self._decide("submit", transaction.to_wire())
 
     @asynccontextmanager
-    async def _checking_earlier_commit(self, transaction: Tcc | Xa) -> AsyncIterator[None]:
+    async def _verify_earlier_commit(self, transaction: Tcc | Xa) -> AsyncIterator[None]:
         """Propagate AlreadyCommitted only if the decision meets the ack policy, as any success must."""
         try:
             yield
         except AlreadyCommitted:
             try:
                 await self._post("submit", transaction.to_wire())  # a duplicate, which only waits
-            except (Unavailable, Rejected) as error:  # either would imply that the work is not done
+            except (Unavailable, Rejected) as error:  # both would wrongly deny the commit
                 raise OutcomeUnknown(
                     transaction.gid, "it has committed, but the ack policy could not be checked"
                 ) from error
@@ -308,9 +310,9 @@ class Coordinator:
             return await self._earlier_result(message, connect, work)
         if reply.status == 200 and payload_digests.FIELD in reply.text:
             digest = content_of(reply).get(payload_digests.FIELD, digest)
-        allowed = _no_work if reports_undecided_attempt(reply) else work
+        to_run = _no_work if reports_undecided_attempt(reply) else work
         try:
-            answer, committed = await self._commit(message, digest, connect, allowed, result_type(work))
+            answer, committed = await self._commit(message, digest, connect, to_run, result_type(work))
         except _NotRecorded:
             raise OutcomeUnknown(message.gid, message_of(reply)) from None
         if has_fingerprint:
@@ -318,7 +320,7 @@ class Coordinator:
         try:
             await self._decide("submit", body, denied=Unavailable)
         except PolicyUnmet:
-            pass  # the prepared message met the policy, so a check-back could replace this request
+            pass  # the prepared message is durable, so a check-back can make up for a lost submit
         except Unavailable, OutcomeUnknown:
             logger.warning("message %s: delivered only after the coordinator has checked back", message.gid)
         return answer
@@ -338,7 +340,7 @@ class Coordinator:
         async def commit() -> tuple[Json, str]:
             attempt = barrier()
             call = partial(attempt.call_on, work=work, returns=returns)
-            return await self._use(connect, lambda: use(connect, call)), attempt.earlier_digest or digest
+            return await self._run_db(connect, lambda: use(connect, call)), attempt.earlier_digest or digest
 
         try:
             return await commit()
@@ -351,7 +353,7 @@ class Coordinator:
             raise rejected from None
         except Exception as error:
             # If the connection breaks during the commit, it is unknown whether it succeeded.
-            if not await self._use(connect, lambda: barrier().was_committed(connect)):
+            if not await self._run_db(connect, lambda: barrier().was_committed(connect)):
                 await self._abort(message, error)
                 raise
             return await commit()
@@ -364,13 +366,13 @@ class Coordinator:
             return use(connect, lambda database: barrier.call_on(database, _no_work, result_type(work)))
 
         try:
-            return await self._use(connect, read)
+            return await self._run_db(connect, read)
         except Exception as error:
             raise AlreadyCommitted(
                 message.gid, "it has already committed, but its result cannot be read from this database"
             ) from error
 
-    async def _use(self, connect: Source, function: Callable[[], Any]) -> Any:
+    async def _run_db(self, connect: Source, function: Callable[[], Any]) -> Any:
         """Call a function that uses the database `connect`, without blocking the event loop."""
         if isinstance(self._io, LoopIo) and "django.db" in sys.modules:
             from .databases import django
@@ -401,7 +403,7 @@ class Coordinator:
             reply = await self._request("prepare", body)
             read_ack(ack_field_of(reply), body["gid"])
             return reply
-        except PolicyUnmet as error:  # PolicyUnmet would imply that the work gets executed
+        except PolicyUnmet as error:  # re-raising would wrongly promise that the work will run
             raise OnlyPrepared(
                 body["gid"],
                 "the cluster's ack policy is unmet, so this attempt has begun no work. But the transaction is"

@@ -188,20 +188,20 @@ class LoopIo:
 
     @asynccontextmanager
     async def _wait_for_slot(self, slots: asyncio.Semaphore, deadline: float) -> AsyncIterator[None]:
-        await _until(deadline, slots.acquire())
+        await _with_deadline(deadline, slots.acquire())
         try:
             yield
         finally:
             slots.release()
 
     async def result[Result](self, future: Future[Result], deadline: float) -> Result:
-        return await _until(deadline, asyncio.wrap_future(future))
+        return await _with_deadline(deadline, asyncio.wrap_future(future))
 
     async def connect(
         self, host: str, address: tuple[str, int], tls: ssl.SSLContext | None, deadline: float
     ) -> Stream:
         opening = asyncio.open_connection(*address, ssl=tls, server_hostname=host if tls else None)
-        reader, writer = await _until(deadline, opening)
+        reader, writer = await _with_deadline(deadline, opening)
         if not writer.is_closing() and (connected := writer.get_extra_info("socket")):
             enable_keepalive(connected, KEEPALIVE_PROBES_MAX)
         # asyncio allocates 256 KiB per read, enough that glibc may mmap and munmap the buffer each time.
@@ -250,11 +250,11 @@ class _Streams:
         self._writer = writer
 
     def send(self, data: bytes) -> None:
-        if not self._writer.is_closing():  # otherwise `receive` reports the error
+        if not self._writer.is_closing():  # if it is closed, `receive` reports the error
             self._writer.write(data)
 
     async def receive(self, deadline: float) -> bytes:
-        return await _until(deadline, self._reader.read(CHUNK_BYTES))
+        return await _with_deadline(deadline, self._reader.read(CHUNK_BYTES))
 
     async def close(self) -> None:
         with suppress(OSError, RuntimeError):  # the event loop may already be closed
@@ -262,6 +262,6 @@ class _Streams:
             await self._writer.wait_closed()
 
 
-async def _until[Result](deadline: float, step: Awaitable[Result]) -> Result:
+async def _with_deadline[Result](deadline: float, awaitable: Awaitable[Result]) -> Result:
     async with asyncio.timeout_at(deadline):
-        return await step
+        return await awaitable

@@ -71,5 +71,5 @@ def _hidden_from_other_greenlets(loop: asyncio.AbstractEventLoop) -> Iterator[No
     try:
         yield
     finally:
-        if greenlet.gettrace() is trace:  # otherwise a later tracer calls this one, which now only forwards
+        if greenlet.gettrace() is trace:  # a tracer installed later chains to this one, so leave both
             greenlet.settrace(previous)

@@ -93,7 +93,6 @@ class Host:
         return time.monotonic() - self._answered_s
 
     def _begin_lookup(self) -> _Lookup:
-        """Start a lookup, or return the one in flight."""
         lookup = self._lookup
         if lookup is not None and lookup.process == os.getpid() and not lookup.error.done():
             return lookup

@@ -99,7 +99,7 @@ class _Health:
     passed_s: float = -inf
     """The start time of the last check that passed."""
     unconfirmed_s: float = inf
-    """The start time of the first check since then."""
+    """The start time of the first check after `passed_s`, or infinity if there is none."""
     next_check_s: float = -inf
 
     @property
@@ -150,12 +150,12 @@ class Router:
         self._health(node).failed_s = time.monotonic()
 
     def note_success(self, node: Node, took_s: float) -> None:
-        """Clear a failure that predates the request. A long poll may succeed after its node is cut off."""
+        """Clear a failure, unless it is newer than the request: a long poll can succeed on a cut-off node."""
         health = self._health(node)
         if -inf < health.failed_s <= time.monotonic() - took_s:
             health.failed_s, health.unconfirmed_s = -inf, inf
 
-    def should_leave(self, node: Node) -> bool:
+    def should_fail_over(self, node: Node) -> bool:
         """Return whether to abandon a late request to `node`, and if so, prefer a working node instead. Call
         this repeatedly: it starts the health checks but does not wait for them."""
         self._hosts[node.url].refresh(FRESH_S)  # the name may resolve to other nodes by now
@@ -240,7 +240,8 @@ def _is_node_failure(reply: Reply) -> bool:
 
 def _may_have_had_effect(reply: Reply, path: str) -> bool:
     """Return whether a request that got no definite reply may have been carried out."""
-    if reply.status == 503 and path.startswith(_API) and not reply.was_resent:  # others may be batches
+    # Only DTM's API can report this. Any other request may be a batch.
+    if reply.status == 503 and path.startswith(_API) and not reply.was_resent:
         content = content_of(reply)
         return not (isinstance(content, dict) and content.get("applied") == "no")
     return reply.was_sent and reply.status not in (404, 429)
@@ -422,8 +423,10 @@ class Nodes:
         return None if node and is_ongoing and self._router.has_failed(node) else node
 
     def _send(self, node: Node, method: str, path: str, **options: Any) -> Awaitable[Reply]:
-        gives_up = partial(self._router.should_leave, node)
-        return self._http.request(method, node.url + path, address=node.address, gives_up=gives_up, **options)
+        should_abort = partial(self._router.should_fail_over, node)
+        return self._http.request(
+            method, node.url + path, address=node.address, should_abort=should_abort, **options
+        )
 
     def _end_round(self, attempts: _Attempts, replies: Mapping[Node, Reply], rounds: int) -> None:
         """Raise Unavailable or OutcomeUnknown if another round would be pointless."""
@@ -438,8 +441,8 @@ class Nodes:
         is_unreachable = all(reply.is_unreachable for reply in replies.values())
         if is_unreachable and self._unreachable_at - self._unreachable_since >= UNREACHABLE_S_MAX:
             raise attempts.error(f"no node of the coordinator can be reached. Is it running? {problem}")
-        too_old = {node.url for node, reply in replies.items() if reply.status == 404}
-        attempts.is_unknown_path &= not attempts.was_sent and all(node.url in too_old for node in replies)
+        outdated = {node.url for node, reply in replies.items() if reply.status == 404}
+        attempts.is_unknown_path &= not attempts.was_sent and all(node.url in outdated for node in replies)
         if attempts.is_unknown_path and rounds >= UNKNOWN_PATH_RETRIES_MAX:
             raise attempts.error(f"no node of the coordinator supports {attempts.path}. {problem}")
 

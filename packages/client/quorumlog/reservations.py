@@ -62,7 +62,7 @@ RESERVED_S: Final = 600
 """The default lifetime of a reservation, from `reserve` until its transaction begins."""
 _NUMBER_MAX: Final = 2**63 - 1
 _KEY_CHARACTERS_MAX: Final = 120
-_ROWS: Final = 100
+_BATCH_ROWS: Final = 100
 """Expired reservations to release in one batch, which keeps locks short. Further batches follow if needed."""
 _EXPIRED: Final = "branch_id = '' AND expires_unix_s <= ?"
 _WRONG_TYPE: Final = "the key is a string where the table has numbers, or the reverse"
@@ -73,7 +73,7 @@ _SPELLINGS_MAX: Final = 200
 """Keys to compare in one query, far below any database's limits on columns and parameters."""
 
 _NAME: Final = r"[^\W\d]\w{0,62}"
-_PLACE: Final = re.compile(rf"({_NAME}(?:\.{_NAME})?) ({_NAME}) ({_NAME})")
+_PLACE_PATTERN: Final = re.compile(rf"({_NAME}(?:\.{_NAME})?) ({_NAME}) ({_NAME})")
 
 logger = logging.getLogger("quorumlog.reservations")
 
@@ -147,7 +147,7 @@ class Column:
             row = await Row.lock(database, self._place, request.key)
             tried = ("branch_id = ? AND gid = ? AND amount = ?", branch_id, gid, request.amount)
             matching = await _select(row, request.key, *tried) or await _select_in_any_spelling(row, *tried)
-            if not await _delete(row, matching, is_returned=op == "cancel"):
+            if not await _delete(row, matching, refund=op == "cancel"):
                 raise Refused(
                     f"{LOST_BRANCH}: the reservation is missing in the table quorumlog_reservations"
                 )
@@ -156,7 +156,7 @@ class Column:
 
     def _reservation(self, request: _Request, branch_id: str, gid: str, expires_unix_s: int) -> _Reservation:
         return _Reservation(
-            *_address(self._place, request.key), branch_id, gid, request.amount, expires_unix_s
+            *_key_columns(self._place, request.key), branch_id, gid, request.amount, expires_unix_s
         )
 
     async def _reserve(self, database: Database, request: _Request) -> None:
@@ -176,11 +176,11 @@ class Column:
             raise Refused(_WRONG_TYPE)
         if request.reservation:
             earlier = await _select_in_any_spelling(row, "branch_id = '' AND gid = ?", request.reservation)
-            await _delete(row, earlier, is_returned=True)
+            await _delete(row, earlier, refund=True)
         while not await row.take(request.amount):
             due = (_EXPIRED, await _now(database))
             expired = await _select(row, request.key, *due) or await _select_in_any_spelling(row, *due)
-            if not await _delete(row, expired, is_returned=True):
+            if not await _delete(row, expired, refund=True):
                 raise Refused("not enough left")
 
 
@@ -221,8 +221,7 @@ async def _now(database: Database) -> int:
     return int(now)
 
 
-def _address(place: Place, key: Key) -> tuple[str, str]:
-    """Return the columns `place` and `row_key` of a reservation."""
+def _key_columns(place: Place, key: Key) -> tuple[str, str]:
     return " ".join(place), json.dumps(key, ensure_ascii=False)
 
 
@@ -230,8 +229,8 @@ async def _select(row: Row, key: Key, condition: str, *values: str | int) -> lis
     """Return a batch of a row's reservations that were made with this spelling of its key."""
     rows = await row.database.select(
         f"SELECT {', '.join(_Reservation._fields)} FROM quorumlog_reservations"  # noqa: S608 - only names
-        f" WHERE place = ? AND row_key = ? AND {condition} LIMIT {_ROWS}",
-        *_address(row.place, key),
+        f" WHERE place = ? AND row_key = ? AND {condition} LIMIT {_BATCH_ROWS}",
+        *_key_columns(row.place, key),
         *values,
     )
     return [_Reservation(*each) for each in rows]
@@ -259,12 +258,12 @@ async def _insert(database: Database, reservation: _Reservation) -> None:
     )
 
 
-async def _delete(row: Row, reservations: list[_Reservation], *, is_returned: bool) -> int:
+async def _delete(row: Row, reservations: list[_Reservation], *, refund: bool) -> int:
     """Delete these reservations and return how many existed. Only existing ones give their amounts back."""
     conditions = " AND ".join(f"{name} = ?" for name in _Reservation._fields)
     delete = f"DELETE FROM quorumlog_reservations WHERE {conditions}"  # noqa: S608 - only names
     amounts = [each.amount for each in reservations if await row.database.execute(delete, *each)]
-    if amounts and is_returned:
+    if amounts and refund:
         await row.give_back(sum(amounts))
     return len(amounts)
 
@@ -309,24 +308,24 @@ def return_expired(connection: Source) -> int | Awaitable[int]:
             await _now(database),
         )
 
-    async def return_some(place: Place, key: Key, database: Database) -> int:
+    async def release_batch(place: Place, key: Key, database: Database) -> int:
         await database.limit_lock_waits()
         row = await Row.lock(database, place, key)
-        return await _delete(row, await _select(row, key, _EXPIRED, await _now(database)), is_returned=True)
+        return await _delete(row, await _select(row, key, _EXPIRED, await _now(database)), refund=True)
 
-    async def return_all(database: Database) -> int:
+    async def release_all(database: Database) -> int:
         total = 0
         for place, row_key in await transact(database, find):
-            return_batch = partial(return_some, Place.parse(place), json.loads(row_key))
+            return_batch = partial(release_batch, Place.parse(place), json.loads(row_key))
             try:
-                while (released := await transact(database, return_batch)) == _ROWS:
+                while (released := await transact(database, return_batch)) == _BATCH_ROWS:
                     total += released
                 total += released
             except NotUnique as error:  # it must not block the other rows
                 logger.warning("expired reservations cannot be released: %s", error)
         return total
 
-    count: int | Awaitable[int] = use(connection, return_all)
+    count: int | Awaitable[int] = use(connection, release_all)
     return count
 
 
@@ -344,7 +343,7 @@ class Place(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> Place:
         """Parse three space-separated names. Raises ValueError if one is not safe in SQL."""
-        match = _PLACE.fullmatch(text)
+        match = _PLACE_PATTERN.fullmatch(text)
         if match is None:
             raise ValueError(f"not the plain names of a table, its key and a column: {text}")
         return cls(*match.groups())
@@ -415,10 +414,10 @@ class Row:
             )
             equal += [key for key, *is_equal in zip(batch, *rows, strict=True) if any(is_equal)]
         # In MySQL, 7 equals both "7" and "07", but names only one of them.
-        matching = [key for key in equal if await self._is_named_by(key)]
+        matching = [key for key in equal if await self._is_matched_by(key)]
         return [self.spelling, *matching] if self.spelling in keys else matching
 
-    async def _is_named_by(self, key: Key) -> bool:
+    async def _is_matched_by(self, key: Key) -> bool:
         return (await Row.lock(self.database, self.place, key)).stored_keys == self.stored_keys
 
 

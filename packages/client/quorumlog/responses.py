@@ -28,7 +28,7 @@ from .databases import (
     transact,
     use,
 )
-from .databases.outages import is_fault_of_database
+from .databases.outages import is_database_failure
 from .databases.prepared import ReadOnly, Unsupported
 from .errors import InvalidPayload, NotVerified, Refused
 from .io import run
@@ -143,7 +143,7 @@ def answer_call(
     """
     if needs_verification(query, signing_secret):
         try:
-            query = _verified(method, path, query, headers, body, signing_secret)
+            query = _verify(method, path, query, headers, body, signing_secret)
         except NotVerified as error:
             return unauthorized(error)
 
@@ -152,7 +152,7 @@ def answer_call(
             database, query, lambda handle: work(handle, _parse(body, _payload_type(work))), on_commit
         )
 
-    return _use(connect, query, run_work)
+    return _run_with_database(connect, query, run_work)
 
 
 @overload
@@ -197,7 +197,7 @@ def answer_check_back(
     """
     if needs_verification(query, signing_secret):
         try:
-            query = _verified(method, path, query, headers, b"", signing_secret)
+            query = _verify(method, path, query, headers, b"", signing_secret)
         except NotVerified as error:
             return unauthorized(error)
 
@@ -251,7 +251,7 @@ def answer_reservation(
         except Refused as refusal:
             return _respond(409, {"message": str(refusal)})
 
-    return _use(connect, query, answer)
+    return _run_with_database(connect, query, answer)
 
 
 def unauthorized(error: NotVerified) -> Response:
@@ -259,7 +259,7 @@ def unauthorized(error: NotVerified) -> Response:
     return _Unauthorized(*_respond(401, {"message": str(error)}))
 
 
-def _verified(
+def _verify(
     method: str,
     path: str | None,
     query: Mapping[str, Any],
@@ -272,7 +272,7 @@ def _verified(
     return verify_call(method, path, query, headers, body, signing_secret=secrets)
 
 
-def _use(
+def _run_with_database(
     connect: Source, query: Mapping[str, Any], answer: Callable[[Database], Coroutine[Any, Any, Response]]
 ) -> Response | Awaitable[Response]:
     """Run `answer` on a connection. For a message, respond with 503 if the database fails."""
@@ -288,14 +288,14 @@ def _use(
         try:
             return await answer(database)
         except Exception as error:
-            is_database_fault = is_fault_of_database(database, error)
+            is_database_fault = is_database_failure(database, error)
             raise
 
     def failure(error: Exception) -> Response:
         if not is_database_fault or isinstance(error, WrongUse):
             raise error
         logger.error("the database has failed, and the message will be retried", exc_info=error)
-        prefix = DATABASE_FAILURE if opened and opened[0].has_begun_work else DATABASE_OUTAGE
+        prefix = DATABASE_FAILURE if opened and opened[0].has_started_work else DATABASE_OUTAGE
         return _respond(503, {"message": f"{prefix}: {type(error).__name__}"})
 
     async def finish(answering: Awaitable[Response]) -> Response:
@@ -343,7 +343,6 @@ async def _answer(
 
 
 def _payload_type(work: Participant) -> Any:
-    """Return the annotation of a participant's second parameter."""
     types = [*parameter_types(work).values()]
     return types[1] if len(types) > 1 else Any
 
@@ -353,7 +352,7 @@ def _parse(payload: bytes, annotation: Any = Any) -> Any:
 
     Call this inside the work, so that a null compensation succeeds whatever its payload is.
     """
-    if payload.strip() == b"{}" and _takes_empty_for_none(annotation):
+    if payload.strip() == b"{}" and _empty_object_means_none(annotation):
         return None
     try:
         return from_json(payload or b"null", annotation)
@@ -361,10 +360,10 @@ def _parse(payload: bytes, annotation: Any = Any) -> Any:
         raise InvalidPayload(f"the payload is {error}") from None
 
 
-def _takes_empty_for_none(annotation: Any) -> bool:
+def _empty_object_means_none(annotation: Any) -> bool:
     """Return whether `{}` means None, as `to_payload` encodes it. For a dict, it means an empty dict."""
     if get_origin(annotation) is Annotated:
-        return _takes_empty_for_none(get_args(annotation)[0])
+        return _empty_object_means_none(get_args(annotation)[0])
     members = get_args(annotation)
     kinds = [get_origin(each) or each for each in (annotation, *members)]
     dicts = [kind for kind in kinds if isinstance(kind, type) and issubclass(kind, Mapping)]

@@ -64,7 +64,7 @@ class _Vote(NamedTuple):
     """Converts the response to a given type. Raises InvalidValue."""
 
 
-def _content_for(url: str, payload: Any) -> Payload:
+def _encode_payload(url: str, payload: Any) -> Payload:
     """Return the payload of a first phase. Raises ValueError if the call cannot be made."""
     content = payload_for(url, payload)
     if grpc_calls.method_of(url):
@@ -101,7 +101,7 @@ class FirstPhase:
         self._headers = given_headers(transaction.branch_headers)
         self._numbers = count(1)
         self._restored_unix_s = 0
-        self._has_lasting_try = False
+        self._has_uncancellable_try = False
         """Whether a try without a cancel has succeeded."""
         self.pending: dict[str, PendingBranch] = {}
         """The branches that have not voted yes, by branch id."""
@@ -114,8 +114,7 @@ class FirstPhase:
         self.pending[branch_id] = PendingBranch(url)
         return {"gid": self._transaction.gid, "trans_type": self._transaction.KIND, "branch_id": branch_id}
 
-    def _rolling_back(self, reason: str) -> RollingBack:
-        """Return the error for branches that have not voted yes."""
+    def _rollback_error(self, reason: str) -> RollingBack:
         error = RollingBack(self._transaction.gid, reason)
         error.may_be_committed = True  # until the abort is stored, another attempt can commit the block
         return error
@@ -123,8 +122,9 @@ class FirstPhase:
     def _note_abort(self, error: BaseException) -> None:
         """Update the error that ended the block, now that the coordinator has stored the abort.
 
-        A first phase commits nothing, and no second phase can follow now. That leaves only an earlier use of
-        the id, which the coordinator discovers only through the cancels. A refusal rules it out.
+        The first phase commits nothing, and no second phase can follow the abort. Work can thus be committed
+        only by an earlier use of the id, which the coordinator learns of only when it cancels. A refusal
+        rules that out.
         """
         if not isinstance(error, RollingBack | Unavailable) or error.gid != self._transaction.gid:
             return
@@ -135,7 +135,7 @@ class FirstPhase:
         else:
             branches = self.pending.values()
             has_no_earlier_work = bool(branches) and not any(each.may_be_committed for each in branches)
-        if has_no_earlier_work and not self._has_lasting_try:
+        if has_no_earlier_work and not self._has_uncancellable_try:
             error.may_be_committed = False
 
     async def _request_vote(self, url: str, params: Mapping[str, str], content: Payload, returns: Any) -> Any:
@@ -150,12 +150,12 @@ class FirstPhase:
             secrets = secrets_of(self._headers, (url, params.get("phase2_url", "")))
             refusal = PendingBranch(url, redact(vote.text, secrets), is_refused=vote.result == "FAILURE")
             self.pending[branch_id] = refusal
-            raise self._rolling_back(refusal.reason)
+            raise self._rollback_error(refusal.reason)
         try:
             answer = vote.read(returns)
         except InvalidValue as error:
             refusal = self.pending[branch_id] = PendingBranch(url, f"its response is {error}")
-            raise self._rolling_back(refusal.reason) from None
+            raise self._rollback_error(refusal.reason) from None
         del self.pending[branch_id]
         return answer
 
@@ -219,7 +219,7 @@ class Tries(FirstPhase):
                 `returns`. All branches will be cancelled.
             TransactionError: The branch could not be registered with the coordinator.
         """
-        content = _content_for(try_url, payload)
+        content = _encode_payload(try_url, payload)
         branch = self._new_branch(try_url)
         urls = {
             "confirm": try_url if confirm_url is None else confirm_url,
@@ -231,7 +231,7 @@ class Tries(FirstPhase):
         if fingerprint_hash := self._transaction._fingerprint_hash():
             params[fingerprints.PARAMETER] = fingerprint_hash
         response = await self._request_vote(try_url, params, content, returns)
-        self._has_lasting_try |= not urls["cancel"]
+        self._has_uncancellable_try |= not urls["cancel"]
         return response
 
 
@@ -257,7 +257,7 @@ class Branches(FirstPhase):
                 `returns`. All branches will be rolled back.
         """
         params = {"op": "action", "dtm": self._nodes.api, "phase2_url": decision_url or url}
-        content = _content_for(url, payload)
+        content = _encode_payload(url, payload)
         return await self._request_vote(url, self._new_branch(url) | params, content, returns)
 
 

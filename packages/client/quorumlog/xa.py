@@ -72,7 +72,7 @@ class Branch:
         """Whether reading the barrier's table would make this branch conflict with unrelated ones."""
         if self._ids["trans_type"] != "xa" or self._op not in ("action", "commit", "rollback"):
             raise ValueError("trans_type must be xa, and op must be action, commit or rollback")
-        if not self._ids["branch_id"].isalnum():  # else two branches could have the same name
+        if not self._ids["branch_id"].isalnum():  # a dash would make prepared names ambiguous
             raise ValueError("branch_id of an XA transaction must have letters and digits only")
         if self._op == "action" and not self._decision_url:
             raise ValueError("phase2_url is missing: the URL at which this service receives the decision")
@@ -195,7 +195,7 @@ class Branch:
 
 @asynccontextmanager
 async def _savepoint(database: Database) -> AsyncIterator[None]:
-    """Detect a block that commits. After an error, let Django or SQLAlchemy accept statements again."""
+    """Run the block in a savepoint, to detect a commit and to let an ORM recover from an error."""
     await database.set_savepoint()
     try:
         yield

@@ -34,8 +34,8 @@ def test_of_a_confirm_and_a_cancel_that_race_only_one_runs(way: Way, first: str,
     has_read, worked = threading.Event(), []
 
     class Late(Barrier):
-        async def _rows(self, database: Database) -> Any:
-            rows = await super()._rows(database)
+        async def _select_rows(self, database: Database) -> Any:
+            rows = await super()._select_rows(database)
             has_read.set()
             return rows
 

@@ -10,7 +10,7 @@ import pytest
 
 from quorumlog import Barrier, Refused, Response, answer_call
 from quorumlog._protocol.answers import CONFLICT
-from quorumlog._protocol.step_rows import LIST_PARAMETER, STEP_PARAMETER, listed_in
+from quorumlog._protocol.step_rows import LIST_PARAMETER, STEP_PARAMETER, parse_listing
 from tests.library.databases.drivers import Way, ways
 from tests.library.databases.shop import query_of
 
@@ -36,7 +36,7 @@ def test_the_steps_of_a_workflow_are_listed(way: Way) -> None:
     later = {LIST_PARAMETER: str(int(time.time()) + 60)}
     second = {"g1-01": "done"}
     for branch_id, expected in ("03", {"01": "done", "02": "undone", **second}), ("g1-02", second):
-        rows = listed_in(json.loads(call(branch_id, **later).body)["message"])
+        rows = parse_listing(json.loads(call(branch_id, **later).body)["message"])
         assert set(rows) == {(state, "0123abcd", "pay", each) for each, state in expected.items()}
     assert call("03", **{LIST_PARAMETER: "1"}).status == 200
 

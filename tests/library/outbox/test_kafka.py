@@ -63,7 +63,7 @@ async def test_the_effects_of_a_topic(producer: Producer, tmp_path: Path, broker
 async def test_many_messages_of_a_key_share_a_request_and_stay_in_order(
     producer: Producer, mock: MockKafka, monkeypatch: pytest.MonkeyPatch, error: str | None
 ) -> None:
-    monkeypatch.setattr("quorumlog.outbox.brokers.kafka._ONE_BY_ONE_S", 0.0)
+    monkeypatch.setattr("quorumlog.outbox.brokers.kafka._UNBATCHED_S", 0.0)
     deliver = AsyncMock(wraps=Kafka.deliver_in_order)
     monkeypatch.setattr(Kafka, "deliver_in_order", lambda *arguments: deliver(*arguments))
     producer.add("kafka://orders", range(300), key="k")

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorumlog.outbox.metadata import Metadata
-from quorumlog.outbox.table import as_sent, as_stored
+from quorumlog.outbox.table import escape_non_ascii, request_body
 from tests.library.outbox.scripted_broker import account, consume, record
 
 __all__ = ["account"]
@@ -33,7 +33,7 @@ PIECES = [
 @given(st.lists(st.sampled_from(PIECES)))
 def test_the_value_stays_and_the_text_does_not_grow(pieces):
     text = f'"{"".join(pieces)}"'
-    sent = as_sent(SimpleNamespace(id="m@account", payload=as_stored(text), metadata=Metadata()))
+    sent = request_body(SimpleNamespace(id="m@account", payload=escape_non_ascii(text), metadata=Metadata()))
     assert json.loads(sent) == json.loads(text) and len(sent.encode()) <= len(text.encode())
 
 

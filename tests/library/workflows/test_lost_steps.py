@@ -398,7 +398,7 @@ async def test_a_resent_message_holds_only_a_workflow_that_lacks_it(world, shop:
 )
 def test_a_tag_is_stored_whole_or_not_at_all(room: int, column: str, found: tuple[str, str]) -> None:
     assert step_rows.labelled("workflow", "0123abcd:charge", room) == column
-    assert step_rows.label_in(f"{column}#{'f' * 24} 89abcdef") == found
+    assert step_rows.parse_label(f"{column}#{'f' * 24} 89abcdef") == found
 
 
 def test_the_label_of_a_step_never_changes() -> None:

@@ -19,8 +19,8 @@ _WRITES: Final = ("transaction", "post")
 """The step types whose purpose is to write. They go through a barrier."""
 _CALLS: Final = ("start", "run", "send", "cancel")
 _MAY_WRITE: Final = (*_WRITES, *_CALLS, "step")
-_BEGINNINGS: Final = kinds("begun", "call", "done")
-_FAILURES: Final = kinds("refused", "failed")
+_START_KINDS: Final = kinds("begun", "call", "done")
+_FAILURE_KINDS: Final = kinds("refused", "failed")
 
 
 class Effects(StrEnum):
@@ -51,18 +51,18 @@ def effects_of_workflow(run: Run, journal: Sequence[Entry], *, reported: bool, i
             those of steps that are recorded only on completion.
         is_restored: Whether the workflow may be a repeat of one lost in a restore.
     """
-    standing = [*_standing(journal)]
-    if run.generation or any(step.type in _WRITES and step.kind != "done" for step in standing):
+    remaining = [*_uncompensated_steps(journal)]
+    if run.generation or any(step.type in _WRITES and step.kind != "done" for step in remaining):
         return Effects.UNEXPECTED
     if is_restored and not _rules_out_lost_work(journal):
         return Effects.UNEXPECTED
     has_gaps = any(
         entry.kind == "rewound" or (entry.kind == "converted" and entry.start) for entry in journal
     )
-    return Effects.POSSIBLE if standing or reported or has_gaps else Effects.NONE
+    return Effects.POSSIBLE if remaining or reported or has_gaps else Effects.NONE
 
 
-def _standing(journal: Sequence[Entry]) -> Iterator[Entry]:
+def _uncompensated_steps(journal: Sequence[Entry]) -> Iterator[Entry]:
     """Yield the steps that may have had an effect, and were neither refused nor compensated.
 
     Calls to a child are omitted, since their effects depend on the child's outcome.
@@ -74,16 +74,16 @@ def _standing(journal: Sequence[Entry]) -> Iterator[Entry]:
     undone = {entry.id for entry in journal if entry.kind == "undone"}
     steps: dict[str, Entry] = {}
     for entry in journal:
-        if entry.kind == "request" and entry.id and not entry.undo:  # even a step that refuses later
+        if entry.kind == "request" and entry.id and not entry.undo:  # even if its step is later refused
             if entry.type in ("start", "send") and entry.name not in children and entry.id not in undone:
                 yield entry
         elif entry.kind == "rewound":  # re-executed steps reuse their ids
             yield from (step for step in steps.values() if not step.undo)
-        elif entry.kind in _BEGINNINGS or (entry.kind in _FAILURES and _may_have_had_effect(entry)):
-            is_only_a_call = entry.type in _CALLS or entry.origin in ORIGINS_OF_CALLS
-            if entry.type in _MAY_WRITE and not (is_only_a_call and entry.id in child_call_ids):
+        elif entry.kind in _START_KINDS or (entry.kind in _FAILURE_KINDS and _may_have_had_effect(entry)):
+            is_plain_call = entry.type in _CALLS or entry.origin in ORIGINS_OF_CALLS
+            if entry.type in _MAY_WRITE and not (is_plain_call and entry.id in child_call_ids):
                 steps[entry.id] = entry
-        elif entry.kind in _FAILURES or entry.kind == "undone":
+        elif entry.kind in _FAILURE_KINDS or entry.kind == "undone":
             steps.pop(entry.id, None)
     yield from steps.values()
 

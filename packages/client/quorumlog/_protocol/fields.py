@@ -9,7 +9,7 @@ from typing import Any, Final
 from . import strict_json
 from .errors import BadRequest
 
-_KINDS: Final = {
+_TYPE_NAMES: Final = {
     str: "a string",
     bool: "true or false",
     int: "a whole number",
@@ -33,7 +33,7 @@ def parse_object(text: str, where: str) -> dict[str, object]:
     """Parse a JSON object. `where` names it in error messages."""
     value = parse(text, where)
     if not isinstance(value, dict):
-        raise BadRequest(f"{where} must be an object, not {_KINDS[type(value)]}")
+        raise BadRequest(f"{where} must be an object, not {_TYPE_NAMES[type(value)]}")
     return value
 
 
@@ -45,7 +45,7 @@ class Fields:
     def __init__(self, value: object, where: str) -> None:
         """Wrap an object. `where` names it in error messages; "" stands for the whole request."""
         if not isinstance(value, dict):
-            raise BadRequest(f"{where or 'the body'} must be an object, not {_KINDS[type(value)]}")
+            raise BadRequest(f"{where or 'the body'} must be an object, not {_TYPE_NAMES[type(value)]}")
         self._values = value
         self._where = f"{where}." if where else ""
 
@@ -66,7 +66,7 @@ class Fields:
         if value is None:
             return ""
         if not isinstance(value, str):
-            raise self._wrong(name, "a string", value)
+            raise self._type_error(name, "a string", value)
         return value
 
     def flag(self, name: str) -> bool:
@@ -74,7 +74,7 @@ class Fields:
         if value is None:
             return False
         if not isinstance(value, bool):
-            raise self._wrong(name, "true or false", value)
+            raise self._type_error(name, "true or false", value)
         return value
 
     def number(self, name: str, largest: int) -> int:
@@ -82,7 +82,7 @@ class Fields:
         if value is None:
             return 0
         if type(value) is not int or not 0 <= value <= largest:
-            raise self._wrong(name, f"a whole number from 0 to {largest}", value)
+            raise self._type_error(name, f"a whole number from 0 to {largest}", value)
         return value
 
     def select(self, types: Mapping[str, type], largest: int) -> dict[str, Any]:
@@ -100,7 +100,7 @@ class Fields:
         if value is None:
             return []
         if not isinstance(value, list):
-            raise self._wrong(name, "a list", value)
+            raise self._type_error(name, "a list", value)
         return value
 
     def texts(self, name: str) -> list[str]:
@@ -108,7 +108,7 @@ class Fields:
         texts = []
         for position, item in enumerate(self.items(name)):
             if item is not None and not isinstance(item, str):
-                raise self._wrong(f"{name}[{position}]", "a string", item)
+                raise self._type_error(f"{name}[{position}]", "a string", item)
             texts.append(item or "")
         return texts
 
@@ -118,7 +118,7 @@ class Fields:
         if value is None or value == []:
             return {}
         if not isinstance(value, dict):
-            raise self._wrong(name, "an object", value)
+            raise self._type_error(name, "an object", value)
         return value
 
     def text_mapping(self, name: str) -> dict[str, str]:
@@ -128,10 +128,10 @@ class Fields:
             if isinstance(value, str):
                 texts[key] = value
             elif value is not None:
-                raise self._wrong(f"{name}.{key}", "a string", value)
+                raise self._type_error(f"{name}.{key}", "a string", value)
         return texts
 
-    def _wrong(self, name: str, expected: str, value: object) -> BadRequest:
+    def _type_error(self, name: str, expected: str, value: object) -> BadRequest:
         # Do not show the value: it may be long, or a secret in the wrong place.
-        actual = str(value) if type(value) is int and abs(value) < 10**20 else _KINDS[type(value)]
+        actual = str(value) if type(value) is int and abs(value) < 10**20 else _TYPE_NAMES[type(value)]
         return BadRequest(f"{self.path(name)} must be {expected}, not {actual}")

@@ -49,8 +49,8 @@ class Locks:
 
     def ahead_of(self, gid: str, keys: Iterable[str]) -> list[str]:
         """Return the other workflows that head the queue of any of `keys`."""
-        firsts = (next(iter(self._queues.get(key, ())), gid) for key in keys)
-        return [*dict.fromkeys(first for first in firsts if first != gid)]
+        heads = (next(iter(self._queues.get(key, ())), gid) for key in keys)
+        return [*dict.fromkeys(head for head in heads if head != gid)]
 
     def behind(self, gid: str, keys: Iterable[str], limit: int) -> list[str]:
         """Return the next workflows in the queues that `gid` heads."""

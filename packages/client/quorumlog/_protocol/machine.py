@@ -36,7 +36,7 @@ ENDS_BYTES_MAX: Final = JOURNAL_BYTES_MAX // 4
 _ENTRY_BYTES: Final = 200
 """The approximate size of an entry, excluding its strings."""
 _IRREVERSIBLE: Final = "it is past its point of no return, and cannot be rolled back"
-_BEFORE_FLAG: Final = ". Before that: "
+_SEPARATOR: Final = ". Before that: "
 """Separates a flag's text from the attention reason previously reported by a worker."""
 
 type Functions = Mapping[str, Sequence[int]]
@@ -195,7 +195,7 @@ def claim(run: Run, worker: str, owner: Lease, *, gets_slot: bool, takes_suspect
             f"{lost} workers in a row have died or stopped responding while they ran it. Look for a step that"
             " exhausts memory, ends its process or blocks the event loop. Then run `quorumlog tx retry`"
         )
-        return Decision(_halted(run)._replace(is_stopped=True), attention=attention)
+        return Decision(_release_halted(run)._replace(is_stopped=True), attention=attention)
     if (lost >= SUSPECT_FROM and not takes_suspect) or (needs_slot(run) and not gets_slot):
         return Decision(run)
     cleared = "" if run.is_flagged else None
@@ -206,16 +206,16 @@ def claim(run: Run, worker: str, owner: Lease, *, gets_slot: bool, takes_suspect
     return _notify(run, [entry])._replace(attention=cleared)
 
 
-def flag(run: Run, why: str, attention: str) -> Decision:
-    """Flag a workflow that would wait forever for a slot, lock or worker. An empty `why` clears the flag.
+def flag(run: Run, reason: str, attention: str) -> Decision:
+    """Flag a workflow that would wait forever for a slot, lock or worker. An empty `reason` clears the flag.
 
     `attention` is the current attention reason. A reason reported by a worker outlasts the flag.
     """
-    if run.is_flagged == bool(why):
+    if run.is_flagged == bool(reason):
         return Decision(run)
-    if not why:
-        return Decision(run._replace(is_flagged=False), attention=attention.partition(_BEFORE_FLAG)[2])
-    return Decision(run._replace(is_flagged=True), attention=why + (attention and _BEFORE_FLAG + attention))
+    if not reason:
+        return Decision(run._replace(is_flagged=False), attention=attention.partition(_SEPARATOR)[2])
+    return Decision(run._replace(is_flagged=True), attention=reason + (attention and _SEPARATOR + attention))
 
 
 # --- the owner's requests -----------------------------------------------------------------------------------
@@ -227,11 +227,11 @@ def append(
     now: Now,
     is_alive: Callable[[str], bool],
     token: int = 0,
-    ends: Sequence[ChildEnd] = (),
+    child_ends: Sequence[ChildEnd] = (),
 ) -> Decision:
     """Apply the owner's request and resolve any satisfied waits. Raises Replaced or Conflict.
 
-    `token` is the fencing token if the workflow heads its lock's queues. `ends` are the outcomes of the
+    `token` is the fencing token if the workflow heads its lock's queues. `child_ends` are the outcomes of the
     workflows it awaits.
     """
     if (request.worker, request.claim) != (run.process, run.starts):
@@ -241,7 +241,7 @@ def append(
     if request.seen == run.length and run.is_unread:
         run = run._replace(is_unread=False)
     if request.number != run.appended + 1:
-        return end_waits(Decision(run), now, token, ends)
+        return end_waits(Decision(run), now, token, child_ends)
     if run.rewinds_to or run.is_aborting:
         request = request._replace(entries=[entry for entry in request.entries if entry.kind != "pivot"])
     if run.rewinds_to:  # the operator's request came first, though the owner may not have seen it
@@ -253,22 +253,22 @@ def append(
         raise Conflict(_IRREVERSIBLE)
     if request.halt:
         tried = (*filter(is_alive, run.tried), run.process)
-        run = _halted(run)._replace(tried=tried, is_stopped=request.halt == "everywhere")
+        run = _release_halted(run)._replace(tried=tried, is_stopped=request.halt == "everywhere")
         return decision._replace(run=run)
     if request.status is Status.ABORTING and not run.is_aborting:
-        decision = decision._replace(run=_aborting(run), status=request.status, text=request.text)
+        decision = decision._replace(run=_start_rollback(run), status=request.status, text=request.text)
     elif request.status is Status.FAILED or (request.status is Status.SUCCEED and not run.is_aborting):
         is_stopped = request.is_stopped and request.status is Status.FAILED
         return decision._replace(
             status=request.status, text=request.text, attention="", is_stopped=is_stopped
         )
     elif request.restart is not None and not run.is_aborting:
-        return decision._replace(run=_restarted(run, request.restart), text=request.text, attention="")
-    decision = end_waits(decision, now, token, ends)
+        return decision._replace(run=_restart(run, request.restart), text=request.text, attention="")
+    decision = end_waits(decision, now, token, child_ends)
     run = decision.run
     if request.suspend is not None and request.seen == run.length and not run.is_aborting:
         return decision._replace(
-            run=_released(run)._replace(is_suspended=True, children=tuple(request.suspend))
+            run=_release(run)._replace(is_suspended=True, children=tuple(request.suspend))
         )
     return decision
 
@@ -284,24 +284,24 @@ def end_rollback(
     return failed._replace(effects=effects)
 
 
-def _halted(run: Run) -> Run:
-    """Release a workflow. If it has tickets it keeps its slot, or its lock's waiters could take them all."""
+def _release_halted(run: Run) -> Run:
+    """Release a halted workflow. A lock holder keeps its slot, or its waiters could fill every slot."""
     return run._replace(process="", keeps_slot=bool(run.queue and run.locks) and has_slot(run))
 
 
-def _unqueued(run: Run) -> Run:
+def _skip_queue(run: Run) -> Run:
     """Let a rollback proceed without waiting for a slot."""
     return run if has_slot(run) else run._replace(queue="")
 
 
-def _released(run: Run) -> Run:
+def _release(run: Run) -> Run:
     return run._replace(process="", keeps_slot=bool(run.queue), expiries=0, is_unread=False, appended=0)
 
 
-def _restarted(run: Run, dropped: Restart) -> Run:
+def _restart(run: Run, dropped: Restart) -> Run:
     if dropped.entries > run.length:
         raise Conflict("a workflow cannot drop more entries than its journal has")
-    return _released(run)._replace(
+    return _release(run)._replace(
         generation=run.generation + 1,
         first=run.first + dropped.entries,
         length=run.length - dropped.entries,
@@ -317,7 +317,7 @@ def _restarted(run: Run, dropped: Restart) -> Run:
     )
 
 
-def _aborting(run: Run) -> Run:
+def _start_rollback(run: Run) -> Run:
     """Start a rollback. The workflow keeps a lock it holds but stops waiting for one."""
     locks = () if run.lock_wait else run.locks
     return run._replace(is_aborting=True, locks=locks, lock_wait="", rewinds_to="", awaited={})
@@ -336,7 +336,7 @@ def _record(run: Run, request: Append, now: Now) -> Decision:
                 raise Conflict("a workflow locks all its keys at once")
             run = run._replace(locks=tuple(json.loads(entry.name)), lock_wait=entry.id)
         elif entry.kind in CALL_KINDS:
-            run = _after(run, entry.kind)
+            run = _apply_call_entry(run, entry.kind)
         elif entry.sibling.startswith(FINGERPRINT_NEEDED):
             run = run._replace(format=FORMAT_FINGERPRINTS)
     if request.awaited is not None:
@@ -365,8 +365,8 @@ def _record(run: Run, request: Append, now: Now) -> Decision:
     return Decision(run, entries, attention=request.attention)
 
 
-def _after(run: Run, kind: Kind) -> Run:
-    """Return the state after an entry of `FORMAT_CALLS`."""
+def _apply_call_entry(run: Run, kind: Kind) -> Run:
+    """Apply an entry of one of the `CALL_KINDS`, and raise the journal's format to `FORMAT_CALLS`."""
     if kind == "unlock":
         run = run._replace(locks=(), lock_wait="")
     return run._replace(
@@ -378,20 +378,20 @@ def has_due_timer(run: Run, now: Now) -> bool:
     return any(deadline <= now.reached_ms for deadline in run.timers.values())
 
 
-def end_waits(decision: Decision, now: Now, token: int, ends: Sequence[ChildEnd] = ()) -> Decision:
-    """Grant the lock if `token` is not 0, and append `ends` and due timers in chronological order."""
+def end_waits(decision: Decision, now: Now, token: int, child_ends: Sequence[ChildEnd] = ()) -> Decision:
+    """Grant the lock if `token` is not 0, and append `child_ends` and due timers in chronological order."""
     run = decision.run
     if token and run.lock_wait:
         entry = Entry("granted", id=run.lock_wait, data=str(token), at=now.unix_ms)
         granted = _notify(run._replace(lock_wait=""), [entry])
         decision = decision._replace(run=granted.run, entries=[*decision.entries, entry])
-    for end in sorted(ends):
+    for end in sorted(child_ends):
         ended_ms = min(now.reached_ms, now.steady_ms - (now.unix_ms - end.unix_ms) - 1)
-        decision = _end_step(_fire_timers(decision, now._replace(reached_ms=ended_ms)), end)
+        decision = _append_child_end(_fire_timers(decision, now._replace(reached_ms=ended_ms)), end)
     return _fire_timers(decision, now)
 
 
-def _end_step(decision: Decision, end: ChildEnd) -> Decision:
+def _append_child_end(decision: Decision, end: ChildEnd) -> Decision:
     """Append the outcome of a workflow, if a step still waits for it."""
     run = decision.run
     step, size = run.awaited.get(end.gid), run.size + _ENTRY_BYTES + len(end.text)
@@ -400,7 +400,7 @@ def _end_step(decision: Decision, end: ChildEnd) -> Decision:
     entry = Entry("ended", step, end.how, end.gid, data=end.text, at=end.unix_ms)
     entry = entry._replace(may_be_committed=int(end.may_be_committed))
     awaited = {gid: each for gid, each in run.awaited.items() if gid != end.gid}
-    ended = _notify(_after(run, "ended")._replace(awaited=awaited, size=size), [entry])
+    ended = _notify(_apply_call_entry(run, "ended")._replace(awaited=awaited, size=size), [entry])
     return decision._replace(run=ended.run, entries=[*decision.entries, entry])
 
 
@@ -427,18 +427,18 @@ def _notify(run: Run, entries: Sequence[Entry]) -> Decision:
 # --- requests of others -------------------------------------------------------------------------------------
 
 
-def send_event(run: Run, name: str, data: str, now: Now, ends: Sequence[ChildEnd] = ()) -> Decision:
+def send_event(run: Run, name: str, data: str, now: Now, child_ends: Sequence[ChildEnd] = ()) -> Decision:
     """Accept an event with a new name. Raises Conflict."""
-    return _deliver(run, Entry("event", name=name, data=data), now, ends)
+    return _deliver(run, Entry("event", name=name, data=data), now, child_ends)
 
 
-def send_message(run: Run, name: str, data: str, now: Now, ends: Sequence[ChildEnd] = ()) -> Decision:
+def send_message(run: Run, name: str, data: str, now: Now, child_ends: Sequence[ChildEnd] = ()) -> Decision:
     """Accept a message with a new id and assign it the next number. Raises Conflict."""
     run = run._replace(messages=run.messages + 1)
-    return _deliver(run, Entry("message", id=str(run.messages), name=name, data=data), now, ends)
+    return _deliver(run, Entry("message", id=str(run.messages), name=name, data=data), now, child_ends)
 
 
-def _deliver(run: Run, entry: Entry, now: Now, ends: Sequence[ChildEnd]) -> Decision:
+def _deliver(run: Run, entry: Entry, now: Now, child_ends: Sequence[ChildEnd]) -> Decision:
     """Append an event or message, after any due timers and child outcomes."""
     kind, size = entry.kind, len(entry.data.encode())
     if run.is_aborting:
@@ -450,10 +450,10 @@ def _deliver(run: Run, entry: Entry, now: Now, ends: Sequence[ChildEnd]) -> Deci
             f"it has reached the limit of {EVENTS_MAX} events and messages, or of"
             f" {ALL_EVENTS_BYTES_MAX >> 20} MiB for all. Received ones count until it continues as new"
         )
-    before = end_waits(Decision(run), now, 0, ends)
-    run = before.run._replace(events=run.events + 1, event_bytes=run.event_bytes + size)
+    due = end_waits(Decision(run), now, 0, child_ends)
+    run = due.run._replace(events=run.events + 1, event_bytes=run.event_bytes + size)
     sent = _notify(run, [entry._replace(at=now.unix_ms)])
-    return Decision(sent.run, [*before.entries, *sent.entries])
+    return Decision(sent.run, [*due.entries, *sent.entries])
 
 
 def cancel(run: Run, reason: str, *, is_restored: bool = False) -> Decision:
@@ -466,7 +466,7 @@ def cancel(run: Run, reason: str, *, is_restored: bool = False) -> Decision:
     if not run.starts and ROLLBACK not in run.holds:  # never claimed, so it had no effect
         effects = effects_of_workflow(run, (), reported=False, is_restored=is_restored)
         return Decision(run, status=Status.FAILED, text=reason, attention="", effects=effects)
-    run = _unqueued(_aborting(_unbarred(run)))._replace(is_flagged=False)
+    run = _skip_queue(_start_rollback(_clear_bars(run)))._replace(is_flagged=False)
     cancelled = _notify(run, [Entry("cancel", data=reason)])
     return cancelled._replace(status=Status.ABORTING, text=reason, attention="")
 
@@ -477,7 +477,7 @@ def retry(run: Run, *, is_deadlocked: bool = False) -> Decision:
     A deadlocked rollback leaves its queue, since cancelling, the usual remedy, has already been tried.
     """
     if run.is_aborting and is_deadlocked:
-        run = _unqueued(run)
+        run = _skip_queue(run)
     return ask_owner(run, Entry("retry"))
 
 
@@ -486,7 +486,7 @@ def complete(run: Run, step: str, op: str, name: str, result: str, now: Now) -> 
     if (size := len(result.encode())) > EVENT_BYTES_MAX:
         raise Conflict(f"a result may have {EVENT_BYTES_MAX} bytes as JSON, and this has {size}")
     entry = Entry("complete", id=step, type=op, name=name, data=result, at=now.unix_ms)
-    return ask_owner(_grown(run, size), entry)
+    return ask_owner(_add_size(run, size), entry)
 
 
 def begin_rewind(run: Run, rewind: Rewind, now: Now) -> Decision:
@@ -500,7 +500,7 @@ def begin_rewind(run: Run, rewind: Rewind, now: Now) -> Decision:
         raise Conflict(f"it is going back to step {run.rewinds_to}. Try again when that is done")
     rewind.check()
     entry = Entry("rewind", id=step, seen=rewind.position, at=now.unix_ms)
-    return ask_owner(_grown(run, 0)._replace(rewinds_to=step), entry)
+    return ask_owner(_add_size(run, 0)._replace(rewinds_to=step), entry)
 
 
 def end_rewind(decision: Decision, journal: Sequence[Entry], now: Now, *, is_compensated: bool) -> Decision:
@@ -514,7 +514,7 @@ def end_rewind(decision: Decision, journal: Sequence[Entry], now: Now, *, is_com
     rewound = rewind.end()
     timers = {timer: now.steady_ms + deadline - now.unix_ms for timer, deadline in rewound.deadlines.items()}
     timers |= {timer: deadline for timer, deadline in run.timers.items() if timer in rewound.kept}
-    run = (_released(run) if run.process else run)._replace(rewinds_to="", timers=timers, awaited={})
+    run = (_release(run) if run.process else run)._replace(rewinds_to="", timers=timers, awaited={})
     if not rewound.keeps_lock:
         run = run._replace(locks=(), lock_wait="")
     ended = ask_owner(run, Entry("rewound", data=rewound.void, at=now.unix_ms))
@@ -523,14 +523,14 @@ def end_rewind(decision: Decision, journal: Sequence[Entry], now: Now, *, is_com
 
 def ask_owner(run: Run, entry: Entry) -> Decision:
     """Append an operator's request, and let every worker try the workflow again."""
-    return _notify(_unbarred(run)._replace(is_flagged=False), [entry])._replace(attention="")
+    return _notify(_clear_bars(run)._replace(is_flagged=False), [entry])._replace(attention="")
 
 
-def _grown(run: Run, size: int) -> Run:
+def _add_size(run: Run, size: int) -> Run:
     if run.size + size > JOURNAL_BYTES_MAX * (2 if run.is_aborting else 1):
         raise Conflict(f"its journal would have over {JOURNAL_BYTES_MAX >> 20} MiB")
     return run._replace(size=run.size + _ENTRY_BYTES + size)
 
 
-def _unbarred(run: Run) -> Run:
+def _clear_bars(run: Run) -> Run:
     return run._replace(tried=(), is_stopped=False, expiries=0)

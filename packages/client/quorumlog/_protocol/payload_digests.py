@@ -50,13 +50,13 @@ _to_json: Final = json.JSONEncoder(sort_keys=True, separators=(",", ":"), check_
 
 _NAMES_MAX: Final = 4_096
 _NAME_CHARACTERS_MAX: Final = 64
-_kept_names: Final[set[str]] = set()
+_included_names: Final[set[str]] = set()
 """A cache of field names that are not excluded. Testing a name takes ten times as long as parsing it."""
 
 
 def payload_digest(gid: str, calls: Iterable[tuple[str, Payload]]) -> str:
     """Return the digest of a request. Each call is a URL or a function's name, and a payload."""
-    parts = [gid, *(text for target, payload in calls for text in (_target(target), _comparable(payload)))]
+    parts = [gid, *(text for target, payload in calls for text in (_url_key(target), _body_key(payload)))]
     return blake2s(_to_json(parts).encode(), digest_size=4).hexdigest()
 
 
@@ -95,35 +95,35 @@ def is_left_out(name: str) -> bool:
     return is_credential_name(name) or _ONE_TIME_NAME.search(name) is not None
 
 
-def _target(url: str) -> str:
+def _url_key(url: str) -> str:
     path, _, query = _ORIGIN.sub("", url).partition("?")
     if not query:
         return path
-    return path + _without_timestamps(sorted(pair for pair in parse_qsl(query) if not is_left_out(pair[0])))
+    return path + _mask_timestamps(sorted(pair for pair in parse_qsl(query) if not is_left_out(pair[0])))
 
 
-def _comparable(payload: Payload) -> str:
+def _body_key(payload: Payload) -> str:
     if isinstance(payload, bytes):
         return sha256(payload).hexdigest()
     try:
-        text = _without_timestamps(parse_without_credentials(payload))
+        text = _mask_timestamps(parse_without_credentials(payload))
     except ValueError, RecursionError:  # not JSON, so a credential's extent is unknown
         return "" if is_secret_name(payload) else payload
     return _URL.sub(lambda url: redact_url(url[0]), text) if "?" in text or "@" in text else text
 
 
-def _without_credentials(fields: dict[str, Any]) -> dict[str, Any]:
-    if _kept_names.issuperset(fields):
+def _strip_credentials(fields: dict[str, Any]) -> dict[str, Any]:
+    if _included_names.issuperset(fields):
         return fields
-    kept = {name: value for name, value in fields.items() if name in _kept_names or not is_left_out(name)}
-    _kept_names.update([name for name in kept if len(name) <= _NAME_CHARACTERS_MAX])
-    if len(_kept_names) > _NAMES_MAX:
-        _kept_names.clear()
+    kept = {name: value for name, value in fields.items() if name in _included_names or not is_left_out(name)}
+    _included_names.update([name for name in kept if len(name) <= _NAME_CHARACTERS_MAX])
+    if len(_included_names) > _NAMES_MAX:
+        _included_names.clear()
     return kept
 
 
-def _without_timestamps(value: Any) -> str:
+def _mask_timestamps(value: Any) -> str:
     return _TIMESTAMP.sub(lambda match: f"{match[1]}time", _to_json([value]))
 
 
-parse_without_credentials: Final = json.JSONDecoder(object_hook=_without_credentials).decode
+parse_without_credentials: Final = json.JSONDecoder(object_hook=_strip_credentials).decode

@@ -73,7 +73,6 @@ class _Number(str):
 
 
 def _redact_value(value: object, *, is_secret: bool) -> str:
-    """Serialize a parsed value as redacted JSON."""
     if isinstance(value, _Number):
         return value
     if isinstance(value, str):

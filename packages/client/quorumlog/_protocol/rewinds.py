@@ -59,18 +59,18 @@ class Rewind:
     def __init__(self, journal: Sequence[Entry], step: str) -> None:
         """Plan a rewind to `step`: an id or a unique step name. Raises NotFound or Conflict."""
         self._entries = without_void(journal)
-        self._first: dict[str, Entry] = {}
+        self._first_entries: dict[str, Entry] = {}
         """The first entry of each step."""
         for entry in self._entries:
             if entry.kind == "converted" and entry.start:
                 raise Conflict("it began under a release that kept no journal")
             if entry.kind in ASKED_KINDS:
-                self._first.setdefault(entry.id, entry)
-        self.step = find_step(self._first.values(), step)
-        timeout = self._first.get(self.step.timer, self.step)  # a wait begins with its timer
+                self._first_entries.setdefault(entry.id, entry)
+        self.step = find_step(self._first_entries.values(), step)
+        timeout = self._first_entries.get(self.step.timer, self.step)  # a wait begins with its timer
         self.position = timeout.seen
-        self._kept = frozenset(
-            step_id for step_id, entry in self._first.items() if entry.seen < self.position
+        self._kept_ids = frozenset(
+            step_id for step_id, entry in self._first_entries.items() if entry.seen < self.position
         )
 
     def check(self) -> None:
@@ -96,7 +96,7 @@ class Rewind:
                 raise Conflict("it has passed its point of no return since. Choose a later step")
         reopened = {entry.id for entry in void if entry.kind == "closed"}
         for entry in self._entries:
-            if entry.kind == "unlock" and entry.id in self._kept and entry.name in reopened:
+            if entry.kind == "unlock" and entry.id in self._kept_ids and entry.name in reopened:
                 raise Conflict(f"it has given up the lock of step {entry.id} since. Choose that step")
 
     def to_undo(self) -> list[Entry]:
@@ -106,41 +106,41 @@ class Rewind:
             for entry in self._entries
             if entry.kind == "undone" or (entry.kind == "complete" and entry.type == "compensate")
         }
-        due = [entry for entry in self._later() if entry.undo and entry.id not in undone]
+        due = [entry for entry in self._later_steps() if entry.undo and entry.id not in undone]
         return sorted(due, key=lambda entry: entry.kind not in OUTCOME_KINDS)[::-1]
 
     def without_undo(self) -> list[Entry]:
         """Return the later steps whose effects will remain."""
         return [
             entry
-            for entry in self._later()
+            for entry in self._later_steps()
             if entry.type in _WITH_EFFECTS and not entry.undo and (entry.kind != "refused" or entry.unsure)
         ]
 
     @property
     def releases_lock(self) -> bool:
-        return any(entry.kind == "lock" for entry in self._later())
+        return any(entry.kind == "lock" for entry in self._later_steps())
 
     def end(self) -> Rewound:
         """Return the changes to apply once the later steps are compensated."""
         void = [*self._void_positions()]
         may_have_dropped = any(
-            entry.kind == "closed" or entry.timer in self._kept
+            entry.kind == "closed" or entry.timer in self._kept_ids
             for entry in map(self._entries.__getitem__, void)
         )
-        unfired = self._kept - {entry.id for entry in self._entries if entry.kind == "fired"}
+        unfired = self._kept_ids - {entry.id for entry in self._entries if entry.kind == "fired"}
         deadlines = {
             step_id: entry.began + entry.after_ms
-            for step_id, entry in self._first.items()
+            for step_id, entry in self._first_entries.items()
             if may_have_dropped and entry.kind == "timer" and step_id in unfired
         }
-        return Rewound(json.dumps(_ranges(void)), self._kept, not self.releases_lock, deadlines)
+        return Rewound(json.dumps(_ranges(void)), self._kept_ids, not self.releases_lock, deadlines)
 
-    def _later(self) -> list[Entry]:
+    def _later_steps(self) -> list[Entry]:
         """Return the last entry of each later step (its outcome, if it has one), in journal order."""
         last: dict[str, Entry] = {}
         for entry in self._entries:
-            if entry.kind in ASKED_KINDS and entry.id not in self._kept:
+            if entry.kind in ASKED_KINDS and entry.id not in self._kept_ids:
                 last.pop(entry.id, None)
                 last[entry.id] = entry
         return [*last.values()]
@@ -151,23 +151,23 @@ class Rewind:
         A `closed` entry at the step's own position is kept if it precedes all later steps, because it led to
         the step.
         """
-        is_past = False
+        any_voided = False
         for position, entry in enumerate(self._entries):
             if entry.kind == "closed":
                 step_id, seen = entry.id, entry.seen
-                is_of_later_step = step_id in self._first and step_id not in self._kept
-                is_void = seen > self.position or (seen == self.position and (is_past or is_of_later_step))
+                is_later_step = step_id in self._first_entries and step_id not in self._kept_ids
+                is_void = seen > self.position or (seen == self.position and (any_voided or is_later_step))
             else:
                 is_void = self._is_void(position, entry)
             if is_void:
-                is_past |= entry.kind == "closed" or entry.kind in ASKED_KINDS
+                any_voided |= entry.kind == "closed" or entry.kind in ASKED_KINDS
                 yield position
 
     def _is_void(self, position: int, entry: Entry) -> bool:
-        """Return whether an entry becomes void. The winner of `as_finished` depends on later steps."""
+        """Return whether an entry is voided. A race's result always is, since later steps decided it."""
         if position < self.position or entry.kind not in _STEP_KINDS or not entry.id:
             return False
-        return entry.id not in self._kept or (entry.kind == "done" and entry.type == "order")
+        return entry.id not in self._kept_ids or (entry.kind == "done" and entry.type == "order")
 
 
 def find_step(steps: Iterable[Entry], wanted: str) -> Entry:

@@ -54,13 +54,13 @@ def check_label(label: str) -> str:
     return label
 
 
-def labelled(trans_type: str, label: str, room: int) -> str:
-    """Return the `trans_type` column value, cut to `room` characters. The tag is never partially included."""
-    before_tag = room - _TAG_CHARACTERS - 1
-    return (f"{trans_type[:before_tag]}:{label}" if label and before_tag >= 0 else trans_type)[:room]
+def labelled(trans_type: str, label: str, width: int) -> str:
+    """Return the `trans_type` column value, cut to `width` characters. The tag is never cut."""
+    type_width = width - _TAG_CHARACTERS - 1
+    return (f"{trans_type[:type_width]}:{label}" if label and type_width >= 0 else trans_type)[:width]
 
 
-def label_in(column: str) -> tuple[str, str]:
+def parse_label(column: str) -> tuple[str, str]:
     """Return the tag and name in a `trans_type` column, with "" for a missing part."""
     match = _LABEL.match(column.partition(":")[2])
     return (match[1], match[2] or "") if match else ("", "")
@@ -81,7 +81,7 @@ def listing(rows: Iterable[StepRow]) -> str:
     return " ".join((_LISTED, *map(",".join, rows)))
 
 
-def listed_in(message: str) -> list[StepRow]:
+def parse_listing(message: str) -> list[StepRow]:
     """Return the rows that the message of a refusal lists."""
     words = (word.split(",", 3) for word in message.partition(_LISTED)[2].split())
     return [StepRow(*fields) for fields in words if len(fields) == len(StepRow._fields)]

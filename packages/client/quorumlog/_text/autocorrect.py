@@ -14,13 +14,13 @@ from typing import Final
 _DASH: Final = "[-\u2010-\u2015\u2212\ufe58\ufe63\uff0d]"
 _NO_BREAK: Final = "[\u00a0\u2007\u202f\u200b\u2060\ufeff]"
 _OPTION: Final = rf"{_NO_BREAK}*{_DASH}+(?P<name>[A-Za-z][A-Za-z0-9-]*)(?P<value>=.*)?"
-_GLUED_OPTION: Final = rf"{_NO_BREAK}+(?=--[a-z])"
+_NO_BREAK_BEFORE_OPTION: Final = rf"{_NO_BREAK}+(?=--[a-z])"
 
 _QUOTE: Final = "\u2018-\u201f\u2039\u203a\u00ab\u00bb\u2032\u2033\uff02\uff07"
 _QUOTED: Final = rf"[{_QUOTE}]+([^{_QUOTE}]*)"
 
 
-def option_meant(argument: str) -> str | None:
+def intended_option(argument: str) -> str | None:
     """Return the option that `argument` was before autocorrection changed its dashes or spaces, if any.
 
     `argument` must not start with a hyphen.
@@ -31,11 +31,11 @@ def option_meant(argument: str) -> str | None:
     if match is not None:
         dashes = "-" if len(match["name"]) == 1 else "--"
         return f"{dashes}{match['name']}{match['value'] or ''}"
-    plain = re.sub(_GLUED_OPTION, " ", argument)
+    plain = re.sub(_NO_BREAK_BEFORE_OPTION, " ", argument)
     return plain if plain != argument else None
 
 
-def quoted_meant(text: str) -> str | None:
+def intended_quoting(text: str) -> str | None:
     """If `text` starts with a typographic quote, return the quoted part in straight quotes, else None."""
     match = None if text.isascii() else re.match(_QUOTED, text)
     return match and f'"{match[1]}"'

@@ -33,7 +33,7 @@ def decoded(data: bytes, errors: str = "strict") -> str:
         return data.decode(encoding, errors)
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
-        problem = f"not UTF-8 text, because of line {line}" if error.encoding == "utf-8" else _invalid(error)
+        problem = f"not UTF-8 text, because of line {line}" if error.encoding == "utf-8" else _explain(error)
         raise NotText(f"{problem}: save it as UTF-8") from None
 
 
@@ -47,16 +47,16 @@ def decoded_pieces(file: BinaryIO) -> Iterator[str]:
     try:
         yield from codecs.iterdecode(pieces, *_codec(head, "surrogateescape"))
     except UnicodeDecodeError as error:
-        raise NotText(_invalid(error)) from None
+        raise NotText(_explain(error)) from None
 
 
 def decoded_lines(file: BinaryIO, characters_max: int) -> Iterator[str]:
     """Yield the lines of a file, with line endings. An overlong line is truncated and ends the iteration."""
     parts: list[str] = []
     for piece in decoded_pieces(file):
-        *ends, partial_line = piece.split("\n")
-        for end in ends:
-            yield "".join((*parts, end, "\n"))
+        *lines, partial_line = piece.split("\n")
+        for line in lines:
+            yield "".join((*parts, line, "\n"))
             parts.clear()
         parts.append(partial_line)
         if sum(map(len, parts)) > characters_max:
@@ -71,7 +71,7 @@ def _codec(head: bytes, errors: str) -> tuple[str, str]:
     return encoding, errors if encoding.startswith("utf-8") else "strict"
 
 
-def _invalid(error: UnicodeDecodeError) -> str:
+def _explain(error: UnicodeDecodeError) -> str:
     return f"not valid {error.encoding[:6].upper()}, although it begins like that"
 
 
@@ -81,7 +81,7 @@ def parse[T](parser: Callable[[str], T], text: str) -> T:
     try:
         return parser(text)
     except ValueError:
-        tidy = _TOLERATED.sub(lambda match: match[1] or " ", text)
-        if tidy == text:
+        cleaned = _TOLERATED.sub(lambda match: match[1] or " ", text)
+        if cleaned == text:
             raise
-    return parser(tidy)
+    return parser(cleaned)

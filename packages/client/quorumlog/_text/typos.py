@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-_LIKENESS_MIN: Final = 0.65
+_CUTOFF: Final = 0.65
 """Low enough to match a three-letter word with two letters swapped."""
 
 
@@ -16,7 +16,7 @@ def did_you_mean(word: str, words: Collection[str]) -> str:
     """Return ": did you mean ...?" with the closest of `words`, or "" if none is close."""
     import difflib  # imported late: it takes 5 ms, and only a typo needs it
 
-    plain = word.lower()
-    starts = [other for other in words if len(plain) > 1 and other.startswith(plain)]
-    best = starts if len(starts) == 1 else difflib.get_close_matches(plain, words, n=1, cutoff=_LIKENESS_MIN)
+    lower = word.lower()
+    matches = [other for other in words if len(lower) > 1 and other.startswith(lower)]
+    best = matches if len(matches) == 1 else difflib.get_close_matches(lower, words, n=1, cutoff=_CUTOFF)
     return f": did you mean '{best[0]}'?" if best else ""

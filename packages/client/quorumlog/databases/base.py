@@ -73,10 +73,10 @@ class Database(ABC):
     """Whether the next transactions are read-only, so `begin` does not wait for SQLite's write lock."""
     has_changed_rows: bool = False
     """Whether `execute` has changed a row since `transact` began its transaction."""
-    has_begun_work: bool = False
+    has_started_work: bool = False
     """Whether `do` has been called."""
     semi_sync_role: str | None = None
-    """On MySQL, `semi_sync.ROLE` as of the first `ask_primary`; None before that."""
+    """On MySQL, `semi_sync.ROLE` as of the first `query_primary`; None before that."""
     deadline_s: float | None = None
     """The caller's time limit for a transaction, if lock waits must end well before it."""
     _replaced_timeouts_s: Mapping[str, int] = {}
@@ -117,7 +117,7 @@ class Database(ABC):
             )
         elif self.is_mysql and not self._replaced_timeouts_s:  # MySQL has no SET LOCAL
             variables = ", ".join(f"@@SESSION.{name}" for name in _MYSQL_LOCK_TIMEOUTS_S)
-            values = map(int, (await self.ask_primary(f"CONCAT_WS(' ', {variables})")).split())
+            values = map(int, (await self.query_primary(f"CONCAT_WS(' ', {variables})")).split())
             self._replaced_timeouts_s = {
                 name: value
                 for (name, defaults), value in zip(_MYSQL_LOCK_TIMEOUTS_S.items(), values, strict=True)
@@ -174,7 +174,7 @@ class Database(ABC):
         async with text.checked(self, values):
             return [tuple(map(text.decoded, row)) for row in await self._select(sql, values)]
 
-    async def ask_primary(self, expression: str) -> Any:
+    async def query_primary(self, expression: str) -> Any:
         """Evaluate an SQL expression on the primary.
 
         FOR UPDATE locks nothing here, but keeps a pooler from sending the query to a standby. On MySQL, the
@@ -266,7 +266,7 @@ class Database(ABC):
 
     async def do(self, work: Work) -> Any:
         """Run the work and return its result. Raises WrongUse on a sync/async mismatch with the driver."""
-        self.has_begun_work = True
+        self.has_started_work = True
         answer = work(self.handle)
         if inspect.isawaitable(answer) == self.is_asynchronous:
             answer = await answer if self.is_asynchronous else answer

@@ -17,7 +17,7 @@ from .base import Database, followed_by
 from .drivers import has_failed
 from .errors import WrongUse
 
-_CHANGED: Final = """
+_CHANGED_SETTINGS_QUERY: Final = """
 SELECT name, current_setting(name, true) FROM (
     SELECT name, 0 FROM pg_settings WHERE source = 'session' AND left(name, 12) <> 'transaction_'
     UNION SELECT (regexp_matches(code, ?, 'gi'))[1], 0 FROM (
@@ -106,7 +106,7 @@ class Settings(NamedTuple):
     @classmethod
     async def read(cls, database: Database) -> Settings:
         [(isolation,)] = await database.select("SHOW transaction_isolation")
-        return cls(isolation, await database.select(_CHANGED, _CUSTOM_VARIABLE))
+        return cls(isolation, await database.select(_CHANGED_SETTINGS_QUERY, _CUSTOM_VARIABLE))
 
     async def apply(self, database: Database) -> None:
         """Apply the settings locally to a transaction that has just begun."""

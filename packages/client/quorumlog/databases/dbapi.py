@@ -42,7 +42,7 @@ class DbApi(Borrowed):
         self.is_postgres = name.startswith(("psycopg", "pg8000"))
         self._has_savepoint = False
         """Whether the caller's PostgreSQL transaction is still open, with a savepoint after its settings."""
-        self._has_taken_over = False
+        self._has_ended_caller_transaction = False
         """Whether the caller's MySQL transaction, if any, has been ended."""
         self._is_disconnected = False
 
@@ -73,8 +73,8 @@ class DbApi(Borrowed):
             await refuse_writes(self, connection)
             connection.commit()  # a rollback would lose a write that went undetected
         else:
-            connection.rollback()  # the probe would otherwise override the session's access mode
-        self._has_taken_over = True
+            connection.rollback()  # discard the access mode that the probe in `is_open` set
+        self._has_ended_caller_transaction = True
 
     async def _lock_sqlite(self) -> None:
         """Take the write lock up front. A transaction that has already read cannot wait for it."""
@@ -133,8 +133,8 @@ class DbApi(Borrowed):
             with suppress(self._driver.Error):  # the outcome is known, and a lost connection has no settings
                 await self._commit()  # it holds only the caller's settings
         await super().release()
-        if self._has_taken_over and not self.disconnects:
-            await open_work.note_idle(self, self._driver_connection)
+        if self._has_ended_caller_transaction and not self.disconnects:
+            await open_work.record_idle_counters(self, self._driver_connection)
         self.close()
 
     async def disconnect(self) -> None:
@@ -164,7 +164,7 @@ class DbApi(Borrowed):
         if cursor is not None and not self.is_asynchronous:  # psycopg's async cursor holds only memory
             cursor.close()
 
-    def _own_cursor(self) -> Any:
+    def _internal_cursor(self) -> Any:
         """Return a cursor for the library's statements.
 
         Reusing the work's cursor, where possible, discards any results that the work left unread.
@@ -181,13 +181,13 @@ class DbApi(Borrowed):
             raise RowExists(str(error)) from error
 
     async def _execute(self, sql: str, values: Values) -> int:
-        cursor = self._own_cursor()
+        cursor = self._internal_cursor()
         with plain_statements(self._driver_connection):
             await self._send(cursor, sql, values)
         return int(cursor.rowcount)
 
     async def _select(self, sql: str, values: Values) -> list[tuple[Any, ...]]:
-        cursor = self._own_cursor()
+        cursor = self._internal_cursor()
         options = {"row_factory": None} if self.is_sqlite else {}
         with plain_statements(self._driver_connection), overridden(cursor, **options):
             await self._send(cursor, sql, values)

@@ -56,7 +56,7 @@ class Django(Database):
                 )
         try:
             with overridden(connection, transaction_mode=None):  # SQLite's lock is chosen below
-                self._enter(durable=True)
+                self._enter_block(durable=True)
         except RuntimeError as error:
             if not connection.in_atomic_block:
                 raise
@@ -94,7 +94,7 @@ class Django(Database):
         callbacks = []
         if not self._is_in_test_case:  # a TestCase never commits, and has `captureOnCommitCallbacks`
             callbacks, self._connection.run_on_commit = self._connection.run_on_commit, []
-        self._leave()
+        self._exit_block()
         for _, callback, _ in callbacks:
             run_after_commit("an on_commit callback", callback)
 
@@ -103,10 +103,10 @@ class Django(Database):
             self._roll_back_block()
 
     async def set_savepoint(self) -> None:
-        self._enter()
+        self._enter_block()
 
     async def release_savepoint(self) -> None:
-        self._leave()
+        self._exit_block()
 
     async def roll_back_to_savepoint(self) -> None:
         self._roll_back_block()
@@ -134,11 +134,11 @@ class Django(Database):
                 handle.close()
 
     async def _execute(self, sql: str, values: Values) -> int:
-        with self._executed(sql, values) as cursor:
+        with self._run_statement(sql, values) as cursor:
             return int(cursor.rowcount)
 
     async def _select(self, sql: str, values: Values) -> list[tuple[Any, ...]]:
-        with self._executed(sql, values) as cursor:
+        with self._run_statement(sql, values) as cursor:
             return list(cursor.fetchall())
 
     @asynccontextmanager
@@ -149,7 +149,7 @@ class Django(Database):
         return error.__cause__ if isinstance(error, db.Error) else None
 
     @contextmanager
-    def _executed(self, sql: str, values: Values) -> Iterator[Any]:
+    def _run_statement(self, sql: str, values: Values) -> Iterator[Any]:
         with self._connection.cursor() as cursor:
             try:
                 cursor.execute(*bind("format", sql, values))
@@ -162,12 +162,12 @@ class Django(Database):
         """Whether there is an outer `atomic` block, which around a durable block must be a TestCase's."""
         return len(self._connection.atomic_blocks) > len(self._blocks)
 
-    def _enter(self, *, durable: bool = False) -> None:
+    def _enter_block(self, *, durable: bool = False) -> None:
         block = transaction.atomic(self.alias, durable=durable)
         block.__enter__()
         self._blocks.append(block)
 
-    def _leave(self) -> None:
+    def _exit_block(self) -> None:
         """Exit the innermost block and keep its changes. Raises where Django would roll back silently."""
         if self._connection.needs_rollback:
             raise transaction.TransactionManagementError(

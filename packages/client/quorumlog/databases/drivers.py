@@ -92,13 +92,13 @@ def check_encodable(connection: Any, values: Sequence[object]) -> None:
 @contextmanager
 def overridden(target: Any, **options: Any) -> Iterator[None]:
     """Temporarily set attributes on a connection or cursor, skipping any that it does not have."""
-    before = {name: getattr(target, name) for name in options if hasattr(target, name)}
-    for name in before:
+    previous = {name: getattr(target, name) for name in options if hasattr(target, name)}
+    for name in previous:
         setattr(target, name, options[name])
     try:
         yield
     finally:
-        for name, value in before.items():
+        for name, value in previous.items():
             setattr(target, name, value)
 
 

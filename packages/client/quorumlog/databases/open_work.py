@@ -86,7 +86,7 @@ async def _has_written_to_sqlite(database: Database, connection: Any) -> bool:
     return statuses == [sqlite3.SQLITE_BUSY]
 
 
-class _Counts(NamedTuple):
+class _Counters(NamedTuple):
     """A session's activity counters since it connected."""
 
     rows: int = 0
@@ -101,14 +101,14 @@ class _Counts(NamedTuple):
     """Incremented at a savepoint by the number of engines in the transaction."""
 
 
-_WHEN_IDLE: Final[WeakKeyDictionary[Any, _Counts]] = WeakKeyDictionary()
+_IDLE_COUNTERS: Final[WeakKeyDictionary[Any, _Counters]] = WeakKeyDictionary()
 """The counts of each connection when the library last left it without a transaction."""
 
 
-async def note_idle(database: Database, connection: Any) -> None:
+async def record_idle_counters(database: Database, connection: Any) -> None:
     """Record the counts of a connection that has no open transaction and stays with its owner."""
     with suppress(Exception):  # a lost connection must not hide the work's outcome
-        _WHEN_IDLE[connection] = await _counts(database)
+        _IDLE_COUNTERS[connection] = await _read_counters(database)
 
 
 async def has_just_written(database: Database) -> bool:
@@ -117,31 +117,30 @@ async def has_just_written(database: Database) -> bool:
 
 
 async def _has_written_to_mysql(database: Database, connection: Any) -> bool:
-    """Return whether the open transaction is known to have written."""
-    now = await _counts(database)
-    if not now.rows:
+    current = await _read_counters(database)
+    if not current.rows:
         return False
     has_log = bool(await database.select("SELECT 1 FROM DUAL WHERE @@log_bin AND @@sql_log_bin"))
-    if has_log and await _is_in_binary_log(database, now):
+    if has_log and await _is_in_binary_log(database, current):
         return True
-    if (answer := await _ask_innodb(database)) is not None:
+    if (answer := await _check_innodb_status(database)) is not None:
         return answer
-    before = _Counts()
+    baseline = _Counters()
     with suppress(TypeError):  # the connection cannot be weakly referenced
-        before = _WHEN_IDLE.get(connection, before)
-    if has_log and now.prepares > before.prepares:
-        return False  # this session's writes are not filtered, so the log would show an open one
-    return now.rows > before.rows and now.writes > before.writes and now.ends == before.ends
+        baseline = _IDLE_COUNTERS.get(connection, baseline)
+    if has_log and current.prepares > baseline.prepares:
+        return False  # this session's writes do reach the binary log, and the probe found none
+    return current.rows > baseline.rows and current.writes > baseline.writes and current.ends == baseline.ends
 
 
-async def _is_in_binary_log(database: Database, before: _Counts) -> bool:
+async def _is_in_binary_log(database: Database, baseline: _Counters) -> bool:
     """Return whether the binary log has joined the transaction, as it does at the first write."""
     await database.execute("SAVEPOINT quorumlog_probe")
     await database.execute("RELEASE SAVEPOINT quorumlog_probe")
-    return (await _counts(database)).savepoints - before.savepoints > 1
+    return (await _read_counters(database)).savepoints - baseline.savepoints > 1
 
 
-async def _ask_innodb(database: Database) -> bool | None:
+async def _check_innodb_status(database: Database) -> bool | None:
     """Return whether the transaction has undo records, or None if InnoDB's status is inconclusive."""
     try:  # information_schema.innodb_trx would be simpler, but it is a cache, and may be out of date
         [(_, _, status)] = await database.select("SHOW ENGINE INNODB STATUS")
@@ -156,11 +155,11 @@ async def _ask_innodb(database: Database) -> bool | None:
     return None if "... truncated..." in text else False
 
 
-async def _counts(database: Database) -> _Counts:
+async def _read_counters(database: Database) -> _Counters:
     sums = Counter[str]()
     rows = await database.select(
         f"SHOW SESSION STATUS WHERE Variable_name REGEXP '^({'|'.join(_VARIABLES.values())})$'"
     )
     for name, value in rows:
         sums.update({key: int(value) for key, names in _VARIABLES.items() if re.fullmatch(names, name)})
-    return _Counts(**sums)
+    return _Counters(**sums)

@@ -32,14 +32,14 @@ _DRIVERS: Final = ("asyncpg", "sqlalchemy.pool")
 
 _DRIVER_ERRORS: Final = frozenset({"DatabaseError", "InterfaceError", "PostgresError"})
 """The DB-API's base classes, and asyncpg's."""
-_CODES: Final = re.compile(
+_SETUP_ERROR_CODES: Final = re.compile(
     r"""(28|3D|3F|42)[0-9A-Z]{3}  # PostgreSQL: the login; no such database or schema; no table or privilege
       | 104[4569] | 1130 | 1698  # MySQL and MariaDB: the login; no such database
       | 1054 | 114[236]  # no such column or table, or no privilege for it
       | SQLITE_(ERROR|CANTOPEN|NOTADB|READONLY|READONLY_DIRECTORY)""",
     re.X,
 )
-_TEXTS: Final = re.compile(
+_SETUP_ERROR_TEXTS: Final = re.compile(
     r"""FATAL:\s+(\w+\ authentication\ failed | (role|database)\ ".*"\ does\ not\ exist | no\ pg_hba\.conf)
       | no\ password\ supplied | invalid\ (dsn|connection\ option) | missing\ "="\ after
       | pool\ is\ not\ initialized | pool\ .*\ is\ not\ open\ yet""",
@@ -48,12 +48,12 @@ _TEXTS: Final = re.compile(
 """Errors without a code: libpq connection errors, and errors from a pool that was never opened."""
 
 
-def is_fault_of_database(database: Database, error: BaseException) -> bool:
+def is_database_failure(database: Database, error: BaseException) -> bool:
     """Return whether an exception stems from a database error that is unrelated to the data.
 
     Examples are a lost connection, a lock or statement timeout, a full disk and a missing column.
     """
-    return database.is_closed() or any(_is_fault_of_database(database, each) for each in causes(error))
+    return database.is_closed() or any(_is_server_failure(database, each) for each in causes(error))
 
 
 def causes(error: BaseException | None) -> Iterator[BaseException]:
@@ -65,13 +65,13 @@ def causes(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__cause__ or error.__context__
 
 
-def _is_fault_of_database(database: Database, error: BaseException) -> bool:
+def _is_server_failure(database: Database, error: BaseException) -> bool:
     if isinstance(error, NotReplicated) or is_conflict(database, error):
         return True
     if getattr(error, "connection_invalidated", False):  # SQLAlchemy's
         return True
     if (cause := database.driver_error(error)) is None:
-        return is_failure_to_connect(error)
+        return is_connect_error(error)
     kinds, codes = {kind.__name__ for kind in type(cause).__mro__}, database.error_codes(error)
     if "ProgrammingError" in kinds and not any(map(_is_server_code, codes)):
         return False  # the driver rejected the call, e.g. for a value it cannot convert
@@ -86,7 +86,7 @@ def _is_server_code(code: int | str) -> bool:
     return bool(re.fullmatch("[0-9A-Z]{5}", code)) if isinstance(code, str) else code > 0
 
 
-def is_failure_to_connect(error: BaseException) -> bool:
+def is_connect_error(error: BaseException) -> bool:
     """Return whether this is a driver or pool connection error outside the DB-API hierarchy."""
     if type(error).__name__ == "InternalClientError":  # asyncpg was disconnected between statements
         return True
@@ -95,7 +95,7 @@ def is_failure_to_connect(error: BaseException) -> bool:
     return (is_timeout or isinstance(error, OSError)) and any(each.startswith(_DRIVERS) for each in modules)
 
 
-def is_setup_mistake(error: BaseException) -> bool:
+def is_setup_error(error: BaseException) -> bool:
     """Return whether an error from connecting or from the library's own SQL would recur on a retry.
 
     This needs only the exception, since there may be no connection.
@@ -103,8 +103,8 @@ def is_setup_mistake(error: BaseException) -> bool:
     database_errors = [each for each in causes(error) if _is_database_error(each)]
     return not database_errors or any(
         isinstance(each, ValueError)  # such as asyncpg's for an invalid URL
-        or _TEXTS.search(str(each))
-        or any(map(_CODES.fullmatch, _codes(each)))
+        or _SETUP_ERROR_TEXTS.search(str(each))
+        or any(map(_SETUP_ERROR_CODES.fullmatch, _codes(each)))
         for each in database_errors
     )
 
@@ -113,7 +113,7 @@ def _is_database_error(error: BaseException) -> bool:
     return (
         isinstance(error, ConnectionError | TimeoutError | socket.gaierror | NotReplicated)
         or any(kind.__name__ in _DRIVER_ERRORS for kind in type(error).__mro__)
-        or is_failure_to_connect(error)
+        or is_connect_error(error)
     )
 
 

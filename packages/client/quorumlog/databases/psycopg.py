@@ -49,7 +49,7 @@ class Psycopg(DbApi):
         """Whether this is inside `with connection.transaction()`."""
         return bool(getattr(self._driver_connection, "_num_transactions", 0))
 
-    def _own_cursor(self) -> Any:
+    def _internal_cursor(self) -> Any:
         cursor = self._driver_connection.cursor(row_factory=tuple_row)
         if not isinstance(cursor, _RAW_CURSORS):
             return cursor

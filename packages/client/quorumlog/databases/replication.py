@@ -37,20 +37,20 @@ async def commit_and_check(database: Database, commit: Callable[[], Awaitable[No
     If the standby may have missed it, returns an error for the caller to raise. No rollback is needed then.
     """
     if database.is_mysql:
-        return await _on_mysql(database, commit)
+        return await _commit_on_mysql(database, commit)
     if not database.is_postgres:
         await commit()
         return None
-    with _notices(database.driver_connection) as notices:
+    with _collect_notices(database.driver_connection) as notices:
         await commit()
     if any(_WAIT_FUNCTION in each or _WAIT_MESSAGE in each for each in notices):
         return NotReplicated("its wait for the standby was cancelled")
     return None
 
 
-async def _on_mysql(database: Database, commit: Callable[[], Awaitable[None]]) -> NotReplicated | None:
+async def _commit_on_mysql(database: Database, commit: Callable[[], Awaitable[None]]) -> NotReplicated | None:
     if database.semi_sync_role is None:
-        await database.ask_primary("1")
+        await database.query_primary("1")
     if not database.semi_sync_role:
         await commit()
         return None
@@ -72,7 +72,7 @@ async def _on_mysql(database: Database, commit: Callable[[], Awaitable[None]]) -
 
 
 @contextmanager
-def _notices(connection: Any) -> Iterator[list[str]]:
+def _collect_notices(connection: Any) -> Iterator[list[str]]:
     """Collect the source function, or else the text, of each PostgreSQL notice sent during the block.
 
     The service's own handlers still receive the notices.
@@ -96,15 +96,15 @@ def _notices(connection: Any) -> Iterator[list[str]]:
                 connection.notices = collector.original
         return
 
-    def note(*arguments: Any) -> None:
+    def on_notice(*arguments: Any) -> None:
         notices.append(getattr(arguments[-1], field) or "")
 
-    add(note)
+    add(on_notice)
     try:
         yield notices
     finally:
         with suppress(Exception):  # asyncpg's pool removes all listeners if a session has returned it
-            remove(note)
+            remove(on_notice)
 
 
 class _Collector:

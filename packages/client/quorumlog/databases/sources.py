@@ -101,10 +101,10 @@ def open_database(source: Source) -> tuple[AbstractAsyncContextManager[Database]
     """
     database = _recognize(source)
     if database is not None:
-        return _kept(database), database.is_asynchronous
+        return _release_on_exit(database), database.is_asynchronous
     opener = _opener(source)
     opened = opener()
-    return _reopenable(source, opened, opener), inspect.isawaitable(opened) or hasattr(opened, "__aenter__")
+    return _open_adapter(source, opened, opener), inspect.isawaitable(opened) or hasattr(opened, "__aenter__")
 
 
 def join[Result](handle: Any, body: Callable[[Database], Coroutine[Any, Any, Result]]) -> Any:
@@ -135,7 +135,7 @@ def join[Result](handle: Any, body: Callable[[Database], Coroutine[Any, Any, Res
 
 
 @asynccontextmanager
-async def _kept(database: Database) -> AsyncIterator[Database]:
+async def _release_on_exit(database: Database) -> AsyncIterator[Database]:
     try:
         yield database
     finally:
@@ -143,24 +143,24 @@ async def _kept(database: Database) -> AsyncIterator[Database]:
 
 
 @asynccontextmanager
-async def _reopenable(source: Source, opened: Any, opener: Callable[[], Any]) -> AsyncIterator[Database]:
+async def _open_adapter(source: Source, opened: Any, opener: Callable[[], Any]) -> AsyncIterator[Database]:
     """Yield the adapter for the result of `opener`, set up so that it can replace its connection."""
     async with AsyncExitStack() as current:
 
         async def reopen() -> Any:
             await current.aclose()  # first, since a pool may have no other connection
-            return await current.enter_async_context(_connection(opener()))
+            return await current.enter_async_context(_manage_connection(opener()))
 
-        connection = await current.enter_async_context(_connection(opened))
+        connection = await current.enter_async_context(_manage_connection(opened))
         database = _require_adapter(connection)
         database.source, database.reopen = source, reopen
         database.disconnects |= connection is opened and not database.is_asynchronous
-        async with _kept(database):
+        async with _release_on_exit(database):
             yield database
 
 
 @asynccontextmanager
-async def _connection(opened: Any) -> AsyncIterator[Any]:
+async def _manage_connection(opened: Any) -> AsyncIterator[Any]:
     """Yield the connection from a source's return value, then close or release it."""
     if hasattr(opened, "__aenter__"):
         async with opened as connection:
@@ -186,7 +186,7 @@ def _opener(source: Source) -> Callable[[], Any]:
     if inspect.isasyncgenfunction(source):
         return asynccontextmanager(source)
     if _is_scoped_session(source):
-        return partial(_async_scoped if inspect.iscoroutinefunction(source.close) else _scoped, source)
+        return partial(_borrow_async if inspect.iscoroutinefunction(source.close) else _borrow, source)
     if hasattr(source, "getconn") and hasattr(source, "connection"):  # a psycopg pool
         source = source.connection
     openers = (source, getattr(source, "connect", None), getattr(source, "acquire", None))
@@ -202,7 +202,7 @@ def _is_scoped_session(source: Source) -> bool:
 
 
 @contextmanager
-def _scoped(registry: Any) -> Iterator[Any]:
+def _borrow(registry: Any) -> Iterator[Any]:
     """Yield the session shared with the caller. If its open transaction was rejected, it stays open."""
     session = registry()
     try:
@@ -213,7 +213,7 @@ def _scoped(registry: Any) -> Iterator[Any]:
 
 
 @asynccontextmanager
-async def _async_scoped(registry: Any) -> AsyncIterator[Any]:
+async def _borrow_async(registry: Any) -> AsyncIterator[Any]:
     session = registry()
     try:
         yield session

@@ -52,26 +52,26 @@ class Alchemy(Borrowed):
         self._connection: Any = None
         """The Connection of the current transaction. A session's next one may differ."""
         self._savepoint: Any = None
-        self._is_work_kept: bool | None = None
+        self._has_work_succeeded: bool | None = None
         """Whether this transaction's work succeeded, or None if no work has run."""
-        self._continued: Any = None
+        self._continued_handle: Any = None
         """The session or connection whose transaction was continued for its settings."""
 
     def _attach(self, connection: Any) -> None:
         self.handle = connection
-        self._inner: Any = _synchronous(connection) or connection
+        self._inner: Any = _unwrap_async(connection) or connection
 
-    async def _run[Result](self, step: Callable[[], Result]) -> Result:
-        return step()
+    async def _run[Result](self, operation: Callable[[], Result]) -> Result:
+        return operation()
 
     async def _begin(self) -> None:
-        self._is_work_kept = None
+        self._has_work_succeeded = None
         if self._inner.in_transaction():
             if self.reopen is None:
                 raise WrongUse(TRANSACTION_OPEN)
             await self._continue_transaction()
             return
-        if self._inner is self._continued:
+        if self._inner is self._continued_handle:
             raise WrongUse(
                 "the session had a transaction open, whose settings cannot be repeated for another one."
                 " Commit it first, or pass a function that returns a new session each time"
@@ -105,7 +105,7 @@ class Alchemy(Borrowed):
         self._check_transactional()
         if await is_open(self, self._driver_connection):
             await refuse_writes(self, self._driver_connection)
-        self._has_setup, self._continued = True, self._inner
+        self._has_setup, self._continued_handle = True, self._inner
         if self.is_mysql:
             await self.execute("COMMIT")  # a rollback would lose a write that went undetected
         await self._lock_sqlite()
@@ -168,7 +168,7 @@ class Alchemy(Borrowed):
 
     async def _commit(self) -> None:
         await self.release()
-        has_events = isinstance(self._inner, Session) and self._is_work_kept is not None
+        has_events = isinstance(self._inner, Session) and self._has_work_succeeded is not None
         await self._run(self._commit_work if has_events else self._inner.commit)
 
     def _commit_work(self) -> None:
@@ -176,7 +176,7 @@ class Alchemy(Borrowed):
         listeners = partial(events.after_commit, self._inner)
 
         def after_commit(_: Session) -> None:
-            if self._is_work_kept:
+            if self._has_work_succeeded:
                 run_after_commit("a listener for after_commit", listeners)
 
         with overridden(events, before_commit=_ignore, after_commit=after_commit):
@@ -237,7 +237,7 @@ class Alchemy(Borrowed):
     # Savepoints go through SQLAlchemy, so that a session also rolls back the state of its objects.
 
     async def set_savepoint(self) -> None:
-        self._is_work_kept = False
+        self._has_work_succeeded = False
         with plain_statements(self._driver_connection):
             self._savepoint = await self._run(self._inner.begin_nested)
             if isinstance(self._inner, Session):
@@ -247,7 +247,7 @@ class Alchemy(Borrowed):
         with plain_statements(self._driver_connection):
             is_session = isinstance(self._inner, Session)
             await self._run(self._release_in_session if is_session else self._savepoint.commit)
-        self._is_work_kept = True
+        self._has_work_succeeded = True
 
     def _release_in_session(self) -> None:
         session = self._inner
@@ -295,8 +295,8 @@ class AsyncAlchemy(Alchemy):
 
     is_asynchronous = True
 
-    async def _run[Result](self, step: Callable[[], Result]) -> Result:
-        result: Result = await self.handle.run_sync(lambda inner: step())
+    async def _run[Result](self, operation: Callable[[], Result]) -> Result:
+        result: Result = await self.handle.run_sync(lambda inner: operation())
         return result
 
 
@@ -310,7 +310,7 @@ def _forbid() -> NoReturn:
     )
 
 
-def _synchronous(handle: Any) -> Any:
+def _unwrap_async(handle: Any) -> Any:
     """Unwrap an AsyncSession or AsyncConnection, or return None. Importing them would need greenlet."""
     return getattr(handle, "sync_session", None) or getattr(handle, "sync_connection", None)
 
@@ -318,4 +318,4 @@ def _synchronous(handle: Any) -> Any:
 def recognize(connection: Any) -> Alchemy | None:
     if isinstance(connection, sqlalchemy.Connection | Session):
         return Alchemy(connection)
-    return AsyncAlchemy(connection) if _synchronous(connection) else None
+    return AsyncAlchemy(connection) if _unwrap_async(connection) else None

@@ -46,8 +46,8 @@ async def without_scans(database: Database) -> AsyncIterator[None]:
     if not database.is_postgres:
         yield
         return
-    [(before, _)] = await database.select(
+    [(previous, _)] = await database.select(
         "SELECT current_setting('enable_seqscan'), set_config('enable_seqscan', 'off', true)"
     )
     yield
-    await database.select("SELECT set_config('enable_seqscan', ?, true)", before)  # work may follow
+    await database.select("SELECT set_config('enable_seqscan', ?, true)", previous)  # work may follow

@@ -91,7 +91,6 @@ async def _advice(database: Database) -> str:
 
 
 async def _arrives_intact(database: Database, values: Sequence[str | int]) -> bool:
-    """Return whether the values' characters reach MySQL unchanged."""
     characters = "".join({each for value in values for each in str(value) if not each.isascii()})
     [(received,)] = await database._select("SELECT HEX(CONVERT(? USING utf8mb4))", (characters,))
     return bool(decoded(received).lower() == characters.encode().hex())

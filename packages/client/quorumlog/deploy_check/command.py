@@ -123,12 +123,12 @@ async def check(job: Job, report: Report, *, is_verbose: bool) -> None:
     """Add all verdicts to `report`. Raises CheckFailed."""
     try:
         async with asyncio.TaskGroup() as tasks:
-            await _Share(job, report, tasks, is_verbose=is_verbose).run()
+            await _Shard(job, report, tasks, is_verbose=is_verbose).run()
     except ExceptionGroup as failures:
         raise failures.exceptions[0] from None
 
 
-class _Share:
+class _Shard:
     """Runs replayers until all workflows of one job are checked."""
 
     def __init__(self, job: Job, report: Report, tasks: asyncio.TaskGroup, *, is_verbose: bool) -> None:
@@ -142,10 +142,10 @@ class _Share:
 
     async def run(self) -> None:
         while not self._is_finished:
-            async with aclosing(_events_of_replayer(self._job, is_verbose=self._is_verbose)) as events:
-                await self._follow(events)
+            async with aclosing(_run_replayer(self._job, is_verbose=self._is_verbose)) as events:
+                await self._process_events(events)
 
-    async def _follow(self, events: AsyncGenerator[Mapping[str, Any]]) -> None:
+    async def _process_events(self, events: AsyncGenerator[Mapping[str, Any]]) -> None:
         """Process the events of one replayer.
 
         A hang or crash counts only in the replayer's first replay. A later replay may be blocked on a lock
@@ -159,7 +159,7 @@ class _Share:
                     self._report.service, is_loaded = event["service"], True
                 case "listed" if not self._job.shares:
                     self._report.begin(event["count"], is_in_use=event["in_use"])
-                    self._divide(event["shares"])
+                    self._split(event["shares"])
                 case "begun":
                     replays += 1
                     unfinished = {**event, "verdict": Verdict("unchecked", _CRASHED)}
@@ -181,11 +181,10 @@ class _Share:
             task = "reading the workflows" if is_loaded else f"importing {self._job.target}"
             raise CheckFailed(f"{task} has hung or crashed. Use --verbose to see why", is_usage=not is_loaded)
 
-    def _divide(self, shares: int) -> None:
-        """Keep the first share, and start the others."""
+    def _split(self, shares: int) -> None:
         self._job = self._job._replace(shares=shares)
         for share in range(1, shares):
-            other = _Share(
+            other = _Shard(
                 self._job._replace(share=share), self._report, self._tasks, is_verbose=self._is_verbose
             )
             self._tasks.create_task(other.run())
@@ -195,7 +194,7 @@ class _Share:
         self._job = self._job._replace(after=event["gid"])
 
 
-async def _events_of_replayer(job: Job, *, is_verbose: bool) -> AsyncGenerator[Mapping[str, Any]]:
+async def _run_replayer(job: Job, *, is_verbose: bool) -> AsyncGenerator[Mapping[str, Any]]:
     """Start a replayer and yield its events. It runs in its own session, so Ctrl-C does not reach it."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-P", "-c", f"from {__package__}.replayer import main; main()", json.dumps(job)),
@@ -209,7 +208,7 @@ async def _events_of_replayer(job: Job, *, is_verbose: bool) -> AsyncGenerator[M
     assert process.stdout is not None
     try:
         async for line in process.stdout:
-            if line.endswith(b"}\n"):  # otherwise the replayer died mid-write
+            if line.endswith(b"}\n"):  # skip a line that a crash cut short
                 yield json.loads(line)
     finally:
         if not process.stdout.at_eof():

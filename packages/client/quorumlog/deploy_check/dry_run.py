@@ -56,14 +56,14 @@ class Freezer:
 
 
 FREEZER: Final[ContextVar[Freezer | None]] = ContextVar("freezer", default=None)
-_WITHHELD: Final[list[object]] = []
+_FROZEN_CALLBACKS: Final[list[object]] = []
 """The callbacks of frozen code, kept because they may hold the last reference to a task."""
 
 
-def _unless_frozen(callback: Callable[..., object], *args: object) -> None:
+def _call_unless_frozen(callback: Callable[..., object], *args: object) -> None:
     freezer = FREEZER.get()
     if freezer is not None and freezer.is_frozen:
-        _WITHHELD.append((callback, args))
+        _FROZEN_CALLBACKS.append((callback, args))
     else:
         callback(*args)
 
@@ -100,7 +100,7 @@ class FreezingLoop(asyncio.SelectorEventLoop):
         """Block forever, so that even running code can be frozen. A new thread takes over the loop."""
         if task := asyncio.current_task():
             asyncio._leave_task(self, task)
-        self._thread_id = None  # or the loop would count as running
+        self._thread_id = None  # mark the loop as stopped, so that the new thread can run it
         self._start_thread()
         Event().wait()
         raise AssertionError
@@ -118,17 +118,17 @@ class FreezingLoop(asyncio.SelectorEventLoop):
             os._exit(1)
 
     def call_soon(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:  # type: ignore[override]
-        return super().call_soon(_unless_frozen, callback, *args, context=context)
+        return super().call_soon(_call_unless_frozen, callback, *args, context=context)
 
     def call_soon_threadsafe(  # type: ignore[override]
         self, callback: Any, *args: Any, context: Any = None
     ) -> asyncio.Handle:
-        return super().call_soon_threadsafe(_unless_frozen, callback, *args, context=context)
+        return super().call_soon_threadsafe(_call_unless_frozen, callback, *args, context=context)
 
     def call_at(  # type: ignore[override]
         self, when: float, callback: Any, *args: Any, context: Any = None
     ) -> asyncio.TimerHandle:
-        return super().call_at(when, _unless_frozen, callback, *args, context=context)
+        return super().call_at(when, _call_unless_frozen, callback, *args, context=context)
 
 
 class DryConnection(Connection):
@@ -171,25 +171,23 @@ class DryRun(Execution):
 
     def __init__(self, workflow: Answer, connection: DryConnection, settings: Settings) -> None:
         """Prepare to replay `workflow`, the coordinator's response including the full journal."""
-        super().__init__(workflow["gid"], _as_claimed(workflow), connection, _NoEffects(), sys.maxsize)
+        super().__init__(workflow["gid"], _fake_claim(workflow), connection, _NoEffects(), sys.maxsize)
         self.cluster, self._settings = settings.cluster, settings
         self.verdict: Future[Verdict] = Future()
         self.reads = 0
         """The number of the function's pending requests to the coordinator."""
         self._freezer = Freezer()
-        self._rolls_back = False
-        self._unsent: Verdict | None = None
+        self._is_rolling_back = False
+        self._blocked: Verdict | None = None
         """The verdict to use if the replay is blocked on a call that the check withholds."""
-        self._changed: dict[str, Place] = {}
+        self._call_sites: dict[str, Place] = {}
         """The call site of each step whose data changed or whose undo was removed."""
 
     @property
     def position(self) -> int:
-        """The progress of the replay."""
         return self.replay.position if self._is_open else 0
 
     async def judge(self) -> None:
-        """Replay the workflow, and set `verdict`."""
         FREEZER.set(self._freezer)
         CURRENT.set(self)
         try:
@@ -203,20 +201,19 @@ class DryRun(Execution):
             await run_workflow(self, self._settings, lambda _: forever())
 
     def give_up(self, cause: str) -> None:
-        """Conclude with the verdict `unchecked`."""
-        self._conclude("unchecked", cause, self._place([tracebacks.of_caller()]))
+        self._conclude("unchecked", cause, self._locate([tracebacks.caller_stack()]))
 
     def timed_out(self, seconds: float) -> Verdict:
         """Return the verdict for a stalled replay. Called from another thread."""
         cause = f"its code outside steps has computed or waited for {seconds:g} s"
-        stacks = chain(tracebacks.of_busy_threads(self.loop.thread), self._stacks_of_tasks())
-        return self._unsent or Verdict("unchecked", cause, *self._place(stacks))
+        stacks = chain(tracebacks.busy_thread_stacks(self.loop.thread), self._task_stacks())
+        return self._blocked or Verdict("unchecked", cause, *self._locate(stacks))
 
     async def withhold(self, call: str) -> NoReturn:
         """Block instead of making an unrecorded call to another workflow."""
         cause = f"to replay its journal, a worker would {call}, which the check does not do"
-        stacks = chain([tracebacks.of_caller()], self._stacks_of_tasks())
-        self._unsent = self._unsent or Verdict("unchecked", cause, *self._place(stacks))
+        stacks = chain([tracebacks.caller_stack()], self._task_stacks())
+        self._blocked = self._blocked or Verdict("unchecked", cause, *self._locate(stacks))
         await forever()
 
     # --- where a worker would act ---------------------------------------------------------------------------
@@ -226,12 +223,12 @@ class DryRun(Execution):
 
     async def perform(self, operation: Operation, inputs: Inputs | None = None) -> Entry:
         outcome = await super().perform(operation, inputs)
-        if self._has_other_data(operation) or self._has_lost_undo(operation):
-            self._changed[operation.id] = self._place([tracebacks.of_caller()])
+        if self._has_changed_data(operation) or self._has_lost_undo(operation):
+            self._call_sites[operation.id] = self._locate([tracebacks.caller_stack()])
         return outcome
 
     async def _begin_rollback(self, function: asyncio.Task[Any], reason: str) -> None:
-        self._rolls_back = True
+        self._is_rolling_back = True
         await forever()
 
     async def _rewind(self) -> None:
@@ -241,7 +238,7 @@ class DryRun(Execution):
 
     def halt(self, error: Halted) -> None:
         raised = error.__context__ or error  # the function may have skipped a recorded step by raising
-        place = self._place([tracebacks.of_caller(), tracebacks.of_error(raised)])
+        place = self._locate([tracebacks.caller_stack(), tracebacks.error_stack(raised)])
         self._conclude("would_halt", text_of(error), place)
         super().halt(error)
 
@@ -251,7 +248,7 @@ class DryRun(Execution):
 
     async def _halt(self, error: Exception) -> NoReturn:
         cause = text_of(error) if isinstance(error, Halted) else describe_bug(error)
-        self._conclude("would_halt", cause, self._place([tracebacks.of_error(error)]))
+        self._conclude("would_halt", cause, self._locate([tracebacks.error_stack(error)]))
         await forever()
 
     # --- the verdict ----------------------------------------------------------------------------------------
@@ -263,31 +260,31 @@ class DryRun(Execution):
             return
         if replay.is_caught_up:
             is_waiting = any(not each.result.done() for each in replay.operations.values())
-            if is_waiting or self._unsent or not self.tasks:
+            if is_waiting or self._blocked or not self.tasks:
                 self._conclude(*self._judge_remainder())
-        elif self._unsent:
-            self._conclude("unchecked", self._unsent.cause, Place(self._unsent.file, self._unsent.line))
+        elif self._blocked:
+            self._conclude("unchecked", self._blocked.cause, Place(self._blocked.file, self._blocked.line))
         elif (step := replay.blocker) and not find_external_waiters([self]):
             cause = (
                 f"nondeterminism: its replay would wait forever for the function to come to step {step.id}"
                 + (f", {step.type} {redact(step.name)}" if step.type else "")
             )
-            self._conclude("would_halt", cause, self._place(self._stacks_of_tasks()))
+            self._conclude("would_halt", cause, self._locate(self._task_stacks()))
 
     def _judge_remainder(self) -> tuple[Kind, str, Place]:
         """Judge what could happen after the journal's end: a rollback, or the use of changed data."""
-        is_undoing = self._rolls_back or self.replay.has_rollback
+        is_undoing = self._is_rolling_back or self.replay.has_rollback
         if is_undoing or self.actions.rewind:
             if problem := self._check_compensations(only_later=not is_undoing):
                 return "would_halt", *problem
         elif not self.replay.is_irreversible and (problem := self._check_compensations(only_later=False)):
-            if self.tasks:  # otherwise it has succeeded
+            if self.tasks:  # without tasks, the workflow has already succeeded
                 return "at_risk", f"{problem[0]} (only if the workflow is rolled back)", problem[1]
         elif self.tasks and (
-            step := next(filter(self._has_other_data, self.replay.operations.values()), None)
+            step := next(filter(self._has_changed_data, self.replay.operations.values()), None)
         ):
             cause = _OTHER_DATA.format(id=step.id, name=redact(step.entry.name))
-            return "at_risk", cause, self._place_of(step)
+            return "at_risk", cause, self._call_site(step)
         return "passed", "", Place()
 
     def _check_compensations(self, *, only_later: bool) -> tuple[str, Place] | None:
@@ -299,10 +296,10 @@ class DryRun(Execution):
                 if not only_later or self._is_after_rewind_point(step):
                     rollback.check(step, data, is_done=is_done)
         except Halted as error:
-            return text_of(error), self._place_of(step)
+            return text_of(error), self._call_site(step)
         return None
 
-    def _has_other_data(self, step: Operation) -> bool:
+    def _has_changed_data(self, step: Operation) -> bool:
         divergence = self.comparison.divergence
         return divergence is not None and divergence.has_changed(step.id)
 
@@ -315,17 +312,17 @@ class DryRun(Execution):
             self.loop.when_idle(None)
             self.verdict.set_result(Verdict(kind, self._hide_values(cause), *place))
 
-    def _place(self, stacks: Iterable[Stack]) -> Place:
-        return tracebacks.place_in(self.function, stacks)
+    def _locate(self, stacks: Iterable[Stack]) -> Place:
+        return tracebacks.find_user_line(self.function, stacks)
 
-    def _place_of(self, step: Operation | None) -> Place:
-        return self._changed.get(step.id if step else "") or self._place([])
+    def _call_site(self, step: Operation | None) -> Place:
+        return self._call_sites.get(step.id if step else "") or self._locate([])
 
-    def _stacks_of_tasks(self) -> Iterable[Stack]:
-        return map(tracebacks.of_task, [*self.tasks][::-1])
+    def _task_stacks(self) -> Iterable[Stack]:
+        return map(tracebacks.task_stack, [*self.tasks][::-1])
 
 
-def _as_claimed(workflow: Answer) -> Answer:
+def _fake_claim(workflow: Answer) -> Answer:
     """Return a claim response, omitting state unrelated to the code: timers, holds and health."""
     claim = workflow["claim"] + 1
     entries = [*workflow["entries"], Entry("claim", start=claim).to_json()]

@@ -22,7 +22,7 @@ from ..workflows.journal.connection import AccessDenied, Answer, Connection, Htt
 from .dry_run import CURRENT, forever
 from .verdicts import CheckFailed
 
-OPENED_IN: Final[dict[str, Context]] = {}
+WORKER_CONTEXTS: Final[dict[str, Context]] = {}
 """The context in which workflows would run, for each service whose worker was opened."""
 
 _READS: Final = frozenset(("result", "progress", "history"))
@@ -31,23 +31,23 @@ _READS: Final = frozenset(("result", "progress", "history"))
 def isolate() -> None:
     """Patch the library's workers and clients. Call this before the service is imported."""
     patches: list[tuple[type, str, object]] = [
-        (Workflows, "open", _note_context),
+        (Workflows, "open", _save_context),
         (Workflows, "serve", _refuse_to_serve),
         (SyncWorkflows, "serve", _refuse_to_serve),
-        (Workflows, "worker", property(lambda flows: _reader_of(flows, asyncio.get_running_loop()))),
-        (WorkflowClient, "client", property(lambda client: _reader_of(client, asyncio.get_running_loop()))),
+        (Workflows, "worker", property(lambda flows: _get_reader(flows, asyncio.get_running_loop()))),
+        (WorkflowClient, "client", property(lambda client: _get_reader(client, asyncio.get_running_loop()))),
     ]
     for owner, name, replacement in patches:
         setattr(owner, name, replacement)
 
 
-def transport_of(flows: Workflows) -> ReadOnlyTransport:
+def make_transport(flows: Workflows) -> ReadOnlyTransport:
     """Return a transport with the worker's addresses, token and certificates."""
     return ReadOnlyTransport(HttpTransport(flows._urls, flows._token, flows._settings.patience_s, flows._tls))
 
 
-async def _note_context(flows: Workflows, *_: object) -> None:
-    OPENED_IN[flows._settings.service] = copy_context()
+async def _save_context(flows: Workflows, *_: object) -> None:
+    WORKER_CONTEXTS[flows._settings.service] = copy_context()
 
 
 def _refuse_to_serve(_: object) -> NoReturn:
@@ -55,9 +55,9 @@ def _refuse_to_serve(_: object) -> NoReturn:
 
 
 @cache
-def _reader_of(owner: Workflows | WorkflowClient, loop: asyncio.AbstractEventLoop) -> _Reader:
+def _get_reader(owner: Workflows | WorkflowClient, loop: asyncio.AbstractEventLoop) -> _Reader:
     if isinstance(owner, Workflows):
-        return _Reader(owner._settings.service, transport_of(owner), owner._settings.cluster, Context())
+        return _Reader(owner._settings.service, make_transport(owner), owner._settings.cluster, Context())
     return _Reader(owner.name, ReadOnlyTransport(owner._transport), owner._cluster, Context())
 
 
@@ -130,7 +130,7 @@ async def read_page(connection: Connection, **request: object) -> Answer:
         raise CheckFailed(text, is_usage=isinstance(error, Rejected)) from None
 
 
-async def with_whole_journal(connection: Connection, workflow: Answer) -> Answer:
+async def fetch_full_journal(connection: Connection, workflow: Answer) -> Answer:
     """Return a listed workflow with all its entries, or else its current state. Raises CheckFailed."""
     gid, generation, entries = workflow["gid"], workflow["generation"], [*workflow["entries"]]
     while len(entries) < workflow["length"]:

@@ -36,17 +36,17 @@ from ..workflows.journal.connection import Answer
 from ..workflows.serialization.refusals import describe_bug
 from . import tracebacks
 from .dry_run import DryConnection, DryRun, FreezingLoop
-from .isolation import OPENED_IN, isolate, read_page, transport_of, with_whole_journal
+from .isolation import WORKER_CONTEXTS, fetch_full_journal, isolate, make_transport, read_page
 from .verdicts import CheckFailed, Job, Verdict
 
-DIVIDED_FROM: Final = 500
+SPLIT_THRESHOLD: Final = 500
 """The number of workflows that justifies a second replayer, which has to import the service again."""
 WORKFLOWS_MAX: Final = 1_000
 ENTRIES_MAX: Final = 50_000
 DATA_BYTES_MAX: Final = 32 << 20
 THREADS_MAX: Final = 500
 """Limits at which a replayer stops taking workflows. Each blocking function keeps its thread."""
-SILENCE_S_MAX: Final = 120.0
+WATCHDOG_S: Final = 120.0
 """The timeout for the import and for coordinator requests. It also stops code that never releases the GIL."""
 
 
@@ -81,7 +81,7 @@ def _load(job: Job) -> Workflows:
         target = import_object(job.target)
     except (Exception, SystemExit) as error:
         traceback.print_exc()
-        file, line = tracebacks.place_in(None, [tracebacks.of_error(error)])
+        file, line = tracebacks.find_user_line(None, [tracebacks.error_stack(error)])
         where = f" ({file}:{line})" if file else ""
         raise CheckFailed(f"{job.target}: {describe_bug(error)}{where}", is_usage=True) from None
     flows = target._flows if isinstance(target, SyncWorkflows) else target
@@ -92,7 +92,7 @@ def _load(job: Job) -> Workflows:
         raise CheckFailed(f"{job.target} has no workflow called {unknown[0]}", is_usage=True)
     # In journals, the module of a worker run as a script is named `__main__`.
     sys.modules["__main__"] = sys.modules[job.target.partition(":")[0]]
-    for variable, value in OPENED_IN.get(flows._settings.service, {}).items():
+    for variable, value in WORKER_CONTEXTS.get(flows._settings.service, {}).items():
         variable.set(value)
     # `run.logger` would log events that never happened.
     logging.getLogger("quorumlog.workflows").disabled = True
@@ -104,11 +104,11 @@ class _Replayer:
 
     def __init__(self, job: Job, events: TextIO) -> None:
         self._job, self._events = job, events
-        _expect_progress(SILENCE_S_MAX)
+        _reset_watchdog(WATCHDOG_S)
         flows = _load(job)
         self._settings = flows._settings
         try:
-            self._connection = DryConnection(transport_of(flows), self._settings.service)
+            self._connection = DryConnection(make_transport(flows), self._settings.service)
         except (OSError, ValueError) as error:
             raise CheckFailed(f"the settings of the coordinator: {error}", is_usage=True) from None
         self._loop = FreezingLoop()
@@ -126,7 +126,7 @@ class _Replayer:
     def run(self) -> None:
         """Replay workflows until none is left or the process is full. Raises CheckFailed."""
         page = self._wait(read_page(self._connection, after=self._job.after))
-        shares = self._job.shares or (2 if page["count"] >= DIVIDED_FROM else 1)
+        shares = self._job.shares or (2 if page["count"] >= SPLIT_THRESHOLD else 1)
         _emit(self._events, "listed", count=page["count"], in_use=page["in_use"], shares=shares)
         while page["workflows"]:
             for workflow in page["workflows"]:
@@ -151,7 +151,7 @@ class _Replayer:
             if workflow["function"] in job.abandoned:
                 return Verdict("unchecked", "it was skipped, since others of its function hang or crash")
             if len(workflow["entries"]) < workflow["length"]:
-                workflow = self._wait(with_whole_journal(self._connection, workflow))
+                workflow = self._wait(fetch_full_journal(self._connection, workflow))
         if workflow["is"] == "over":
             return Verdict("left_out")
         if workflow["is"] != "claimed":
@@ -177,17 +177,17 @@ class _Replayer:
             len(each.get("data", "")) for each in workflow["entries"]
         )
         timeout_s, position = self._job.timeout_s, 0
-        begun = asyncio.run_coroutine_threadsafe(begin(), self._loop)
+        started = asyncio.run_coroutine_threadsafe(begin(), self._loop)
         while True:
-            _expect_progress(timeout_s + SILENCE_S_MAX)
-            run = begun.result()
+            _reset_watchdog(timeout_s + WATCHDOG_S)
+            run = started.result()
             with suppress(TimeoutError):
                 return run.verdict.result(timeout_s)
             if position == (position := run.position):
                 raise _Stuck(run.timed_out(timeout_s))
 
     def _wait[Result](self, request: Coroutine[Any, Any, Result]) -> Result:
-        _expect_progress(SILENCE_S_MAX)
+        _reset_watchdog(WATCHDOG_S)
         return asyncio.run_coroutine_threadsafe(request, self._loop).result()
 
 
@@ -195,6 +195,6 @@ class _Stuck(Exception):
     """A replay has stalled. The argument is the `Verdict`."""
 
 
-def _expect_progress(seconds: float) -> None:
+def _reset_watchdog(seconds: float) -> None:
     """Arm a watchdog that exits the process unless this is called again within `seconds`."""
     faulthandler.dump_traceback_later(seconds, exit=True, file=2)

@@ -131,7 +131,6 @@ class Report:
 
 
 def printable(text: str) -> str:
-    """Return `text` on one line, without control characters."""
     return " ".join("".join(each if each.isprintable() else " " for each in text).split())
 
 

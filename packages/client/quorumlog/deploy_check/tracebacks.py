@@ -23,7 +23,7 @@ type Stack = Iterable[tuple[FrameType, int]]
 _LIBRARIES: Final = ("<frozen ", *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")))
 
 
-def place_in(function: object, stacks: Iterable[Stack]) -> Place:
+def find_user_line(function: object, stacks: Iterable[Stack]) -> Place:
     """Return the first line of service code in `stacks`, or else the definition of `function`."""
     service_package = package_of(globals_of(function).get("__name__"))
     for stack in stacks:
@@ -35,21 +35,21 @@ def place_in(function: object, stacks: Iterable[Stack]) -> Place:
     return Place(code.co_filename, code.co_firstlineno) if code else Place()
 
 
-def of_error(error: BaseException) -> Stack:
+def error_stack(error: BaseException) -> Stack:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return [*walk_tb(error.__traceback__)][::-1]
 
 
-def of_caller() -> Stack:
-    return _with_thread(walk_stack(sys._getframe()))
+def caller_stack() -> Stack:
+    return _splice_thread_frames(walk_stack(sys._getframe()))
 
 
-def of_task(task: asyncio.Task[Any]) -> Stack:
-    return _with_thread([(frame, frame.f_lineno) for frame in frames_of(task)][::-1])
+def task_stack(task: asyncio.Task[Any]) -> Stack:
+    return _splice_thread_frames([(frame, frame.f_lineno) for frame in frames_of(task)][::-1])
 
 
-def of_busy_threads(loop_thread: threading.Thread) -> Iterator[Stack]:
+def busy_thread_stacks(loop_thread: threading.Thread) -> Iterator[Stack]:
     """Yield the stacks of the event loop and of the blocking functions that are not waiting for it."""
     innermost = sys._current_frames()
     for thread in (loop_thread, *(each for each in threading.enumerate() if each.name == "workflow")):
@@ -59,7 +59,7 @@ def of_busy_threads(loop_thread: threading.Thread) -> Iterator[Stack]:
                 yield stack
 
 
-def _with_thread(stack: Stack) -> Stack:
+def _splice_thread_frames(stack: Stack) -> Stack:
     """Insert a blocking function's frames at the point where a task waits on its behalf."""
     for frame, line in stack:
         if frame.f_code is in_thread.__code__:

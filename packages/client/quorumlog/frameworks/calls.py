@@ -54,7 +54,7 @@ from .parameters import Function, Roles
 type Answer = Callable[["Call", Source], Any]
 """Returns the `Response` to a call, or an awaitable of it."""
 
-_FUNCTIONS: Final[Mapping[tuple[str, str], Callable[[Any], Iterable[Any]]]] = {
+_ROUTE_LISTERS: Final[Mapping[tuple[str, str], Callable[[Any], Iterable[Any]]]] = {
     ("flask", "Flask"): lambda app: app.view_functions.values(),
     ("flask", "Blueprint"): lambda blueprint: (
         cell.cell_contents
@@ -98,7 +98,7 @@ class Call:
         """Answer the call in this thread."""
         if rejection := self._verify(secrets):
             return rejection
-        return self._checked(run(BlockingIo().call(lambda: answer(self, connect))))
+        return self._reraise_refusal(run(BlockingIo().call(lambda: answer(self, connect))))
 
     async def respond_on_loop(self, answer: Answer, connect: Source, secrets: Secrets) -> Response:
         """Answer the call in a thread, so that the event loop does not block.
@@ -113,7 +113,7 @@ class Call:
             with application_context():
                 return answer(self, connect)
 
-        return self._checked(await LoopIo().call(answer_in_thread, threads))
+        return self._reraise_refusal(await LoopIo().call(answer_in_thread, threads))
 
     def run(self, function: Function, connect: Source) -> Any:
         """Run a participant's function behind the barrier. Return the `Response`, or an awaitable of it."""
@@ -132,7 +132,7 @@ class Call:
 
         payload_type = Any if roles.payload is None else function.type_of(roles.payload)
         work.__annotations__ = {"payload": payload_type, "return": result_type(function.work)}
-        return answer_call(connect, work, self.query, self.body, on_commit=self._note_commit)
+        return answer_call(connect, work, self.query, self.body, on_commit=self._mark_committed)
 
     def _verify(self, secrets: Secrets) -> Response | None:
         """Verify the call if this service has a secret. Return the response if that fails."""
@@ -167,10 +167,10 @@ class Call:
                 ) from error
             raise
 
-    def _note_commit(self) -> None:
+    def _mark_committed(self) -> None:
         self.is_committed = True
 
-    def _checked(self, response: Response) -> Response:
+    def _reraise_refusal(self, response: Response) -> Response:
         if response.status == 409 and self._refusal is not None:
             raise self._refusal  # now that it is recorded, let the framework render it as usual
         return response
@@ -237,16 +237,16 @@ def check_order(work: Callable[..., Any], scope: Mapping[str, Any]) -> None:
         takes_request = wrapper.__code__.co_varnames[: wrapper.__code__.co_argcount][:1] == ("request",)
         is_harmless = module == "django.views.decorators.csrf"  # `csrf_exempt`; the view is exempt anyway
         if (takes_request and not is_harmless) or module.partition(".")[0] in _GUARD_PACKAGES:
-            raise TypeError(_misplaced(wrapper))
+            raise TypeError(_misplaced_message(wrapper))
 
 
-def warn_of_guards(work: Callable[..., Any]) -> None:
+def warn_about_guards(work: Callable[..., Any]) -> None:
     """Warn if a decorator of `work` rejects requests. For Flask, only its bytecode reveals this."""
     for wrapper in _wrappers(work):
         code = wrapper.__code__
         constants = [part for each in code.co_consts for part in (each if type(each) is tuple else [each])]
         if any(each in _REJECTIONS for each in (*code.co_names, *constants)):
-            warnings.warn(_misplaced(wrapper), stacklevel=4)
+            warnings.warn(_misplaced_message(wrapper), stacklevel=4)
 
 
 def _wrappers(work: Any) -> Iterator[FunctionType]:
@@ -258,7 +258,7 @@ def _wrappers(work: Any) -> Iterator[FunctionType]:
         work = inner
 
 
-def _misplaced(wrapper: FunctionType) -> str:
+def _misplaced_message(wrapper: FunctionType) -> str:
     decorator = f"{wrapper.__globals__.get('__name__')}.{wrapper.__code__.co_qualname.partition('.')[0]}"
     return (
         f"{wrapper.__name__} has a decorator for views, from {decorator}: write it above the decorator of the"
@@ -269,7 +269,7 @@ def _misplaced(wrapper: FunctionType) -> str:
 def _check_no_route(work: Callable[..., Any], scope: Mapping[str, Any]) -> None:
     kinds = [
         (getattr(sys.modules[module], name), functions)
-        for (module, name), functions in _FUNCTIONS.items()
+        for (module, name), functions in _ROUTE_LISTERS.items()
         if module in sys.modules
     ]
     for name, value in scope.items():

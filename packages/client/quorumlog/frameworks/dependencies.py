@@ -38,22 +38,24 @@ class Dependencies:
         self._function = function
         self._context: dict[str, str] = {}
         """Maps each parameter that receives a context object to that object's key."""
-        self._marked: list[Parameter] = []
+        self._injected: list[Parameter] = []
         self._handles: list[str] = []
         """Parameters that depend on `connect`. They receive the handle for the barrier's transaction."""
         for each in function.parameters:
             if getattr(_marker(each), "dependency", None) is connect:
                 self._handles.append(each.name)
-            elif _marker(each) is not None or _is_a(each.annotation, _fastapi("security", "SecurityScopes")):
-                self._marked.append(each)
-            elif keys := [key for key, kind in _CONTEXT.items() if _is_a(each.annotation, kind)]:
+            elif _marker(each) is not None or _has_type(
+                each.annotation, _classes("security", "SecurityScopes")
+            ):
+                self._injected.append(each)
+            elif keys := [key for key, kind in _CONTEXT.items() if _has_type(each.annotation, kind)]:
                 self._context[each.name] = keys[0]
-        self._supplied = {*self._context, *(each.name for each in self._marked)}
+        self._supplied = {*self._context, *(each.name for each in self._injected)}
         self._check()
         others = self._roles({}).others
-        self._plain = [each for each in others if is_required(each) and is_scalar(each.annotation)]
+        self._url_parameters = [each for each in others if is_required(each) and is_scalar(each.annotation)]
         """Path or query parameters. One may turn out to be the payload, so FastAPI sees them as optional."""
-        taken = {each.name for each in (*self._marked, *self._plain)}
+        taken = {each.name for each in (*self._injected, *self._url_parameters)}
         self.names = {key: f"_{key}" if key in taken else key for key in _CONTEXT}
         """Maps each context key to the name of the endpoint's parameter."""
 
@@ -64,10 +66,10 @@ class Dependencies:
             Parameter(self.names[key], Parameter.KEYWORD_ONLY, annotation=kinds[key]) for key in kinds
         ]
         parameters[0] = parameters[0].replace(kind=Parameter.POSITIONAL_OR_KEYWORD)  # as Starlette passes it
-        if guard is not None and any(_marker(each, "Depends") for each in self._marked):
-            depends = _fastapi("params", "Depends")[0](guard)
+        if guard is not None and any(_marker(each, "Depends") for each in self._injected):
+            depends = _classes("params", "Depends")[0](guard)
             parameters.append(Parameter("_signature", Parameter.KEYWORD_ONLY, default=depends))
-        for each in (*self._marked, *(each.replace(default=None) for each in self._plain)):
+        for each in (*self._injected, *(each.replace(default=None) for each in self._url_parameters)):
             annotation = Any if isinstance(each.annotation, str) else each.annotation
             parameters.append(each.replace(kind=Parameter.KEYWORD_ONLY, annotation=annotation))
         return inspect.Signature(parameters, return_annotation=Response)
@@ -78,11 +80,11 @@ class Dependencies:
         self._check_solved(solved)
         roles = self._roles(request.path_params)
         named = {name: context[key] for name, key in self._context.items()}
-        named |= {each.name: solved[each.name] for each in self._marked}
+        named |= {each.name: solved[each.name] for each in self._injected}
         types = {each.name: function.type_of(each) for each in function.parameters}
         for name in {*function.from_path(roles, request.path_params)} - self._supplied:
             text = request.path_params[name]
-            named[name] = solved[name] if name in solved else _converted(name, text, types.get(name, Any))
+            named[name] = solved[name] if name in solved else _convert_path(name, text, types.get(name, Any))
         for each in filter(is_required, roles.others):
             if each.name in solved and each.name in request.query_params:
                 named[each.name] = solved[each.name]
@@ -117,7 +119,7 @@ class Dependencies:
         for each in function.parameters:
             is_lazy = isinstance(getattr(_marker(each), "dependency", None), ForwardRef)
             if is_lazy or (isinstance(each.annotation, str) and _MARKER_CALL.search(each.annotation)):
-                raise TypeError(self._undefined(each.name))
+                raise TypeError(self._undefined_message(each.name))
         if hidden := _hidden_function(function):
             raise TypeError(
                 f"a decorator hides the dependencies of {hidden}. Have it use functools.wraps, or write it"
@@ -127,29 +129,29 @@ class Dependencies:
     def _check_solved(self, solved: Mapping[str, Any]) -> None:
         """Raise TypeError rather than run the function without one of its dependencies."""
         function = self._function
-        if any(each.name not in solved for each in self._marked):
+        if any(each.name not in solved for each in self._injected):
             raise TypeError(
                 f"{function.name} has parameters that only FastAPI supplies. Add its route with"
                 " @app.post(...) or add_api_route(...), not as a route of Starlette"
             )
         for each in function.parameters:
             if isinstance(each.annotation, str) and _annotated_marker(function.type_of(each)) is not None:
-                raise TypeError(self._undefined(each.name))
+                raise TypeError(self._undefined_message(each.name))
 
-    def _undefined(self, name: str) -> str:
+    def _undefined_message(self, name: str) -> str:
         return (
             f"the annotation of {name} uses a name that does not exist when {self._function.name} is"
             " decorated. Define or import it before, and not only under TYPE_CHECKING"
         )
 
 
-def _fastapi(module: str, *names: str) -> tuple[type, ...]:
+def _classes(module: str, *names: str) -> tuple[type, ...]:
     """Return the named FastAPI classes, or () if the program has not imported FastAPI."""
     imported = sys.modules.get(f"fastapi.{module}")
     return tuple(getattr(imported, name) for name in names) if imported else ()
 
 
-def _is_a(annotation: Any, kind: type | tuple[type, ...]) -> bool:
+def _has_type(annotation: Any, kind: type | tuple[type, ...]) -> bool:
     while get_origin(annotation) is Annotated:
         annotation = get_args(annotation)[0]
     annotation = get_origin(annotation) or annotation
@@ -158,13 +160,13 @@ def _is_a(annotation: Any, kind: type | tuple[type, ...]) -> bool:
 
 def _marker(parameter: Parameter, *kinds: str) -> Any:
     """Return a parameter's marker, such as `Depends(...)` or `Header(...)`, or None."""
-    if isinstance(parameter.default, _fastapi("params", *kinds or ("Depends", "Param"))):
+    if isinstance(parameter.default, _classes("params", *kinds or ("Depends", "Param"))):
         return parameter.default
     return _annotated_marker(parameter.annotation, *kinds)
 
 
 def _annotated_marker(annotation: Any, *kinds: str) -> Any:
-    classes = _fastapi("params", *kinds or ("Depends", "Param"))
+    classes = _classes("params", *kinds or ("Depends", "Param"))
     metadata = get_args(annotation)[1:] if get_origin(annotation) is Annotated else ()
     return next((each for each in reversed(metadata) if isinstance(each, classes)), None)
 
@@ -179,7 +181,7 @@ def _has_other_handle(roles: Roles) -> bool:
 def _hidden_function(function: Function) -> str | None:
     """Return the name of a function with dependencies that was wrapped without `functools.wraps`."""
     wrapper: Callable[..., Any] = inspect.unwrap(function.work)
-    if not function.takes_any_position:
+    if not function.has_var_positional:
         return None
     for cell in getattr(wrapper, "__closure__", None) or ():
         with suppress(ValueError):  # the cell is empty
@@ -189,7 +191,7 @@ def _hidden_function(function: Function) -> str | None:
     return None
 
 
-def _converted(name: str, value: Any, annotation: Any) -> Any:
+def _convert_path(name: str, value: Any, annotation: Any) -> Any:
     """Convert a path parameter that FastAPI has not seen."""
     if annotation is Any or not is_scalar(annotation):
         return value

@@ -114,15 +114,15 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
         context = {key: solved.pop(name) for key, name in dependencies.names.items() if name in solved}
         request = context.setdefault("request", *positional[:1])  # Starlette passes nothing else
         tasks = context.setdefault("background_tasks", BackgroundTasks())
-        prototype = context.setdefault("response", Response())
-        _check_decidable(request)
-        earlier = len(tasks.tasks)  # tasks added by dependencies are independent of the work
+        sub_response = context.setdefault("response", Response())
+        _check_xa_decision_route(request)
+        dependency_tasks = len(tasks.tasks)  # tasks added by dependencies are independent of the work
 
         @contextmanager
         def attempt() -> Iterator[None]:
-            del tasks.tasks[earlier:]
+            del tasks.tasks[dependency_tasks:]
             yield
-            if tasks.tasks[earlier:] and request.query_params.get("trans_type") == "xa":
+            if tasks.tasks[dependency_tasks:] and request.query_params.get("trans_type") == "xa":
                 raise Unsupported(
                     "BackgroundTasks cannot be used in an XA branch, which is committed by a later request,"
                     " perhaps in another process. Add a message to the outbox instead, or use TCC"
@@ -137,14 +137,14 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
             _read_exception,
             attempt,
         )
-        source = _overridden(connect, request)
+        source = _apply_override(connect, request)
         try:
             status, text, content_type = await call.respond_on_loop(answer, source, secrets)
         finally:
             if not call.is_committed:
-                del tasks.tasks[earlier:]
+                del tasks.tasks[dependency_tasks:]
         response = Response(text, status, media_type=content_type, headers=BARRIER_HEADERS, background=tasks)
-        response.raw_headers += (each for each in prototype.headers.raw if each[0] != b"content-length")
+        response.raw_headers += (each for each in sub_response.headers.raw if each[0] != b"content-length")
         return response
 
     guard = _guard(secrets) if configured_keys(secrets) else None
@@ -183,13 +183,13 @@ def _read_exception(error: Exception) -> tuple[int, str] | None:
     return (error.status_code, str(error.detail)) if isinstance(error, HTTPException) else None
 
 
-def _overridden(connect: Source, request: starlette.requests.Request) -> Source:
+def _apply_override(connect: Source, request: starlette.requests.Request) -> Source:
     """Return the application's `dependency_overrides` entry for `connect`, or `connect` itself."""
     overrides = getattr(request.scope.get("app"), "dependency_overrides", {})
     return next((override for original, override in overrides.items() if original is connect), connect)
 
 
-def _check_decidable(request: starlette.requests.Request) -> None:
+def _check_xa_decision_route(request: starlette.requests.Request) -> None:
     """Reject an XA branch whose decision FastAPI would reject, since it would keep its locks forever."""
     from starlette.exceptions import HTTPException
 

@@ -10,7 +10,7 @@ from .._protocol.signing import Secrets
 from ..databases import Source
 from ..reservations import RESERVED_S, Column
 from ..responses import Participant
-from .calls import Answer, Call, check_back, participant, reservations, warn_of_guards
+from .calls import Answer, Call, check_back, participant, reservations, warn_about_guards
 from .parameters import Function
 
 if TYPE_CHECKING:
@@ -99,7 +99,7 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
     from werkzeug.exceptions import HTTPException
 
     if function is not None:
-        warn_of_guards(function.work)
+        warn_about_guards(function.work)
 
     def read_exception(error: Exception) -> tuple[int, str] | None:
         if not isinstance(error, HTTPException):

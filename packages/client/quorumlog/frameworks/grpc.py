@@ -39,7 +39,7 @@ _CODES: Final = {400: "INVALID_ARGUMENT", 401: "UNAUTHENTICATED", 404: "NOT_FOUN
 _SIGNATURE: Final = "webhook-signature"
 _RECEIVED: Final[ContextVar[tuple[str, bytes]]] = ContextVar("received")
 """The path and raw request of the signed call being handled."""
-_WORKING: Final[set[asyncio.Task[Response]]] = set()
+_RUNNING_TASKS: Final[set[asyncio.Task[Response]]] = set()
 """The running tasks of `async def` methods, across all event loops."""
 
 
@@ -118,10 +118,10 @@ def grpc_signature_interceptor() -> Any:
         def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
             handler = continuation(handler_call_details)
             if not inspect.isawaitable(handler):
-                return _recording(handler, handler_call_details)
+                return _capture_raw_request(handler, handler_call_details)
 
             async def intercept() -> Any:
-                return _recording(await handler, handler_call_details)
+                return _capture_raw_request(await handler, handler_call_details)
 
             return intercept()
 
@@ -141,11 +141,11 @@ async def grpc_stop(server: Any, grace_s: float) -> None:
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + grace_s
     await server.stop(grace_s)
-    if working := [task for task in _WORKING.copy() if task.get_loop() is loop]:
-        await asyncio.wait(working, timeout=deadline_s - loop.time())
+    if running := [task for task in _RUNNING_TASKS.copy() if task.get_loop() is loop]:
+        await asyncio.wait(running, timeout=deadline_s - loop.time())
 
 
-def _recording(handler: Any, details: Any) -> Any:
+def _capture_raw_request(handler: Any, details: Any) -> Any:
     """Return a handler for one call, which sets `_RECEIVED` while it runs."""
     import grpc
 
@@ -190,18 +190,17 @@ def _method(
         invocation = _Invocation(work, *args)
         try:
             responding = invocation.call(secrets).respond_on_loop(invocation.answer, connect, secrets)
-            return invocation.finish(await _shielded(responding))
+            return invocation.finish(await _run_shielded(responding))
         except (_Aborted, NotVerified) as error:
             return invocation.fail(error)
 
     return method_on_loop if is_async else method
 
 
-async def _shielded(responding: Coroutine[Any, Any, Response]) -> Response:
-    """Await work that continues even if the caller is cancelled."""
+async def _run_shielded(responding: Coroutine[Any, Any, Response]) -> Response:
     task = asyncio.create_task(responding)
-    _WORKING.add(task)
-    task.add_done_callback(_WORKING.discard)
+    _RUNNING_TASKS.add(task)
+    task.add_done_callback(_RUNNING_TASKS.discard)
     try:
         await asyncio.wait([task])
     except asyncio.CancelledError:

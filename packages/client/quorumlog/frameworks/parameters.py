@@ -51,21 +51,23 @@ class Function:
             if each.kind not in _VARIADIC
         ]
         """The named parameters. A missing annotation becomes Any, and an unresolvable one a string."""
-        self.takes_any_position = any(each.kind is each.VAR_POSITIONAL for each in parameters)
-        self.takes_any_keyword = any(each.kind is each.VAR_KEYWORD for each in parameters)
+        self.has_var_positional = any(each.kind is each.VAR_POSITIONAL for each in parameters)
+        self.has_var_keyword = any(each.kind is each.VAR_KEYWORD for each in parameters)
 
     def roles(self, supplied: Collection[str], path: Collection[str] = ()) -> Roles:
         """Assign roles to the parameters that are neither `supplied` nor route `path` parameters."""
-        free = [each for each in self.parameters if each.name not in supplied]
-        has_spare = sum(map(is_required, free)) > 2
-        free = [
+        unbound = [each for each in self.parameters if each.name not in supplied]
+        has_extra_required = sum(map(is_required, unbound)) > 2
+        unbound = [
             each
-            for position, each in enumerate(free)
-            if each.name not in path or not (has_spare or _may_come_from_path(each, position))
+            for position, each in enumerate(unbound)
+            if each.name not in path or not (has_extra_required or _may_come_from_path(each, position))
         ]
-        first = [each for each in free if each.kind is not each.KEYWORD_ONLY or is_required(each)][:2]
+        first = [each for each in unbound if each.kind is not each.KEYWORD_ONLY or is_required(each)][:2]
         handle, payload, *_ = *first, None, None
-        return Roles(handle, payload, [each for each in free if each is not handle and each is not payload])
+        return Roles(
+            handle, payload, [each for each in unbound if each is not handle and each is not payload]
+        )
 
     def type_of(self, parameter: Parameter) -> Any:
         """Return a parameter's annotation, even if its names were defined after the function."""
@@ -79,11 +81,11 @@ class Function:
         keywords = {**named, **bound}
         positional = []
         for each in self.parameters:
-            is_positional = each.kind is each.POSITIONAL_ONLY or self.takes_any_position or each.name in bound
+            is_positional = each.kind is each.POSITIONAL_ONLY or self.has_var_positional or each.name in bound
             if each.kind is each.KEYWORD_ONLY or each.name not in keywords or not is_positional:
                 break
             positional.append(keywords.pop(each.name))
-        if self.takes_any_position:
+        if self.has_var_positional:
             positional += (value for parameter, value in supplied if parameter is None)
         return self.work(*positional, **keywords)
 
@@ -113,7 +115,7 @@ class Function:
         """Return the names of the path parameters that the function takes."""
         taken = {each.name for each in (roles.handle, roles.payload) if each is not None}
         declared = {each.name for each in self.parameters}
-        return [name for name in path if name not in taken and (name in declared or self.takes_any_keyword)]
+        return [name for name in path if name not in taken and (name in declared or self.has_var_keyword)]
 
     def _is_request(self, parameter: Parameter, kind: type) -> bool:
         if parameter.name == "request" and parameter is self.parameters[0]:

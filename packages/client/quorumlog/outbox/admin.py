@@ -12,7 +12,7 @@ from ..databases import AsyncSource, Database, Source, transact, use
 from ..databases.statements import listed
 from .metadata import Metadata, partition_prefix
 from .names import UNREADABLE_URL, consumer_of
-from .table import KEEP_S, insert, now_ms, run_transaction, shown_url
+from .table import KEEP_S, display_url, insert, now_ms, run_transaction
 
 STUCK_MAX: Final = 100
 """Stuck messages in one status report."""
@@ -21,7 +21,7 @@ _IS_UNREADABLE: Final = f"CASE WHEN url = '{UNREADABLE_URL}' THEN 1 ELSE 0 END"
 DROP_ROWS: Final = 1_000
 """Unreadable rows dropped per transaction. On SQLite, other writers block meanwhile."""
 _DROP: Final = "UPDATE quorumlog_outbox SET state = 'dropped', is_open = 0, lease = '', due_unix_ms = ?"
-_KEPT_COLUMNS: Final = ("id", "message_key", "url", "payload", "check_back", "reverse_url", "failures_max")
+_COPIED_COLUMNS: Final = ("id", "message_key", "url", "payload", "check_back", "reverse_url", "failures_max")
 
 
 class Stuck(NamedTuple):
@@ -102,16 +102,16 @@ async def _read(database: Database) -> Backlog:
         " FROM quorumlog_outbox WHERE is_open = 1"
     )
     key = "+message_key" if database.is_sqlite else "message_key"  # the index would cause random reads
-    firsts = await database.select(
+    heads = await database.select(
         f"SELECT MIN(number) FROM quorumlog_outbox WHERE is_open = 1 AND reason <> '' GROUP BY {key}"  # noqa: S608
         f" ORDER BY MIN({_IS_UNREADABLE}), MIN(number) LIMIT {STUCK_MAX + 1}"
     )
-    stuck = await _stuck(database, [number for (number,) in firsts[:STUCK_MAX]]) if firsts else []
+    stuck = await _describe_stuck(database, [number for (number,) in heads[:STUCK_MAX]]) if heads else []
     age_s = max(0, now_ms() - oldest) / 1000 if waiting else 0.0
-    return Backlog(Status(waiting, age_s, stuck), len(firsts) > STUCK_MAX, unreadable)
+    return Backlog(Status(waiting, age_s, stuck), len(heads) > STUCK_MAX, unreadable)
 
 
-async def _stuck(database: Database, numbers: Sequence[int]) -> list[Stuck]:
+async def _describe_stuck(database: Database, numbers: Sequence[int]) -> list[Stuck]:
     """Describe the given rows. A partition's oldest keyless row blocks all later rows."""
     # SQLite stores any bytes as text, and its driver would fail the whole query for one damaged row.
     texts = "message_key, url, check_back"
@@ -123,16 +123,16 @@ async def _stuck(database: Database, numbers: Sequence[int]) -> list[Stuck]:
     )
     details, blockers = {}, dict[str, int]()
     for row in rows:
-        number, message_id, key, url, check_back, state, failures, reason = map(_readable, row)
+        number, message_id, key, url, check_back, state, failures, reason = map(_decode, row)
         key = "" if key == message_id else key
-        details[number] = (message_id, key, shown_url(url, check_back), state, failures, redact(reason))
+        details[number] = (message_id, key, display_url(url, check_back), state, failures, redact(reason))
         if (metadata := Metadata.parse(check_back)).keyless:
             blockers.setdefault(partition_prefix(metadata.partition), number)
-    behind = await _behind_in_keys(database, numbers) | await _behind_in_partitions(database, blockers)
+    behind = await _count_by_key(database, numbers) | await _count_by_partition(database, blockers)
     return [Stuck(*fields, behind.get(number, 0)) for number, fields in details.items()]
 
 
-async def _behind_in_keys(database: Database, numbers: Sequence[int]) -> dict[int, int]:
+async def _count_by_key(database: Database, numbers: Sequence[int]) -> dict[int, int]:
     """Count the later messages of each row's key."""
     join = "CROSS JOIN" if database.is_sqlite else "JOIN"  # stops SQLite from scanning `later` first
     counts = await database.select(
@@ -143,7 +143,7 @@ async def _behind_in_keys(database: Database, numbers: Sequence[int]) -> dict[in
     return dict(counts)
 
 
-async def _behind_in_partitions(database: Database, blockers: Mapping[str, int]) -> dict[int, int]:
+async def _count_by_partition(database: Database, blockers: Mapping[str, int]) -> dict[int, int]:
     """Count the later messages in each row's partition. `blockers` maps partition prefixes to rows."""
     counts: dict[int, int] = {}
     for length, group in groupby(sorted(blockers, key=len), len):
@@ -158,7 +158,7 @@ async def _behind_in_partitions(database: Database, blockers: Mapping[str, int])
     return counts
 
 
-def _readable(value: Any) -> Any:
+def _decode(value: Any) -> Any:
     return value.decode(errors="replace") if isinstance(value, bytes) else value
 
 
@@ -236,11 +236,11 @@ def drop_unreadable(connection: Source, consumer: str) -> Any:
             f" ORDER BY number DESC LIMIT {DROP_ROWS}",
             before,
         )
-        ours = {number: reason for number, message_id, reason in rows if consumer_of(message_id) == consumer}
-        if ours:
-            update = f"{_DROP} WHERE number IN ({listed(ours)}) AND {is_unreadable}"
+        owned = {number: reason for number, message_id, reason in rows if consumer_of(message_id) == consumer}
+        if owned:
+            update = f"{_DROP} WHERE number IN ({listed(owned)}) AND {is_unreadable}"
             await database.execute(update, _expiry_ms())
-        return sum(map(bool, ours.values())), rows[-1][0] if len(rows) == DROP_ROWS else 0
+        return sum(map(bool, owned.values())), rows[-1][0] if len(rows) == DROP_ROWS else 0
 
     async def drop_all(database: Database) -> int:
         total, before = 0, (1 << 63) - 1
@@ -253,16 +253,15 @@ def drop_unreadable(connection: Source, consumer: str) -> Any:
 
 
 def _expiry_ms() -> int:
-    """Return the deletion time for a message that is dropped now."""
     return now_ms() + int(KEEP_S * 1000)
 
 
 async def _reopen(database: Database, message_id: str) -> None:
     """Reinsert a dropped message. Under its old number, it could run alongside a later one of its key."""
     dropped = "FROM quorumlog_outbox WHERE state = 'dropped'"
-    query = f"SELECT number, {', '.join(_KEPT_COLUMNS)} {dropped} AND id = ?"
+    query = f"SELECT number, {', '.join(_COPIED_COLUMNS)} {dropped} AND id = ?"
     for number, *values in await database.select(query, message_id):
-        row = dict(zip(_KEPT_COLUMNS, values, strict=True))
+        row = dict(zip(_COPIED_COLUMNS, values, strict=True))
         if row["url"] == UNREADABLE_URL or Metadata.parse(row["check_back"]).cause:
             continue
         if await database.execute(f"DELETE {dropped} AND number = ?", number):  # false if already reopened

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from .._standard_error import queue_standard_error
 from ..databases import Database, Source, WrongUse, transact, use
-from ..databases.outages import is_setup_mistake
+from ..databases.outages import is_setup_error
 from ..databases.scopes import close_connections
 from ..io import DaemonThread
 from ..projects import HELP, describe_mistake, import_object, load_source
@@ -28,7 +28,7 @@ from ..tables.creation import UnusableTable, may_be_missing
 from ..tables.definitions import BARRIER, OUTBOX, Table
 from .admin import STUCK_MAX, drop, drop_unreadable, read_backlog, retry
 from .consumer import Consumer
-from .queries import MessageInfo, find, payloads_of
+from .queries import MessageInfo, find, read_payloads
 from .relay import Relay
 from .relay.leases import check_table
 from .relay.loop import until_signal
@@ -97,7 +97,7 @@ def main(arguments: Sequence[str], program: str) -> int:
     except KeyboardInterrupt:
         return 130
     except Exception as error:  # any driver's error
-        if is_setup_mistake(error):
+        if is_setup_error(error):
             return _print_error(command, f"{args.source}: {describe_mistake(error)}", 2)
         return _print_error(command, f"database error: {str(error) or type(error).__name__}", 1)
     if sys.stdout is not None:  # the caller may have closed it
@@ -246,7 +246,7 @@ def _show(args: argparse.Namespace, source: Source, resolve: Resolve) -> str | N
         raise _BadSetting(error) from None
     after = infos[-1].number if len(infos) == args.limit else None
     is_missing = not infos and not args.after and (args.id is not None or args.key is not None)
-    payloads: dict[int, str] = resolve(payloads_of(source, infos)) if args.payload else {}
+    payloads: dict[int, str] = resolve(read_payloads(source, infos)) if args.payload else {}
     if args.json:
         messages = [each._asdict() for each in infos]
         if args.payload:
@@ -316,7 +316,7 @@ async def check_and_run(
     relay: Relay, source: Source, requirements: Requirements, stopped: asyncio.Event
 ) -> None:
     """Run a relay or consumer once its database responds. Setup errors are raised."""
-    checking = asyncio.create_task(_until_usable(source, requirements))
+    checking = asyncio.create_task(_wait_for_database(source, requirements))
     stopping = asyncio.create_task(stopped.wait())
     await asyncio.wait([checking, stopping], return_when=asyncio.FIRST_COMPLETED)
     stopping.cancel()
@@ -325,7 +325,7 @@ async def check_and_run(
         await relay.run(stopped)
 
 
-async def _until_usable(source: Source, requirements: Requirements) -> None:
+async def _wait_for_database(source: Source, requirements: Requirements) -> None:
     thread, log = DaemonThread("outbox check"), ThrottledLog()
     try:
         while True:
@@ -334,7 +334,7 @@ async def _until_usable(source: Source, requirements: Requirements) -> None:
                     source, partial(transact, body=partial(_check, requirements)), thread
                 )
             except Exception as error:
-                if is_setup_mistake(error):
+                if is_setup_error(error):
                     raise
                 log.warn(problem := first_line(error), "waiting for the outbox's database: %s", problem)
             await asyncio.sleep(RETRY_S)

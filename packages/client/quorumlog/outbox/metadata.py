@@ -38,17 +38,17 @@ class Metadata(NamedTuple):
     @staticmethod
     @lru_cache(maxsize=64)  # most messages share a value
     def parse(check_back: str) -> Metadata:
-        stored, defaults = _fields_in(check_back), Metadata._field_defaults
+        stored, defaults = _parse_fields(check_back), Metadata._field_defaults
         return Metadata(**{name: type(defaults[name])(stored[name]) for name in stored.keys() & defaults})
 
-    def added_to(self, check_back: str) -> str:
+    def merge_into(self, check_back: str) -> str:
         """Return the `check_back` column value with these fields merged in."""
         changes = {name: 1 if value is True else value for name, value in self._asdict().items() if value}
-        fields = _fields_in(check_back) | changes
+        fields = _parse_fields(check_back) | changes
         return check_back.partition(_MARK)[0] + _MARK + urlencode(fields) if fields else check_back
 
 
-def partition_in(check_back: str) -> str:
+def parse_partition(check_back: str) -> str:
     """Return the partition from the start of a column value, or "" if there is none."""
     return check_back.partition(PARTITION_PREFIX)[2].partition("&")[0]
 
@@ -58,11 +58,11 @@ def partition_prefix(partition: str) -> str:
     return f"{PARTITION_PREFIX}{partition}&"
 
 
-def begins_with(prefix: str) -> str:
+def has_prefix(prefix: str) -> str:
     """Return an SQL condition that the column starts with `prefix`, which is passed as a parameter."""
     return f"(SUBSTR(check_back, 1, {len(prefix)}) = ?)"
 
 
-def _fields_in(check_back: str) -> dict[str, Any]:
+def _parse_fields(check_back: str) -> dict[str, Any]:
     _, mark, fields = check_back.rpartition(_MARK)
     return dict(parse_qsl(fields)) if mark else {}

@@ -13,7 +13,7 @@ from ..outcomes import PAGE_MAX
 from .metadata import Metadata
 from .names import CONSUMER_SCHEME, check_consumer, with_consumer, without_consumer
 from .reversals import UNKNOWN
-from .table import ASKING, REVERSING, after_in_key, run_transaction, shown_url
+from .table import ASKING, REVERSING, display_url, key_range_query, run_transaction
 
 _PROCESSING_URLS: Final = ("http://", "https://", "topic://", CONSUMER_SCHEME)
 """Destinations that respond when the work is done. The others respond when they have stored the message."""
@@ -115,24 +115,24 @@ def find(
         raise ValueError("give an id or a key, not both")
     if consumer and message_id is None and key is None:
         raise ValueError("give an id or a key with the consumer")
-    stored_id, stored_key = _as_stored("id", message_id, consumer), _as_stored("key", key, consumer)
+    stored_id, stored_key = _to_stored_name("id", message_id, consumer), _to_stored_name("key", key, consumer)
 
     async def read(database: Database) -> list[_Row]:
         if stored_key:
-            return await _with_key(database, stored_key, after, limit)
+            return await _select_by_key(database, stored_key, after, limit)
         if stored_id:
             return [row for row in await _select(database, "id = ?", stored_id) if row.number > after]
         return await _select(database, "number > ? ORDER BY number LIMIT ?", after, limit)
 
     async def query_rows(database: Database) -> list[MessageInfo]:
         database.only_reads = True
-        return [_info(row) for row in sorted(await transact(database, read))[:limit]]
+        return [_to_info(row) for row in sorted(await transact(database, read))[:limit]]
 
     result: list[MessageInfo] | Awaitable[list[MessageInfo]] = use(connection, query_rows)
     return result
 
 
-def payloads_of(connection: Source, messages: Sequence[MessageInfo]) -> Any:
+def read_payloads(connection: Source, messages: Sequence[MessageInfo]) -> Any:
     """Return the messages' stored payloads by number, or an awaitable of them."""
 
     async def read(database: Database) -> dict[int, str]:
@@ -143,8 +143,7 @@ def payloads_of(connection: Source, messages: Sequence[MessageInfo]) -> Any:
     return run_transaction(connection, read) if messages else {}
 
 
-def _as_stored(what: str, value: str | int | None, consumer: str) -> str:
-    """Return an id or key in its stored form, or "" for None."""
+def _to_stored_name(what: str, value: str | int | None, consumer: str) -> str:
     if value is None:
         return ""
     if not consumer or value == "":
@@ -152,13 +151,13 @@ def _as_stored(what: str, value: str | int | None, consumer: str) -> str:
     return with_consumer(str(value).encode(errors="surrogateescape"), check_consumer(consumer))
 
 
-async def _with_key(database: Database, key: str, after: int, limit: int) -> list[_Row]:
+async def _select_by_key(database: Database, key: str, after: int, limit: int) -> list[_Row]:
     """Return up to `limit` pending rows and `limit` finished rows with this key.
 
     The index begins with `is_open`, so this takes two queries. Pending rows are read first, so that a message
     that finishes in between is not missed.
     """
-    hint, condition, values = after_in_key(database, key, after)
+    hint, condition, values = key_range_query(database, key, after)
     rows: dict[int, _Row] = {}
     for is_open in (1, 0):
         page = await _select(
@@ -174,7 +173,7 @@ async def _select(database: Database, condition: str, *values: str | int, hint: 
     return list(map(_Row._make, rows))
 
 
-def _info(row: _Row) -> MessageInfo:
+def _to_info(row: _Row) -> MessageInfo:
     metadata = Metadata.parse(row.check_back)
     consumer = metadata.consumer
     key = "" if row.message_key == row.id else row.message_key
@@ -186,7 +185,7 @@ def _info(row: _Row) -> MessageInfo:
         attempts = 1  # `failures` now counts check-backs or compensations
         if state != ASKING:
             cause, reason = metadata.cause or UNKNOWN, metadata.reason
-    url = shown_url(row.url, row.check_back)
+    url = display_url(row.url, row.check_back)
     return MessageInfo(
         *(row.number, row.id, without_consumer(key) if consumer else key, consumer, url),
         *(state, metadata.attempts or attempts, cause, redact(reason), row.created_unix_ms / 1000),

@@ -10,7 +10,7 @@ from ..barrier import check_name, parameter
 from ..databases import AsyncSource, Database, join
 from .metadata import Metadata
 from .names import without_consumer
-from .table import KEEP_S, in_ascii, now_ms, printable
+from .table import KEEP_S, now_ms, printable, to_ascii
 
 REFUSED: Final = "refused"
 FAILED: Final = "failed"
@@ -86,8 +86,8 @@ class Reversal(NamedTuple):
                 "UPDATE quorumlog_outbox SET state = 'reversed', check_back = ?, reason = ?, lease = '',"
                 " due_unix_ms = CASE WHEN is_open = 0 THEN due_unix_ms ELSE ? END, is_open = 0"
                 " WHERE number = ?",
-                metadata.added_to(check_back),
-                in_ascii(describe(metadata)),  # fits any encoding. `find` reads the text in the metadata
+                metadata.merge_into(check_back),
+                to_ascii(describe(metadata)),  # fits any encoding. `find` reads the text in the metadata
                 now_ms() + int(KEEP_S * 1000),
                 number,
             )

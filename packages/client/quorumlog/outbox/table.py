@@ -207,7 +207,7 @@ def store(
         "message_key": message_key,
         "url": url,
         "payload": content,
-        "check_back": trace_metadata(current_trace()).added_to(check_back),
+        "check_back": trace_metadata(current_trace()).merge_into(check_back),
         "reverse_url": reverse,
         "failures_max": failures_max,
     }
@@ -236,7 +236,7 @@ async def insert(database: Database, messages: Sequence[Mapping[str, str | int]]
     await insert_rows(database, OUTBOX.name, [{**defaults, **each} for each in messages])
 
 
-def after_in_key(database: Database, key: str, number: int) -> tuple[str, str, list[str | int]]:
+def key_range_query(database: Database, key: str, number: int) -> tuple[str, str, list[str | int]]:
     """Return the hint, condition and values that select a key's rows after `number`, in order."""
     # PostgreSQL and MySQL may otherwise scan the primary key, which is in the right order too.
     if database.is_postgres:
@@ -289,7 +289,7 @@ def trace_metadata(trace: TraceContext | None) -> Metadata:
     return Metadata(traceparent=trace.traceparent, tracestate=trace.tracestate) if trace else Metadata()
 
 
-def shown_url(url: str, check_back: str) -> str:
+def display_url(url: str, check_back: str) -> str:
     """Return the URL to display for a row. For a received message, this is its participant's URL."""
     return redact_url((Metadata.parse(check_back).url or url) if url.startswith(CONSUMER_SCHEME) else url)
 
@@ -299,7 +299,7 @@ def printable(reason: str) -> str:
     return "".join(each if each.isprintable() else " " for each in reason[:REASON_CHARACTERS_MAX])
 
 
-def in_ascii(reason: str) -> str:
+def to_ascii(reason: str) -> str:
     """Escape a reason for a database whose encoding cannot represent it."""
     return reason.encode("ascii", "backslashreplace").decode()
 
@@ -339,12 +339,12 @@ async def use_database[Result](
     return result
 
 
-def as_stored(text: str) -> str:
+def escape_non_ascii(text: str) -> str:
     """Return valid JSON with every non-ASCII character escaped."""
     return text if text.isascii() else _NON_ASCII.sub(lambda match: json.dumps(match[0])[1:-1], text)
 
 
-def as_sent(message: Message) -> str:
+def request_body(message: Message) -> str:
     """Return the body of a call. For a received message, it is never larger than the record was."""
     if not consumer_of(message.id) or message.metadata.verbatim:
         return message.payload

@@ -49,7 +49,7 @@ def create(source: Source, *tables: Table) -> Awaitable[None] | None:
     async def create_all(database: Database) -> None:
         for number, table in enumerate(tables):
             existing = await _inspect(database, table) or await _create(database, *tables[number:])
-            if problem := _problem(table, existing):
+            if problem := _find_problem(table, existing):
                 raise UnusableTable(
                     f"the table {table.name} cannot work: {problem}. {_command(database, table)} prints the"
                     " definition that it needs"
@@ -67,7 +67,7 @@ def may_be_missing(database: Database, error: Exception) -> bool:
     return not _MISSING.isdisjoint(database.error_codes(error))
 
 
-async def _inspect(database: Database, table: Table) -> Existing | None:
+async def _inspect(database: Database, table: Table) -> TableInfo | None:
     database.only_reads = True
     try:
         return await transact(database, lambda database: describe(database, table.name))
@@ -75,9 +75,9 @@ async def _inspect(database: Database, table: Table) -> Existing | None:
         database.only_reads = False
 
 
-async def _create(database: Database, table: Table, *following: Table) -> Existing:
+async def _create(database: Database, table: Table, *following: Table) -> TableInfo:
     """Create a table and describe it. On failure, the error's advice also covers the `following` tables."""
-    failure = await _attempt(database, table.statements(_dialect(database)))
+    failure = await _try_ddl(database, table.statements(_dialect(database)))
     existing = await _inspect(database, table)
     if existing is None:
         raise UnusableTable(
@@ -88,13 +88,12 @@ async def _create(database: Database, table: Table, *following: Table) -> Existi
     return existing
 
 
-def _problem(table: Table, existing: Existing) -> str | None:
-    """Return why an existing table is unusable, or None."""
+def _find_problem(table: Table, existing: TableInfo) -> str | None:
     if missing := [column for column in table.columns if column not in existing.columns]:
-        lack = f"it lacks the columns {', '.join(missing)}"
+        message = f"it lacks the columns {', '.join(missing)}"
         if table is BARRIER and "create_time" in existing.columns:
-            return f"it is the table of DTM's own client, and {lack}. Rename it, or use another schema"
-        return lack
+            return f"it is the table of DTM's own client, and {message}. Rename it, or use another schema"
+        return message
     if existing.engine_without_transactions:
         return f"its engine {existing.engine_without_transactions} has no transactions. Convert it to InnoDB"
     if inexact := sorted(table.key_columns & existing.inexact.keys()):
@@ -107,17 +106,17 @@ def _problem(table: Table, existing: Existing) -> str | None:
     return None
 
 
-async def _add_indexes(database: Database, table: Table, existing: Existing) -> None:
+async def _add_indexes(database: Database, table: Table, existing: TableInfo) -> None:
     """Add the missing indexes if possible, and otherwise log a warning: the table works without them."""
 
-    def missing(existing: Existing) -> list[str]:
+    def missing(existing: TableInfo) -> list[str]:
         present = {index.columns for index in existing.indexes}
         names = (name for name, columns in table.indexes.items() if columns not in present)
         return [table.create_index(_dialect(database), name) for name in names]
 
     if not missing(existing):
         return
-    failure = await _attempt(database, missing(existing))
+    failure = await _try_ddl(database, missing(existing))
     if statements := missing(await _inspect(database, table) or existing):
         logger.warning(
             "the table %s is slow because it lacks indexes, which could not be created (%s)."
@@ -126,7 +125,7 @@ async def _add_indexes(database: Database, table: Table, existing: Existing) -> 
         )
 
 
-async def _attempt(database: Database, statements: list[str]) -> Exception | None:
+async def _try_ddl(database: Database, statements: list[str]) -> Exception | None:
     """Run DDL statements, and return the database's error if they fail."""
     try:
         await transact(database, partial(_run, statements))
@@ -154,7 +153,6 @@ def _command(database: Database, *tables: Table) -> str:
 
 
 def _reason(database: Database, failure: Exception | None) -> str:
-    """Return the first line of the database's error."""
     if failure is None:
         return "something else has that name"
     return str(database.driver_error(failure)).partition("\n")[0]
@@ -165,7 +163,7 @@ class Index(NamedTuple):
     is_unique: bool
 
 
-class Existing(NamedTuple):
+class TableInfo(NamedTuple):
     """A table as described by the catalog."""
 
     columns: set[str]
@@ -176,9 +174,9 @@ class Existing(NamedTuple):
     engine_without_transactions: str = ""
 
 
-async def describe(database: Database, name: str) -> Existing | None:
+async def describe(database: Database, name: str) -> TableInfo | None:
     """Describe the table that the service will use under this name, or return None if it must be created."""
-    read = _sqlite if database.is_sqlite else _mysql if database.is_mysql else _postgresql
+    read = _read_sqlite if database.is_sqlite else _read_mysql if database.is_mysql else _read_postgresql
     return await read(database, name)
 
 
@@ -194,7 +192,7 @@ FROM pg_index CROSS JOIN unnest(indkey) WITH ORDINALITY AS part (number, place)
 JOIN pg_attribute ON attrelid = indrelid AND attnum = part.number
 WHERE indrelid = to_regclass(?) AND indpred IS NULL ORDER BY indexrelid, part.place"""
 
-_POSTGRESQL_NEEDS_ITS_OWN: Final = """
+_POSTGRESQL_NEEDS_TENANT_TABLE: Final = """
 SELECT 1 FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
 WHERE pg_class.oid = to_regclass(?) AND nspname <> current_schema()
 AND has_schema_privilege(current_schema(), 'CREATE')
@@ -203,16 +201,16 @@ AND NOT (current_schema() = current_user AND strpos(current_setting('search_path
 them. A schema that is first only because of the default "$user" does not."""
 
 
-async def _postgresql(database: Database, name: str) -> Existing | None:
+async def _read_postgresql(database: Database, name: str) -> TableInfo | None:
     # In this order, a table created concurrently in a later schema is not mistaken for the tenant's.
     columns = dict(await database.select(_POSTGRESQL_COLUMNS, name))
-    if not columns or await database.select(_POSTGRESQL_NEEDS_ITS_OWN, name):
+    if not columns or await database.select(_POSTGRESQL_NEEDS_TENANT_TABLE, name):
         return None
     indexes = _indexes(await database.select(_POSTGRESQL_INDEXES, name))
-    return Existing(set(columns), indexes, {column: cause for column, cause in columns.items() if cause})
+    return TableInfo(set(columns), indexes, {column: cause for column, cause in columns.items() if cause})
 
 
-async def _mysql(database: Database, name: str) -> Existing | None:
+async def _read_mysql(database: Database, name: str) -> TableInfo | None:
     async def select(fields: str, view: str, suffix: str = "") -> list[tuple[Any, ...]]:
         return await database.select(
             f"SELECT {fields} FROM information_schema.{view}"  # noqa: S608 - only names
@@ -236,7 +234,7 @@ async def _mysql(database: Database, name: str) -> Existing | None:
         for column, collation in columns.items()
         if collation and (collation.endswith("_ci") or "_ai_" in collation)
     }
-    return Existing(set(columns), _indexes(parts), inexact, engines[0][0] if engines else "")
+    return TableInfo(set(columns), _indexes(parts), inexact, engines[0][0] if engines else "")
 
 
 _SQLITE_INDEXES: Final = """
@@ -245,7 +243,7 @@ FROM pragma_index_list(?) list, pragma_index_xinfo(list.name) part
 WHERE part.key AND NOT list.partial ORDER BY list.name, part.seqno"""
 
 
-async def _sqlite(database: Database, name: str) -> Existing | None:
+async def _read_sqlite(database: Database, name: str) -> TableInfo | None:
     columns = dict(await database.select("SELECT lower(name), pk FROM pragma_table_info(?)", name))
     if not columns:
         return None
@@ -253,7 +251,7 @@ async def _sqlite(database: Database, name: str) -> Existing | None:
     indexes = _indexes(part[:3] for part in parts)
     # An INTEGER PRIMARY KEY has no index of its own.
     indexes.append(Index(tuple(column for column, is_key in columns.items() if is_key), is_unique=True))
-    return Existing(set(columns), indexes, {column: coll for *_, column, coll in parts if coll == "NOCASE"})
+    return TableInfo(set(columns), indexes, {column: coll for *_, column, coll in parts if coll == "NOCASE"})
 
 
 def _indexes(parts: Iterable[tuple[Any, ...]]) -> list[Index]:

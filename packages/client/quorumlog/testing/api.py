@@ -225,8 +225,8 @@ def across_deploy(
     """
     if not all(isinstance(each, Workflow | SyncWorkflow) for each in (old, new)):
         raise TypeError("pass the old and the new workflow, each a function with @flows.workflow")
-    before, after = asynchronous(old)._flows, asynchronous(new)._flows
-    if before is after or before._settings.service != after._settings.service:
+    old_flows, new_flows = asynchronous(old)._flows, asynchronous(new)._flows
+    if old_flows is new_flows or old_flows._settings.service != new_flows._settings.service:
         raise ValueError("the old and the new workflow must belong to two `Workflows` with the same name")
     setup = set_up(old, arguments, services, events, messages, workers, rounds, outbox, start)
     with Runner(setup._replace(successor=asynchronous(new)), fresh) as runner:
@@ -235,7 +235,7 @@ def across_deploy(
             run = runner.run(faults, check if is_checked else None)
             if run.error is not None:
                 raise AssertionError(_report(faults, run, run.error)) from run.error
-            if run.outcome is not None and (resumed := after._functions.get(asynchronous(old).name)):
+            if run.outcome is not None and (resumed := new_flows._functions.get(asynchronous(old).name)):
                 _check_result(run.outcome, resumed.function)
     return runner.runs
 

@@ -20,7 +20,7 @@ from unittest.mock import AsyncMock, patch
 from urllib.parse import unquote, urlsplit
 
 from .._protocol.answers import BARRIER_HEADERS
-from ..http import Reply, _message
+from ..http import Reply, _build_request
 from ..outbox import Consumer, Relay
 from ..workflows import Workflows
 from .io_loop import Call, IoLoop
@@ -49,7 +49,7 @@ class Request(NamedTuple):
         cls, method: str, url: str, params: Mapping[str, str], headers: Mapping[str, str], body: bytes
     ) -> Request:
         parts = urlsplit(url)
-        head = _message(method, parts, params, {**headers, "Content-Length": str(len(body))})
+        head = _build_request(method, parts, params, {**headers, "Content-Length": str(len(body))})
         path, _, query = head.target.partition(b"?")
         server = parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
         return cls(method, parts.scheme, server, path, query, [*head.headers], body)
@@ -109,7 +109,7 @@ class AsgiApplication:
         call = self._lifespan
         with loop.calling(call):
             self._answer = answer = asyncio.Future[Mapping[str, Any]]()
-            call.task = call.task if event == "shutdown" else loop.create_task(self._live())
+            call.task = call.task if event == "shutdown" else loop.create_task(self._run_lifespan())
             self._events.put_nowait({"type": f"lifespan.{event}"})
             await asyncio.wait([answer, call.task], return_when=asyncio.FIRST_COMPLETED)
         error = call.task.exception() if call.task.done() else None
@@ -119,7 +119,7 @@ class AsgiApplication:
                 f"an application's {event} has failed: {answer.result().get('message')}"
             )
 
-    async def _live(self) -> None:
+    async def _run_lifespan(self) -> None:
         async def send(message: Mapping[str, Any]) -> None:
             self._answer.set_result(message)
 
@@ -127,7 +127,7 @@ class AsgiApplication:
         await self._application(scope, self._events.get, send)
 
 
-def answer_with_wsgi(application: Wsgi, request: Request) -> Reply:
+def call_wsgi(application: Wsgi, request: Request) -> Reply:
     """Return the response of a WSGI application. This blocks."""
     environ: dict[str, Any] = {
         "REQUEST_METHOD": request.method,
@@ -176,7 +176,7 @@ def hosting(loop: IoLoop) -> Iterator[None]:
     """Apply the patches described in the module docstring for the duration of the block."""
     thread = threading.get_ident()
 
-    def on_the_loop(target: str, begin: Callable[..., Awaitable[Any]]) -> Any:
+    def patch_bridge(target: str, begin: Callable[..., Awaitable[Any]]) -> Any:
         """Patch a function that blocking code uses to await something, so that it drives the stopped loop."""
         original = resolve_name(target)
 
@@ -193,9 +193,9 @@ def hosting(loop: IoLoop) -> Iterator[None]:
             patches.enter_context(patch.object(kind, "run", _until_stopped))
         if "anyio" in sys.modules:
             patches.enter_context(patch("anyio.to_thread.run_sync", run_blocking))
-            patches.enter_context(on_the_loop("anyio.from_thread.run", lambda call, *args, **_: call(*args)))
+            patches.enter_context(patch_bridge("anyio.from_thread.run", lambda call, *args, **_: call(*args)))
         if "asgiref.sync" in sys.modules:
-            patches.enter_context(on_the_loop("asgiref.sync.AsyncToSync.__call__", _wrapped_call))
+            patches.enter_context(patch_bridge("asgiref.sync.AsyncToSync.__call__", _call_wrapped))
         yield
 
 
@@ -205,7 +205,7 @@ async def run_blocking(function: Callable[..., Any], *arguments: Any, **_: Any) 
     return await asyncio.get_running_loop().run_in_executor(None, call)
 
 
-async def _wrapped_call(wrapper: Any, /, *arguments: Any, **options: Any) -> Any:
+async def _call_wrapped(wrapper: Any, /, *arguments: Any, **options: Any) -> Any:
     return await wrapper.awaitable(*arguments, **options)
 
 

@@ -73,7 +73,6 @@ class Record:
         return () if self.has_ended else self.run.locks
 
     def apply(self, decision: Decision) -> None:
-        """Store a decision of the state machine."""
         self.entries += decision.entries
         del self.entries[: decision.run.first - self.run.first]
         if decision.run.generation != self.run.generation:
@@ -122,7 +121,6 @@ class Coordinator:
     # --- requests -------------------------------------------------------------------------------------------
 
     def command(self, service: str, worker: str, command: Answer) -> Answer:
-        """Answer one command of a batch."""
         try:
             return self._command(service, worker, command)
         except CoordinatorError as error:
@@ -145,7 +143,7 @@ class Coordinator:
                 return self._append(record, worker, fields)
             case "result":
                 self._adopt(record, commands.read_parent(fields, gid))
-                return _result(record)
+                return _result_response(record)
             case "progress":
                 return {"is": "progress", "data": record.progress}
         raise BadRequest(f"there is no command {do}")
@@ -174,43 +172,42 @@ class Coordinator:
         return {"ended": ended()}
 
     def leave(self, worker: str) -> None:
-        """End a worker's lease."""
         self._functions.pop(worker, None)
-        self._announce()
+        self._notify()
 
     def start(self, request: Answer) -> None:
         """Accept a start from the relay of an outbox. Raises Rejected."""
         gid = request["gid"]
-        with _rejecting(gid):
+        with _as_rejected(gid):
             answer = self._start(request["service"], "relay", request)
         if answer["is"] == "taken" and json.loads(answer["arguments"]) != json.loads(request["arguments"]):
             raise Rejected(gid, f"there is another transaction with the id {gid}: other arguments")
 
     def send(self, gid: str, name: str, data: str) -> None:
         """Accept an event. Raises Rejected."""
-        with _rejecting(gid):
+        with _as_rejected(gid):
             fields = Fields({"event": name, "data": data}, "")
             name, data = commands.read_event_name(fields), commands.read_data(fields)
-            record, value = self._existing(gid), commands.canonical(data)
+            record, value = self._get_record(gid), commands.canonical(data)
             if record.events.get(name, value) != value:
                 raise Conflict(f"workflow {gid} already has an event {name} with different data")
             if name not in record.events:
                 self._deliver(
-                    record, machine.send_event(record.run, name, data, self._now(), self._ends(record))
+                    record, machine.send_event(record.run, name, data, self._now(), self._outcomes(record))
                 )
                 record.events[name] = value
 
     def send_message(self, gid: str, name: str, message_id: str, data: str) -> None:
         """Accept a message. Raises Rejected."""
-        with _rejecting(gid):
+        with _as_rejected(gid):
             fields = Fields({"name": name, "message_id": message_id, "data": data}, "")
             name, data, message_id = commands.read_message(fields)
-            record, message = self._existing(gid), (name, commands.canonical(data))
+            record, message = self._get_record(gid), (name, commands.canonical(data))
             if record.messages.get(message_id, message) != message:
                 raise Conflict(f"workflow {gid} already has a different message with this id")
             if message_id not in record.messages:
                 self._deliver(
-                    record, machine.send_message(record.run, name, data, self._now(), self._ends(record))
+                    record, machine.send_message(record.run, name, data, self._now(), self._outcomes(record))
                 )
                 record.messages[message_id] = message
 
@@ -224,8 +221,8 @@ class Coordinator:
 
     def cancel(self, gid: str, reason: str) -> None:
         """Start rolling back a workflow, unless it is already rolling back. Raises Rejected."""
-        with _rejecting(gid):
-            record = self._existing(gid)
+        with _as_rejected(gid):
+            record = self._get_record(gid)
             if record.status is Status.SUCCEED:
                 raise Conflict(f"workflow {gid} has succeeded")
             if record.status is Status.SUBMITTED:
@@ -233,7 +230,6 @@ class Coordinator:
                 self._store(record, machine.cancel(record.run, reason))
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait until a condition on the records holds."""
         while not condition():
             await self._changed.wait()
 
@@ -252,7 +248,7 @@ class Coordinator:
                 run = run._replace(process=worker, starts=1)
             record = self.records[gid] = Record(gid, service, command, arguments, run)
             self._on_start(gid)
-            self._announce()
+            self._notify()
         if (record.service, record.run.function) != (service, run.function):
             raise IdTaken.of(gid)
         first, incoming = _identity(record.start), _identity(command)
@@ -268,14 +264,14 @@ class Coordinator:
             record.run = record.run._replace(parent=parent)
 
     def _claim(self, record: Record, worker: str) -> Answer:
-        if self._is_free(record, worker):
+        if self._is_claimable(record, worker):
             claimed = machine.claim(record.run, worker, Lease.RELEASED, gets_slot=True, takes_suspect=True)
             self._store(
-                record, machine.end_waits(claimed, self._now(), self._token(record), self._ends(record))
+                record, machine.end_waits(claimed, self._now(), self._token(record), self._outcomes(record))
             )
         run = record.run
         if record.has_ended or run.process != worker:
-            return _result(record)
+            return _result_response(record)
         digest = payload_digests.read_digest(
             Fields(record.start, "command"), record.gid, [(run.function, record.start["arguments"])]
         )
@@ -291,7 +287,7 @@ class Coordinator:
         if not record.has_ended:
             is_new, now = request.number == record.run.appended + 1, self._now()
             is_alive = self._functions.__contains__
-            ends = self._ends(record) if machine.has_due_timer(record.run, now) else ()
+            ends = self._outcomes(record) if machine.has_due_timer(record.run, now) else ()
             decision = machine.append(record.run, request, now, is_alive, self._token(record), ends)
             if decision.status is Status.FAILED:
                 decision = machine.end_rollback(decision, request, record.entries, is_restored=False)
@@ -301,7 +297,7 @@ class Coordinator:
             if record.run.process and (token := self._token(record)):  # it just requested a free lock
                 self._store(record, machine.end_waits(Decision(record.run), now, token))
         if record.has_ended:
-            return _result(record)
+            return _result_response(record)
         if not record.run.process:
             return {"is": "released"}
         return {"is": "appended", **self._journal(record, request.seen)}
@@ -325,12 +321,12 @@ class Coordinator:
 
     # --- what the real coordinator has in its index ---------------------------------------------------------
 
-    def _is_free(self, record: Record, worker: str) -> bool:
+    def _is_claimable(self, record: Record, worker: str) -> bool:
         """Return whether a worker can claim a workflow. If suspended, its wait must have ended."""
         run = record.run
         if record.has_ended or run.process in self._functions or machine.is_barred(run, worker):
             return False
-        if self.has_run_its_rounds(record) or run.function not in self._functions.get(worker, ()):
+        if self.reached_round_limit(record) or run.function not in self._functions.get(worker, ()):
             return False
         return (
             not run.is_suspended
@@ -339,14 +335,14 @@ class Coordinator:
             or any(child not in self.records or self.records[child].has_ended for child in run.children)
         )
 
-    def has_run_its_rounds(self, record: Record) -> bool:
+    def reached_round_limit(self, record: Record) -> bool:
         return record.run.generation >= self._rounds and not record.run.is_aborting
 
     def _hints(self, service: str, worker: str) -> dict[str, list[str]]:
         unfinished = [each for each in self._unfinished() if each.service == service]
         owned = (each for each in unfinished if each.run.process == worker)
         return {
-            "free": [each.gid for each in unfinished if self._is_free(each, worker)],
+            "free": [each.gid for each in unfinished if self._is_claimable(each, worker)],
             "changed": [each.gid for each in owned if each.run.is_unread or self._token(each)],
         }
 
@@ -354,7 +350,7 @@ class Coordinator:
         """Return the fencing token if a workflow is waiting for a lock that is now available, or else 0."""
         return self._locks[record.service].token(record.gid, record.locks) if record.run.lock_wait else 0
 
-    def _ends(self, record: Record) -> list[ChildEnd]:
+    def _outcomes(self, record: Record) -> list[ChildEnd]:
         """Return the outcomes of the finished workflows that `record` is waiting for."""
         return [
             ChildEnd.of(
@@ -384,14 +380,14 @@ class Coordinator:
             for key, ticket in tickets.items():
                 self._locks[record.service].receive(key, record.gid, ticket)
         if record.locks != locks or record.has_ended or record.run.is_unread or not record.run.process:
-            self._announce()
+            self._notify()
 
     def _deliver(self, record: Record, decision: Decision) -> None:
         if record.has_ended:
             raise Conflict(f"workflow {record.gid} has ended")
         self._store(record, decision)
 
-    def _existing(self, gid: str) -> Record:
+    def _get_record(self, gid: str) -> Record:
         if gid not in self.records:
             raise NotFound(f"there is no transaction {gid}")
         return self.records[gid]
@@ -403,12 +399,12 @@ class Coordinator:
         now = self._unix_ms()
         return Now(now, now, now)
 
-    def _announce(self) -> None:
+    def _notify(self) -> None:
         self._changed.set()
         self._changed.clear()
 
 
-def _result(record: Record) -> Answer:
+def _result_response(record: Record) -> Answer:
     if record.has_ended:
         started_by = record.start.get("started_by", "")
         return responses.ended(
@@ -428,7 +424,7 @@ def _is_halted(record: Record) -> bool:
 
 
 @contextmanager
-def _rejecting(gid: str) -> Iterator[None]:
+def _as_rejected(gid: str) -> Iterator[None]:
     """Convert a CoordinatorError to Rejected, as the client library does."""
     try:
         yield

@@ -32,7 +32,7 @@ MAY_ROLL_BACK: Final[frozenset[Kind]] = frozenset(
     ("cancel", "refusal", "failure", "timeout", "all attempts fail", "all responses lost")
 )
 
-_ENTRIES: Final = {
+_LABELS: Final = {
     "begun": "the beginning of {name}",
     "done": "the outcome of {name}",
     "refused": "the refusal of {name}",
@@ -139,9 +139,9 @@ class Injector:
         self._crash = crash
         self._cancel = cancel
         self._seen: Counter[Event] = Counter()
-        self._refuses: set[Event] = set()
+        self._refusing_steps: set[Event] = set()
         """Steps that refuse when they are called again."""
-        self._lasting: dict[Event, Kind] = {}
+        self._persistent: dict[Event, Kind] = {}
         """The faults that affect all remaining attempts of a step."""
 
     def reach(self, event: Event) -> Kind | None:
@@ -169,19 +169,19 @@ class Injector:
         """Raise the exception that simulates a fault at the start of a step, if one is due."""
         if kind == "timeout":
             self.trace[-1] += " <- it hangs beyond its timeout"
-        if self._lasts(step, kind, "all attempts fail"):
+        if self._is_persistent(step, kind, "all attempts fail"):
             self.trace[-1] += " <- it fails before it does anything, in every attempt"
             raise ConnectionError("failure injected by the test")
-        if kind == "refusal" or step in self._refuses:
+        if kind == "refusal" or step in self._refusing_steps:
             self.trace[-1] += " <- it refuses"
             raise Refused("refusal injected by the test")
         if kind == "failure":
             self.trace[-1] += " <- it fails before it does anything, and then refuses"
-            self._refuses.add(step)
+            self._refusing_steps.add(step)
             raise ConnectionError("failure injected by the test")
         if kind == "late call":
             self.trace[-1] += " <- the call is delayed, so it is retried, and then refuses"
-            self._refuses.add(step)
+            self._refusing_steps.add(step)
             self.late[step.text] = action
             raise ConnectionError("delay injected by the test")
 
@@ -190,15 +190,15 @@ class Injector:
         if kind == "lost response":
             self.trace[-1] += " <- the response is lost, so it is retried"
             raise ConnectionError("lost response injected by the test")
-        if self._lasts(step, kind, "all responses lost"):
+        if self._is_persistent(step, kind, "all responses lost"):
             self.trace[-1] += " <- the response is lost, in every attempt"
             raise ConnectionError("lost response injected by the test")
 
-    def _lasts(self, step: Event, kind: Kind | None, lasting: Kind) -> bool:
-        """Return whether the fault `lasting` is due now or hit an earlier attempt of this step."""
-        if kind == lasting:
-            self._lasting[step] = lasting
-        return self._lasting.get(step) == lasting
+    def _is_persistent(self, step: Event, kind: Kind | None, persistent: Kind) -> bool:
+        """Return whether the fault `persistent` is due now or hit an earlier attempt of this step."""
+        if kind == persistent:
+            self._persistent[step] = persistent
+        return self._persistent.get(step) == persistent
 
     def note_failure(self, name: str, error: Exception) -> None:
         """Record an exception raised by the step's own code."""
@@ -208,13 +208,13 @@ class Injector:
         self.failure = error
 
 
-def writes_of(command: Answer) -> Iterator[tuple[str, str]]:
+def describe_writes(command: Answer) -> Iterator[tuple[str, str]]:
     """Yield a description and a step id for each write in a worker's command."""
     entry: Mapping[str, Any]
     for entry in command.get("entries", ()):
         if entry["kind"] == "error":  # only reports a failed attempt; nothing depends on it
             continue
-        description = _ENTRIES[entry["kind"]].format(name=entry.get("name"), type=entry.get("type"))
+        description = _LABELS[entry["kind"]].format(name=entry.get("name"), type=entry.get("type"))
         yield description, f"{command['gid']}/{entry['id']}"
     if "restart" in command:
         yield "the beginning of the next round", command["gid"]

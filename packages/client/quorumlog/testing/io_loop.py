@@ -11,9 +11,9 @@ futures the running *calls* (steps, `fresh` and `check`) are awaiting:
 
 As a result, sleeps take no real time, and query timeouts do not expire early.
 
-`loop_of_test` temporarily converts the event loop of an `async def` test into such a loop, because the test's
-pools and engines are bound to its loop. The test's own task is paused in the meantime. Its other tasks keep
-running, and their timers keep their remaining time when the clock jumps.
+`borrow_test_loop` temporarily converts the event loop of an `async def` test into such a loop, because the
+test's pools and engines are bound to its loop. The test's own task is paused in the meantime. Its other tasks
+keep running, and their timers keep their remaining time when the clock jumps.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ _ENGINE: Final = ("quorumlog.workflows.", "quorumlog.testing.")
 _NEVER_IO: Final = ("asyncio.tasks", "asyncio.taskgroups", *_ENGINE)
 _PRIMITIVES: Final = ("asyncio.locks", "asyncio.queues")
 
-_STATE_OF_RUN: Final = ("_thread_id", "_stopping", "_old_agen_hooks")
+_RUN_STATE: Final = ("_thread_id", "_stopping", "_old_agen_hooks")
 """The attributes that `run_forever` resets when it returns."""
 
 
@@ -74,7 +74,7 @@ class Call:
         self.futures: dict[Any, str] = {}
         """The pending futures that may represent I/O, each mapped to the module that created it."""
 
-    def in_copy_of(self, context: Context) -> Context:
+    def bind_context(self, context: Context) -> Context:
         """Return a copy of `context` in which new tasks and timers belong to this call."""
         context = context.copy()
         context.run(_CALL.set, self)
@@ -102,8 +102,8 @@ class IoLoop(asyncio.SelectorEventLoop):
         """Called before the clock jumps. Returns whether it found more work to do first."""
         self._now_s = now_s
         self._calls: dict[Call, None] = {}
-        self._tasks_of_calls: WeakSet[asyncio.Task[Any]] = WeakSet()
-        self._lasting_tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
+        self._call_tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
+        self._surviving_tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
         self._blocking: deque[tuple[Callable[[], Any], asyncio.Future[Any]]] = deque()
         self._selector.select = partial(self._wait, self._selector.select)
         # A float keeps this precision for a century. With a finer resolution, a due timer might never fire.
@@ -176,9 +176,9 @@ class IoLoop(asyncio.SelectorEventLoop):
         context: Context | None = options.get("context")
         call = _CALL.get() if context is None else context.get(_CALL)
         if call is not None:
-            self._tasks_of_calls.add(task)
-        if (call and call.outlives_crashes) or asyncio.current_task(self) in self._lasting_tasks:
-            self._lasting_tasks.add(task)
+            self._call_tasks.add(task)
+        if (call and call.outlives_crashes) or asyncio.current_task(self) in self._surviving_tasks:
+            self._surviving_tasks.add(task)
         return task
 
     async def cancel_tasks(self) -> None:
@@ -187,11 +187,11 @@ class IoLoop(asyncio.SelectorEventLoop):
         A task is assumed to belong to a pool if a call left it behind and it is not in `asyncio.sleep`.
         """
         for timer in self._scheduled:
-            if _is_sleep(timer) and self._is_left_behind(timer) and not _is_background(timer):
+            if _is_sleep(timer) and self._is_orphaned(timer) and not _is_background(timer):
                 timer._args[0].cancel()
         if tasks := asyncio.all_tasks(self) - {
-            *self._tasks_of_calls,
-            *self._lasting_tasks,
+            *self._call_tasks,
+            *self._surviving_tasks,
             asyncio.current_task(),
         }:
             for task in tasks:
@@ -199,9 +199,8 @@ class IoLoop(asyncio.SelectorEventLoop):
             await asyncio.wait(tasks, timeout=CANCEL_S_MAX)
 
     def shut_down(self) -> None:
-        """Cancel all tasks, and close the loop."""
-        self._tasks_of_calls.clear()
-        self._lasting_tasks.clear()
+        self._call_tasks.clear()
+        self._surviving_tasks.clear()
         with suppress(WaitsForever):
             self.run(self.cancel_tasks())
         self.close()
@@ -217,13 +216,12 @@ class IoLoop(asyncio.SelectorEventLoop):
         self._now_s = now_s
 
     def note_progress(self) -> None:
-        """Reset the counters for TURNS_MAX and IO_WAIT_S_MAX."""
-        self._turns, self._waited_s = 0, 0.0
+        self._iterations, self._waited_s = 0, 0.0
 
     def _wait(self, select: Callable[[float], Ready], timeout: float | None) -> Ready:
         """Let time pass until a file is ready or the next timer is due, in `timeout` seconds."""
-        self._turns += 1
-        if self._turns > TURNS_MAX:
+        self._iterations += 1
+        if self._iterations > TURNS_MAX:
             raise WaitsForever("it waits in a loop for something that never comes")
         ready = select(0)
         if ready or timeout == 0:
@@ -280,9 +278,9 @@ class IoLoop(asyncio.SelectorEventLoop):
 
     def _is_housekeeping(self, timer: Any) -> bool:
         is_engine = (getattr(timer._callback, "__module__", None) or "").startswith(_ENGINE)
-        return self._is_left_behind(timer) and (_is_background(timer) or not (is_engine or _is_sleep(timer)))
+        return self._is_orphaned(timer) and (_is_background(timer) or not (is_engine or _is_sleep(timer)))
 
-    def _is_left_behind(self, timer: Any) -> bool:
+    def _is_orphaned(self, timer: Any) -> bool:
         call = timer._context.get(_CALL)
         return call is not None and call not in self._calls
 
@@ -306,18 +304,18 @@ def _is_sleep(timer: Any) -> bool:
 
 def shared_loop() -> IoLoop:
     """Return this thread's loop. It stays open, since a pool is bound to the loop that first uses it."""
-    return _loop_of(os.getpid(), threading.get_ident())
+    return _thread_loop(os.getpid(), threading.get_ident())
 
 
 @cache
-def _loop_of(process: int, thread: int) -> IoLoop:
+def _thread_loop(process: int, thread: int) -> IoLoop:
     loop = IoLoop()
     atexit.register(lambda: loop.shut_down() if os.getpid() == process else None)  # not in a forked child
     return loop
 
 
 @contextmanager
-def loop_of_test() -> Iterator[IoLoop]:
+def borrow_test_loop() -> Iterator[IoLoop]:
     """Yield the loop for a test's runs. Raises RuntimeError if the running loop cannot be borrowed."""
     loop: Any = asyncio._get_running_loop()
     if loop is None:
@@ -338,7 +336,7 @@ def loop_of_test() -> Iterator[IoLoop]:
 def _paused(loop: Any) -> Iterator[None]:
     """Make a running loop look stopped, so that the block can run it."""
     task, ready = asyncio.current_task(), len(loop._ready)
-    state = {name: value for name, value in vars(loop).items() if name in _STATE_OF_RUN}
+    state = {name: value for name, value in vars(loop).items() if name in _RUN_STATE}
     if task is not None:
         asyncio.tasks._leave_task(loop, task)
     asyncio._set_running_loop(None)
@@ -362,15 +360,15 @@ def _converted(loop: Any) -> Iterator[None]:
 
     def call_at(*arguments: Any, context: Context | None = None) -> asyncio.TimerHandle:
         if asyncio.current_task(loop) in tasks:
-            context = background.in_copy_of(copy_context() if context is None else context)
+            context = background.bind_context(copy_context() if context is None else context)
         return IoLoop.call_at(loop, *arguments, context=context)
 
     for timer in loop._scheduled:
-        timer._context = background.in_copy_of(timer._context)
+        timer._context = background.bind_context(timer._context)
     loop.__class__ = IoLoop
     loop.begin(time.monotonic())
     loop.call_at = call_at
-    loop._tasks_of_calls |= tasks
+    loop._call_tasks |= tasks
     try:
         yield
     finally:

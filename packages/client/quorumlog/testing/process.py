@@ -26,7 +26,7 @@ from ..workflows.signals import Gone
 from ..workflows.steps.step import Invocation
 from ..workflows.worker.worker import Worker
 from .environment import TIMED, TimedAttempt
-from .faults import Action, Event, Kind, writes_of
+from .faults import Action, Event, Kind, describe_writes
 from .io_loop import CANCEL_S_MAX, IoLoop
 from .relay import SimulatedRelay
 
@@ -63,7 +63,7 @@ class Process:
         self._worker_ids: set[str] = set()
         self.relay = SimulatedRelay(self)
 
-    def worker_of(self, flows: Workflows) -> Worker:
+    def get_worker(self, flows: Workflows) -> Worker:
         """Return a service's worker, starting it if necessary."""
         if flows not in self.workers:
             context = self.simulation.context
@@ -74,7 +74,7 @@ class Process:
             asyncio.create_task(self._open(worker), context=context.copy())  # noqa: RUF006
         return self.workers[flows]
 
-    def client_of(self, owner: object, service: str, cluster: Cluster) -> ServiceClient:
+    def get_client(self, owner: object, service: str, cluster: Cluster) -> ServiceClient:
         """Return the `ServiceClient` that sends `owner`'s requests to the in-memory coordinator."""
         if owner not in self._clients:
             self._clients[owner] = _Client(service, self, cluster, Context())
@@ -176,7 +176,7 @@ class Process:
             self.simulation.give_up(
                 f"workflow {gid} has continued as new {ROUNDS_MAX} times. If it never ends, pass `rounds`"
             )
-        writes = [*writes_of(command)]
+        writes = [*describe_writes(command)]
         for description, step_id in writes:
             self.reach(Event(f"{description} is sent to the journal", step_id))
         answer = self._coordinator.command(service, worker, command)

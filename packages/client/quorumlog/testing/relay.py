@@ -149,7 +149,7 @@ class SimulatedRelay:
         return max(min(due) - table.now_ms(), 0) / 1000 + POLL_S if due else None
 
     async def _attempt(self, outbox: Outbox, message: Message) -> AttemptResult:
-        name, injector = _name_of(message), self._simulation.injector
+        name, injector = _describe_message(message), self._simulation.injector
         self._reach(Event(f"the relay has claimed {name}", "", is_relay=True))
         result = await self._deliver(outbox, message)
         self.stuck.pop(message.id, None)
@@ -182,7 +182,7 @@ class SimulatedRelay:
         if scheme in BROKERS:
             await self._publish(message)
             return SUCCESS
-        with self._simulation.in_step(_name_of(message)):
+        with self._simulation.in_step(_describe_message(message)):
             return await outbox.deliver(message, self._simulation.network)
 
     async def _publish(self, message: Message) -> None:
@@ -208,7 +208,7 @@ class SimulatedRelay:
         return Reply(200, "{}")
 
 
-def _name_of(message: Message) -> str:
+def _describe_message(message: Message) -> str:
     """Describe a message without its id, so that the description is the same in every run."""
     if message.url in (START_URL, START_WITH_FINGERPRINT_URL):
         return f"the start of {json.loads(message.payload)['function']}"

@@ -27,14 +27,14 @@ from ..workflows.calls.requests import encode_event
 from .applications import AsgiApplication, hosting
 from .coordinator import Record
 from .faults import Event, Fault
-from .io_loop import loop_of_test
+from .io_loop import borrow_test_loop
 from .process import HaltedByFault
 from .services import Service, Services
 from .simulation import GID, Setup, Simulation
 
 type AnyWorkflow = Workflow[..., Any] | SyncWorkflow[..., Any]
 
-LINES_BEFORE_MAX: Final = 20
+CONTEXT_LINES_MAX: Final = 20
 """Lines of a trace to show before its first fault."""
 
 
@@ -97,7 +97,7 @@ def set_up(
     if start is not None and (arguments or not callable(start)):
         raise TypeError("`start` is a function that starts the workflow, and also gives it its arguments")
     is_saga, classified = isinstance(what, Saga), Services(services or {}, outbox)
-    what = Workflows("saga").workflow(_steps_of(what)) if isinstance(what, Saga) else what
+    what = Workflows("saga").workflow(_saga_as_workflow(what)) if isinstance(what, Saga) else what
     workflow = None if what is None else asynchronous(what)
     setup = Setup(
         workflow,
@@ -114,7 +114,7 @@ def set_up(
     return setup
 
 
-def _steps_of(saga: Saga) -> Callable[[Run], Any]:
+def _saga_as_workflow(saga: Saga) -> Callable[[Run], Any]:
     """Return a workflow that makes the same calls as a saga, in sequence."""
     wire = saga.to_wire()
     steps = [*zip(wire["steps"], wire["payloads"], strict=True)]
@@ -155,11 +155,11 @@ class Runner:
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
-            self._loop = stack.enter_context(loop_of_test())
+            self._loop = stack.enter_context(borrow_test_loop())
             stack.enter_context(hosting(self._loop))
             for application in self._setup.services.lifespans:
-                self._announce(application, "startup")
-                stack.callback(self._announce, application, "shutdown")
+                self._run_lifespan(application, "startup")
+                stack.callback(self._run_lifespan, application, "shutdown")
             self._stack = stack.pop_all()
         return self
 
@@ -168,7 +168,7 @@ class Runner:
             warnings.showwarning(UserWarning(reason), UserWarning, __file__, 0)
         self._stack.close()
 
-    def _announce(self, application: AsgiApplication, event: Literal["startup", "shutdown"]) -> None:
+    def _run_lifespan(self, application: AsgiApplication, event: Literal["startup", "shutdown"]) -> None:
         """Run a lifespan's startup or shutdown. Coordinator requests, such as schedules, are discarded."""
         with Simulation(self._loop, self._setup._replace(is_strict=False), ()).running():
             self._loop.run(application.announce(event, self._loop))
@@ -194,7 +194,7 @@ class Runner:
         for name in "quorumlog.workflows", "quorumlog.outbox":
             silence.enter_context(patch.object(logging.getLogger(name), "disabled", True))
         try:
-            outcome = _outcome_of(record := simulation.run())
+            outcome = _to_outcome(record := simulation.run())
             self._check_id(simulation.gid)
             if check is not None and self._resolve("`check`", check(outcome)) is False:
                 raise AssertionError(f"`check` returned False for {outcome}")
@@ -205,7 +205,7 @@ class Runner:
         finally:
             silence.close()
         self._losses |= simulation.losses
-        trace = [*_from_the_first_fault(simulation.injector.trace)]
+        trace = [*_trim_trace(simulation.injector.trace)]
         if simulation.clocks.read:
             names = ", ".join(simulation.clocks.read)
             trace.append(f"It reads {names} outside a step. That gives a different value on replay.")
@@ -233,7 +233,7 @@ class Runner:
         return self._loop.run(resolve(result)) if inspect.isawaitable(result) else result
 
 
-def _outcome_of(record: Record | None) -> Outcome:
+def _to_outcome(record: Record | None) -> Outcome:
     if record is None:
         return Outcome()
     progress = json.loads(record.progress)
@@ -244,8 +244,7 @@ def _outcome_of(record: Record | None) -> Outcome:
     return Outcome(None, record.text or "no reason was given", progress)
 
 
-def _from_the_first_fault(trace: Sequence[str]) -> Sequence[str]:
-    """Omit most of the lines before the first fault."""
+def _trim_trace(trace: Sequence[str]) -> Sequence[str]:
     fault = next((number for number, line in enumerate(trace) if " <- " in line), len(trace))
-    left_out = fault - LINES_BEFORE_MAX
-    return trace if left_out <= 0 else [f"    ... {left_out} lines without a fault", *trace[left_out:]]
+    omitted = fault - CONTEXT_LINES_MAX
+    return trace if omitted <= 0 else [f"    ... {omitted} lines without a fault", *trace[omitted:]]

@@ -14,7 +14,7 @@ from ..http import NO_ANSWER_IN_TIME, Reply
 from ..outbox import Consumer, Relay
 from ..outbox.destinations import BROKERS, check_url
 from ..values import parameters_of, signature_of
-from .applications import AsgiApplication, Request, answer_with_wsgi, run_blocking
+from .applications import AsgiApplication, Request, call_wsgi, run_blocking
 from .relay import Outbox, Subscriber
 
 if TYPE_CHECKING:
@@ -110,7 +110,7 @@ class Network:
                 request = Request.of(method, url, params, headers, body.encode())
                 if isinstance(application, AsgiApplication):
                     return await self._serve(application, request, timeout)
-                reply: Reply = await run_blocking(answer_with_wsgi, application, request)
+                reply: Reply = await run_blocking(call_wsgi, application, request)
                 return reply
         except TimeoutError:
             if not timeout.expired():

@@ -95,10 +95,10 @@ class Simulation:
         self._flows = [*([setup.workflow._flows] if setup.workflow else []), *setup.workers]
         """The services whose workers each process starts."""
         self._has_faults = bool(faults)
-        self._has_paused = asyncio.Event()
+        self._start_yielded = asyncio.Event()
         """Set once `start` returns or first waits. The workers do not start until then."""
         self._has_new_messages = False
-        self._call_of_start = io_loop.Call("`start`", outlives_crashes=True)
+        self._start_call = io_loop.Call("`start`", outlives_crashes=True)
         self._patches = ExitStack()
         self._error: Exception | None = None
 
@@ -140,8 +140,8 @@ class Simulation:
         """Redirect the library to this simulation, and give the workflow's module fake clocks."""
         with self._patches:
             for owner, name, substitute in (
-                (Workflows, "worker", property(self._worker_of)),
-                (WorkflowClient, "client", property(self._client_of)),
+                (Workflows, "worker", property(self._get_worker)),
+                (WorkflowClient, "client", property(self._get_client)),
                 (SyncWorkflows, "opened", lambda flows, context=None: flows._flows),
                 (background, "begin", self.environment.run_for_thread),
                 (journal, "TIMER_S_MAX", inf),  # clocks do not drift here
@@ -165,21 +165,21 @@ class Simulation:
         await self.outside.close_clients()
         await self._process.end()
 
-    def _worker_of(self, flows: Workflows) -> ServiceClient:
+    def _get_worker(self, flows: Workflows) -> ServiceClient:
         """Return a service's worker. Workers that the test did not list start on first use."""
         if self.setup.successor and flows._settings.service == self._flows[0]._settings.service:
             flows = self._flows[0]  # the version that is deployed now
         if flows not in self._flows:
             self._flows.append(flows)
             if IN_START.get() and self._process.workers:
-                self.loop.call_soon(self._process.worker_of, flows, context=self.context)
+                self.loop.call_soon(self._process.get_worker, flows, context=self.context)
         if IN_START.get():
-            return self.outside.client_of(flows, flows._settings.service, flows._settings.cluster)
-        return self._process.worker_of(flows)
+            return self.outside.get_client(flows, flows._settings.service, flows._settings.cluster)
+        return self._process.get_worker(flows)
 
-    def _client_of(self, client: WorkflowClient) -> ServiceClient:
+    def _get_client(self, client: WorkflowClient) -> ServiceClient:
         process = self.outside if IN_START.get() else self._process
-        return process.client_of(client, client.name, client._cluster)
+        return process.get_client(client, client.name, client._cluster)
 
     async def _add_messages(
         self, insert: Callable[..., Awaitable[None]], database: Database, rows: Sequence[Mapping[str, Any]]
@@ -190,17 +190,17 @@ class Simulation:
 
     def _on_idle(self) -> bool:
         """Before the clock advances, let the workers and the relay pick up the effects of `start`."""
-        has_work = self._has_new_messages or not self._has_paused.is_set()
+        has_work = self._has_new_messages or not self._start_yielded.is_set()
         if has_work:
             self._has_new_messages = False
-            self._has_paused.set()
+            self._start_yielded.set()
             self._process.relay.wake()
         return has_work
 
     async def _run(self) -> None:
-        start, crashes = self.loop.create_task(self._start(), context=self._context_of_start()), 0
+        start, crashes = self.loop.create_task(self._start(), context=self._start_context()), 0
         try:
-            await self._has_paused.wait()
+            await self._start_yielded.wait()
             while not await self._process.run(self._work(start)) and self._error is None:
                 await self._process.end()
                 if self.setup.successor is None:
@@ -216,8 +216,8 @@ class Simulation:
         if self._error is not None:
             raise self._error
 
-    def _context_of_start(self) -> Context:
-        context = self._call_of_start.in_copy_of(self.context)
+    def _start_context(self) -> Context:
+        context = self._start_call.bind_context(self.context)
         context.run(IN_START.set, True)
         context.run(in_step.set, True)
         return context
@@ -225,21 +225,21 @@ class Simulation:
     async def _start(self) -> None:
         try:
             if callable(self.setup.start):
-                with self.loop.calling(self._call_of_start):
+                with self.loop.calling(self._start_call):
                     await self.environment.call(self.setup.start)
         except Exception as error:
             # A fault may have ended the workflow early or delayed its start.
             if not (self._has_faults and isinstance(error, Rejected | RolledBack)):
                 self.fail(error)
         finally:
-            self._has_paused.set()
+            self._start_yielded.set()
             self._process.relay.wake()
 
     async def _work(self, start: asyncio.Task[None]) -> None:
         """Start the workers, and wait for `start` and all workflows and messages to finish."""
         if self._error is not None:  # `start` failed while no process was alive
             return
-        workers, relay = [*map(self._process.worker_of, self._flows)], self._process.relay
+        workers, relay = [*map(self._process.get_worker, self._flows)], self._process.relay
         asyncio.create_task(relay.run())  # noqa: RUF006 - it ends with its process
         if isinstance(self.setup.start, Call) and not self.gid:
             await workers[0].start(self.setup.start)
@@ -326,7 +326,7 @@ class Simulation:
             record
             for record in self.coordinator.records.values()
             if record.service in services
-            and not (record.has_ended or self.coordinator.has_run_its_rounds(record))
+            and not (record.has_ended or self.coordinator.reached_round_limit(record))
         ]
 
     def _is_idle(self) -> bool:
@@ -372,10 +372,10 @@ class Renaming(NamedTuple):
     @classmethod
     def between(cls, old: Callable[..., Any], new: Callable[..., Any]) -> Renaming:
         """Derive a renaming from two functions: `v1.orders` and `v2.orders` map the package `v1` to `v2`."""
-        before, after = old.__module__.split("."), new.__module__.split(".")
-        while len(before) > 1 and len(after) > 1 and before[-1] == after[-1]:
-            del before[-1], after[-1]
-        return cls(".".join(before), ".".join(after))
+        old_parts, new_parts = old.__module__.split("."), new.__module__.split(".")
+        while len(old_parts) > 1 and len(new_parts) > 1 and old_parts[-1] == new_parts[-1]:
+            del old_parts[-1], new_parts[-1]
+        return cls(".".join(old_parts), ".".join(new_parts))
 
     def module(self, name: str) -> str:
         """Return the name that a module has in the new code."""

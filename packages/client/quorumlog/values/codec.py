@@ -68,7 +68,7 @@ def to_text(plain: Any) -> str:
     return text
 
 
-def masks_in(value: Any) -> set[str]:
+def secret_masks(value: Any) -> set[str]:
     """Return the masks that pydantic may write for a value's secrets, if it has any."""
     secrets = [part for _, part in walk(value) if hasattr(type(part), "get_secret_value")]
     return {mask for each in secrets if each.get_secret_value() for mask in (_MASK, str(each) or _MASK)}
@@ -95,17 +95,17 @@ def _check_round_trip(value: Any, text: str, annotation: Any) -> None:
     try:
         received = from_json(text, annotation) if value is not None else None
     except InvalidValue as error:
-        raise _refusal("", f"it is {error}. Correct the value or its annotation") from None
+        raise _not_storable("", f"it is {error}. Correct the value or its annotation") from None
     if not is_converted(annotation):
         if difference := find_difference(value, received, models_as_dicts=True):
-            raise _refusal(difference.place, f"{difference.change}. Annotate it with its exact type")
+            raise _not_storable(difference.place, f"{difference.change}. Annotate it with its exact type")
     elif difference := next(differences(value, received, by_parts=True), None):
         # A sender may also pass the JSON form of the annotated type, such as a dict for a model.
         if find_difference(value, json.loads(text)):
-            raise _refusal(difference.place, f"{difference.change}. {difference.remedy}")
+            raise _not_storable(difference.place, f"{difference.change}. {difference.remedy}")
 
 
-def _refusal(path: str, reason: str) -> NotStorable:
+def _not_storable(path: str, reason: str) -> NotStorable:
     return NotStorable(f" at {path}: {reason}" if path else f": {reason}")
 
 
@@ -128,45 +128,45 @@ class _ExactEncoder:
         if isinstance(value, Mapping):
             items = {self._key(key, path): self.encode(item, f"{path}[...]") for key, item in value.items()}
             if len(items) < len(value):
-                raise _refusal(path, "two of its keys would become the same string")
+                raise _not_storable(path, "two of its keys would become the same string")
             return items
         return self._object(value, path)
 
     def _key(self, key: Any, path: str) -> str:
         plain = self.encode(key, path)
         if isinstance(plain, list | dict):
-            raise _refusal(path, f"a key of type {type(key).__name__} is not possible")
+            raise _not_storable(path, f"a key of type {type(key).__name__} is not possible")
         return plain if isinstance(plain, str) else json.dumps(plain, allow_nan=False)
 
     def _object(self, value: Any, path: str) -> Any:
-        return self._readable_form(value, path)[0]
+        return self._round_trip_form(value, path)[0]
 
-    def _readable_form(self, value: Any, path: str) -> tuple[Any, dict[str, Any]]:
+    def _round_trip_form(self, value: Any, path: str) -> tuple[Any, dict[str, Any]]:
         """Return the first form that round-trips through the class, and its options. Names go first."""
         kind = type(value)
         if adapter_for(kind) is None:
             unknown = f"pydantic does not know the class {kind.__name__}, or one of its fields"
-            raise _refusal(path, f"{unknown}. Convert it to JSON, a dataclass or a model")
-        usual = _dump(value, path)
-        is_own_form = overrides(kind, "model_dump")
+            raise _not_storable(path, f"{unknown}. Convert it to JSON, a dataclass or a model")
+        default_form = _dump(value, path)
+        has_custom_dump = overrides(kind, "model_dump")
         for by_name, by_alias, round_trip in product(
-            (self._by_name or is_own_form or None, True), (None, True, False), (False, True)
+            (self._by_name or has_custom_dump or None, True), (None, True, False), (False, True)
         ):
             options = {"by_alias": by_alias, "round_trip": round_trip}
-            plain = usual if by_alias is None and not round_trip else _dump(value, path, **options)
+            plain = default_form if by_alias is None and not round_trip else _dump(value, path, **options)
             try:
                 received = _convert(plain, kind, by_name=by_name)
             except InvalidValue as error:
-                if by_name and _has_invalid_default(value, usual):
-                    return usual, {}
-                refusal = _refusal(path, f"written and read back, it is {error}")
+                if by_name and _has_invalid_default(value, default_form):
+                    return default_form, {}
+                refusal = _not_storable(path, f"written and read back, it is {error}")
                 continue
             if difference := find_difference(value, received):
-                refusal = _refusal(path + difference.place, difference.change)
-            elif by_name or not _has_ignored_a_field(received):
+                refusal = _not_storable(path + difference.place, difference.change)
+            elif by_name or not _used_default(received):
                 return plain, options
         if self._is_checked_later:
-            return usual, {}
+            return default_form, {}
         raise refusal
 
 
@@ -177,9 +177,9 @@ class _Encoder(_ExactEncoder):
         if self._is_checked_later or not hasattr(type(value), "model_dump"):
             return super()._object(value, path)
         try:
-            plain, options = self._readable_form(value, path)
+            plain, options = self._round_trip_form(value, path)
         except Exception:  # a validator may raise anything
-            return self._checked_own_form(value, path)
+            return self._dump_checked(value, path)
         if not options.get("round_trip"):
             return plain
         full = _dump(value, path, by_alias=options["by_alias"])  # with the computed fields
@@ -191,18 +191,18 @@ class _Encoder(_ExactEncoder):
                 return full
         return plain
 
-    def _checked_own_form(self, model: Any, path: str) -> Any:
+    def _dump_checked(self, model: Any, path: str) -> Any:
         """Return the form of a model that does not round-trip, unless it would deliver a wrong value."""
         plain = _dump(model, path)
-        if (masks := masks_in(model)) and any(
+        if (masks := secret_masks(model)) and any(
             mask in json.dumps(plain, ensure_ascii=False) for mask in masks
         ):
-            places = (each.place for each in _changes(model, plain) if masks_in(each.sent))
-            raise _refusal(path + next(places, ""), "a secret would arrive masked")
-        for change in _changes(model, plain):
+            places = (each.place for each in _round_trip_changes(model, plain) if secret_masks(each.sent))
+            raise _not_storable(path + next(places, ""), "a secret would arrive masked")
+        for change in _round_trip_changes(model, plain):
             is_nan = isinstance(change.sent, float) and not math.isfinite(change.sent)
-            if (is_nan and change.received is None) or _is_by_validator(change, plain):
-                raise _refusal(path + change.place, change.change)
+            if (is_nan and change.received is None) or _is_validator_change(change, plain):
+                raise _not_storable(path + change.place, change.change)
         return plain
 
 
@@ -215,14 +215,14 @@ def _warn_if_refused(plain: Any, kind: type) -> None:
             warn_once(logger, (kind.__module__, kind.__qualname__), _COMPUTED, kind.__qualname__)
 
 
-def _changes(model: Any, plain: Any) -> list[Difference]:
+def _round_trip_changes(model: Any, plain: Any) -> list[Difference]:
     """Return the differences that a receiver with the model's class would see, or none if it rejects it."""
     with suppress(Exception):
         return [*differences(model, _convert(plain, type(model), by_name=True))]
     return []
 
 
-def _is_by_validator(change: Difference, plain: Any) -> bool:
+def _is_validator_change(change: Difference, plain: Any) -> bool:
     """Return whether a validator, rather than a serializer, changed a field."""
     if type(change.sent) is not type(change.received) or parts_of(change.sent) is not None:
         return False
@@ -244,7 +244,7 @@ def _dump(value: Any, path: str, **options: Any) -> Any:
         return adapter.dump_python([value], mode="json", warnings=False, **options)[0]
     except ValueError as error:  # its text could show the data
         advice = ". For bytes in a model, use Base64Bytes" if "utf-8" in str(error) else ""
-        raise _refusal(path, f"pydantic cannot serialize its {kind.__name__}{advice}") from None
+        raise _not_storable(path, f"pydantic cannot serialize its {kind.__name__}{advice}") from None
 
 
 def _has_invalid_default(value: Any, plain: Any) -> bool:
@@ -261,8 +261,8 @@ def _has_invalid_default(value: Any, plain: Any) -> bool:
     return False
 
 
-def _has_ignored_a_field(received: Any) -> bool:
-    """Return whether a model fell back to a default. Unchecked, its form would depend on its values."""
+def _used_default(received: Any) -> bool:
+    """Return whether decoding filled in a default. Such a form round-trips only for default values."""
     if not is_model(received):
         return False
     return bool(
@@ -302,7 +302,7 @@ def from_json(text: str | bytes, annotation: Any = Any) -> Any:
     return _convert(plain, annotation, by_name=True, fits_floats=numbers.fit_floats, may_adapt=True)
 
 
-def _adapt_own_form(plain: Any, adapter: TypeAdapter[Any], faults: Sequence[Mapping[str, Any]]) -> bool:
+def _repair_input(plain: Any, adapter: TypeAdapter[Any], faults: Sequence[Mapping[str, Any]]) -> bool:
     """Fix up, in place, what a model writes but cannot read. Return whether anything changed.
 
     This covers computed fields, if the model forbids extra fields, and the parsed content of `Json` fields.
@@ -355,7 +355,7 @@ def _convert(
             # A strict model accepts the string for a date only from JSON.
             return adapter.validate_json(json.dumps([plain]), by_name=by_name)[0]
     except ValidationError as error:
-        if not (may_adapt and _adapt_own_form(plain, adapter, error.errors())):
+        if not (may_adapt and _repair_input(plain, adapter, error.errors())):
             raise _mismatch(annotation, error) from None
     return _convert(plain, annotation, by_name=by_name, fits_floats=fits_floats)
 

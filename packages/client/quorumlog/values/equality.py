@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Any, Final, NamedTuple
 
 from .errors import NotStorable
-from .parts import Path, is_model, parts_of, step_to
+from .parts import Path, is_model, parts_of, path_key
 
 _SCALARS: Final = (str, int, float, bool, type(None))
 JSON_TYPES: Final = (dict, list, *_SCALARS)
@@ -79,10 +79,10 @@ def differences(
     if len(received_parts) > len(sent_parts) and _kind(sent) is _kind(received):
         yield Difference(sent, received, "it would arrive with further items")
     for position, (key, part) in enumerate(sent_parts.items()):
-        arrived = received_parts.get(key, MISSING)
-        for nested in differences(part, arrived, models_as_dicts=models_as_dicts, by_parts=by_parts):
+        received_part = received_parts.get(key, MISSING)
+        for nested in differences(part, received_part, models_as_dicts=models_as_dicts, by_parts=by_parts):
             place = "[...]" if isinstance(sent, Mapping) else f"[{key}]" if _kind(sent) is list else f".{key}"
-            yield nested._replace(path=(step_to(key, position), *nested.path), place=place + nested.place)
+            yield nested._replace(path=(path_key(key, position), *nested.path), place=place + nested.place)
 
 
 def _is_equal(sent: Any, received: Any) -> bool:

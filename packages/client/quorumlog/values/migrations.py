@@ -15,13 +15,13 @@ from .stand_ins import Lost
 class LostPart(Lost):
     """A lost part of a stored value. For a subclass of a model, the model's own fields can be read."""
 
-    def __init__(self, reason: str, arrived: Any) -> None:
+    def __init__(self, reason: str, stored: Any) -> None:
         super().__init__(reason)
-        self._arrived = arrived
+        self._stored = stored
 
     def __getattr__(self, name: str) -> Any:
-        if not name.startswith("__") and is_model(self._arrived) and name in type(self._arrived).model_fields:
-            return getattr(self._arrived, name)
+        if not name.startswith("__") and is_model(self._stored) and name in type(self._stored).model_fields:
+            return getattr(self._stored, name)
         return super().__getattr__(name)
 
 
@@ -29,5 +29,5 @@ def without_lost_parts(value: Any) -> Any:
     """Return a value in which each lost part is replaced by the stored data that it hides."""
     for path, part in walk(value):
         if isinstance(part, LostPart):
-            value = replace(value, path, lambda lost: without_lost_parts(lost._arrived))
+            value = replace(value, path, lambda lost: without_lost_parts(lost._stored))
     return value

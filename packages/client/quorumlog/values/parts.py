@@ -34,12 +34,12 @@ def parts_of(value: Any) -> Mapping[Any, Any] | None:
     return None
 
 
-def step_to(key: Any, position: int) -> str | int:
+def path_key(key: Any, position: int) -> str | int:
     """Return the element of a `Path` that leads to one of `parts_of`."""
     return key if isinstance(key, str) else position
 
 
-def place_of(value: Any, path: Path) -> str:
+def format_path(value: Any, path: Path) -> str:
     """Format a path for a message, omitting dict keys since they are data: `.lines[2].price`."""
     place = ""
     for step in path:
@@ -56,7 +56,7 @@ def walk(value: Any, path: Path = (), enclosing: tuple[int, ...] = ()) -> Iterat
     if id(value) not in enclosing:
         yield path, value
         for position, (key, part) in enumerate((parts_of(value) or {}).items()):
-            yield from walk(part, (*path, step_to(key, position)), (*enclosing, id(value)))
+            yield from walk(part, (*path, path_key(key, position)), (*enclosing, id(value)))
 
 
 def replace(value: Any, path: Sequence[str | int], change: Callable[[Any], Any]) -> Any:

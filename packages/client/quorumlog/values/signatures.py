@@ -37,7 +37,7 @@ class Parameters:
         self.var_positional = next((each.name for each in declared if each.kind is each.VAR_POSITIONAL), "")
         """The name of `*args`, if there is one."""
         self.var_keyword = next((each.name for each in declared if each.kind is each.VAR_KEYWORD), "")
-        self._accepted: tuple[object, ...] | None = None
+        self._last_valid_call: tuple[object, ...] | None = None
         """The number of positional arguments and the keywords of the last call that was accepted."""
 
     def accepts(self, count: int) -> bool:
@@ -50,16 +50,16 @@ class Parameters:
 
     def check(self, count: int, keywords: Collection[str] = ()) -> None:
         """Raise TypeError unless the function accepts `count` positional arguments, and these keywords."""
-        if (call := (count, *keywords)) != self._accepted:
+        if (call := (count, *keywords)) != self._last_valid_call:
             self.signature.bind(*range(count), **dict.fromkeys(keywords))
-            self._accepted = call
+            self._last_valid_call = call
 
 
 def parameters_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> Parameters:
     """Return a function's parameters. A function without a signature, e.g. in C, accepts any arguments."""
     is_method = isinstance(function, MethodType)
     plain = getattr(function, "__func__", None) if is_method else function
-    cache: dict[tuple[bool, bool], Parameters] = _cache_of(plain, _PARAMETERS)
+    cache: dict[tuple[bool, bool], Parameters] = _get_cache(plain, _PARAMETERS)
     key = is_method, follow_wrapped
     if key not in cache:
         try:
@@ -76,7 +76,7 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
     return parameters_of(function).signature
 
 
-def _cache_of(function: object, caches: WeakKeyDictionary[FunctionType, dict[Any, Any]]) -> dict[Any, Any]:
+def _get_cache(function: object, caches: WeakKeyDictionary[FunctionType, dict[Any, Any]]) -> dict[Any, Any]:
     """Return the cache of a plain function. Any other callable gets an empty one each time."""
     if not isinstance(function, FunctionType):
         return {}
@@ -107,7 +107,7 @@ def _resolve(function: Callable[..., Any], annotation: Any) -> Any:
         return annotation
     while isinstance(function := inspect.unwrap(function), partial):
         function = function.func
-    cache = _cache_of(getattr(function, "__func__", function), _RESOLVED)
+    cache = _get_cache(getattr(function, "__func__", function), _RESOLVED)
     if type(annotation) is str and annotation in cache:
         return cache[annotation]
     names = getattr(function, "__globals__", None) or getattr(type(function).__call__, "__globals__", {})

@@ -23,11 +23,11 @@ from uuid import UUID
 
 from .._protocol.stored_text import join_stored, split_stored
 from .adapters import is_converted
-from .codec import from_json, masks_in, to_json, to_text
+from .codec import from_json, secret_masks, to_json, to_text
 from .equality import JSON_TYPES, MASKED_REMEDY, MISSING, Difference, differences, find_difference
 from .errors import InvalidValue, NotStorable
 from .migrations import LostPart, without_lost_parts
-from .parts import Path, is_model, parts_of, place_of, replace, walk
+from .parts import Path, format_path, is_model, parts_of, replace, walk
 from .stand_ins import RestoredKeys
 
 STANDARD_TYPES: Final[dict[str, type]] = {
@@ -35,7 +35,7 @@ STANDARD_TYPES: Final[dict[str, type]] = {
 }
 """The types that are restored by name."""
 
-_LOST_BEFORE: Final = "it was lost before"
+_ALREADY_LOST: Final = "it was lost before"
 _CONVERTED_KEY: Final = re.compile(r'"(?:-?\d[\d.e+-]*|true|false|null)": ')
 """Matches each key in JSON that may not have been a string. Most values have none."""
 
@@ -62,12 +62,12 @@ def to_stored(value: Any, what: str, annotation: Any, *, is_input: bool = False)
     """
     try:
         text = to_json(value, what, annotation)
-        plain = _with_plain_dicts(value) if _CONVERTED_KEY.search(text) else value
+        plain = _unwrap_restored_keys(value) if _CONVERTED_KEY.search(text) else value
         return text if plain is value else to_json(plain, what, annotation)
     except NotStorable as error:
         refusal = error
     try:
-        return join_stored(*_encode(_with_plain_dicts(value), annotation, is_input=is_input))
+        return join_stored(*_encode(_unwrap_restored_keys(value), annotation, is_input=is_input))
     except _Uncorrectable as error:
         place, reason = error.args
         raise NotStorable(f"{what} cannot be stored{place and f' at {place}'}: {reason}") from None
@@ -120,23 +120,23 @@ def _encode(value: Any, annotation: Any, *, is_input: bool) -> tuple[str, list[_
         received, annotation = json.loads(text), Any
         corrections.append(_Correction((), "unconverted"))
     for difference in differences(value, received, models_as_dicts=True, by_parts=True):
-        if correction := _correction_for(difference, is_converted(annotation)):
+        if correction := _find_correction(difference, is_converted(annotation)):
             corrections.append(correction)
-    masks = masks_in(plain)  # only the masks of lost parts remain
+    masks = secret_masks(plain)  # only the masks of lost parts remain
     for path, part in walk(received) if masks else ():
         if isinstance(part, str) and any(mask in part for mask in masks):
-            corrections.append(_Correction(path, "lost", _LOST_BEFORE))
+            corrections.append(_Correction(path, "lost", _ALREADY_LOST))
     return text, sorted(corrections, key=lambda each: len(each.path))
 
 
 def _check_secrets(value: Any, text: str) -> None:
     """Raise _Uncorrectable if a value's JSON has a mask in place of one of its secrets."""
-    if any(json.dumps(mask)[1:-1] in text for mask in masks_in(value)):
+    if any(json.dumps(mask)[1:-1] in text for mask in secret_masks(value)):
         path = next(path for path, part in walk(value) if hasattr(type(part), "get_secret_value"))
-        raise _Uncorrectable(place_of(value, path), f"a secret would arrive masked. {MASKED_REMEDY}")
+        raise _Uncorrectable(format_path(value, path), f"a secret would arrive masked. {MASKED_REMEDY}")
 
 
-def _with_plain_dicts(value: Any) -> Any:
+def _unwrap_restored_keys(value: Any) -> Any:
     """Return a value without `RestoredKeys`, which would compare equal to its JSON, and so lose its keys."""
     for path, part in walk(value):
         if isinstance(part, RestoredKeys):
@@ -144,12 +144,12 @@ def _with_plain_dicts(value: Any) -> Any:
     return value
 
 
-def _correction_for(difference: Difference, is_annotated: bool) -> _Correction | None:
+def _find_correction(difference: Difference, is_annotated: bool) -> _Correction | None:
     """Return the correction for a difference, or None if it needs none. Raises _Uncorrectable."""
     sent, received, change, path, place = difference
     name = type(sent).__name__
     if isinstance(sent, LostPart):
-        return _Correction(path, "lost", _LOST_BEFORE)
+        return _Correction(path, "lost", _ALREADY_LOST)
     if isinstance(sent, Mapping) and isinstance(received, dict) and len(sent) == len(received):
         strings = [key for key in sent if isinstance(key, str)]
         with suppress(TypeError, ValueError):
@@ -176,8 +176,8 @@ def _correct(kind: str, detail: Any, part: Any) -> Any:
 
 
 def _parse_keys(items: dict[Any, Any], strings: Sequence[str]) -> dict[Any, Any]:
-    kept = frozenset(strings)
+    string_keys = frozenset(strings)
     return {
-        json.loads(key) if isinstance(key, str) and key not in kept else key: item
+        json.loads(key) if isinstance(key, str) and key not in string_keys else key: item
         for key, item in items.items()
     }

@@ -12,7 +12,7 @@ from psycopg_pool import ConnectionPool
 from quorumlog import outbox
 from quorumlog.databases import use
 from quorumlog.databases.drivers import completed
-from quorumlog.databases.outages import is_setup_mistake
+from quorumlog.databases.outages import is_setup_error
 from quorumlog.outbox import admin
 from quorumlog.outbox.admin import read_backlog
 from tests.library.databases.conftest import way
@@ -28,7 +28,7 @@ __all__ = ["way"]
 async def is_mistake(source):
     with pytest.raises(Exception) as raised:
         await completed(outbox.status(source))
-    return is_setup_mistake(raised.value)
+    return is_setup_error(raised.value)
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # PyMySQL leaves a socket open that it cannot connect

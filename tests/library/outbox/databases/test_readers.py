@@ -201,7 +201,7 @@ async def test_large_messages_arrive_whole_although_few_fit_into_memory(broker: 
     bodies = [bytes([number]) * 900_000 for number in range(30)]
     await publish(broker, *map(aio_pika.Message, bodies))
     async with reader.subscribe():
-        await until(lambda: reader._arrived._queue.qsize() == 30)
+        await until(lambda: reader._prefetched._queue.qsize() == 30)
         assert [record.body for record in await take(reader, 30)] == bodies
 
 

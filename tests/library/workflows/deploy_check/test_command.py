@@ -258,7 +258,7 @@ def test_code_that_hangs_or_exits_is_named_and_the_check_goes_on() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("limit", "replayers"), [("WORKFLOWS_MAX = 7", 4), ("DIVIDED_FROM = 7", 2)])
+@pytest.mark.parametrize(("limit", "replayers"), [("WORKFLOWS_MAX = 7", 4), ("SPLIT_THRESHOLD = 7", 2)])
 def test_several_replayers_find_the_same(wrong, tmp_path: Path, limit: str, replayers: int) -> None:
     Path("small.py").write_text(
         "from shop import flows\nfrom quorumlog.deploy_check import replayer\n"

@@ -9,7 +9,7 @@ import pytest
 from coordinator.storage import workflows
 from quorumlog import Rejected, Run
 from quorumlog._protocol.holds import ROLLBACK_HELD
-from quorumlog.deploy_check.isolation import ReadOnlyTransport, read_page, with_whole_journal
+from quorumlog.deploy_check.isolation import ReadOnlyTransport, fetch_full_journal, read_page
 from quorumlog.workflows.journal.connection import Connection
 from tests.library.workflows.world import World, run_for, running, until, virtually
 from tests.support.coordinator.without_journal import store_without_journal
@@ -49,12 +49,12 @@ async def test_a_journal_that_is_replaced_between_its_pages_is_read_anew(world: 
         cut = first | {"length": first["length"] + 1}
         await flow.send_message("1", "next")
         await until(lambda: any(entry["id"] == "g1-01" for entry in world.journal("1", "wait")))
-        whole = await with_whole_journal(connection, cut)
+        whole = await fetch_full_journal(connection, cut)
         assert json.loads(whole["arguments"])[0] == [1]
         assert [entry["id"] for entry in whole["entries"] if entry["kind"] == "wait"] == ["g1-01"]
         await flow.send_message("1", "next")
         await flow.result("1")
-        assert (await with_whole_journal(connection, cut))["is"] == "over"
+        assert (await fetch_full_journal(connection, cut))["is"] == "over"
 
 
 @virtually

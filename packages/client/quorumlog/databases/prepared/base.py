@@ -55,7 +55,7 @@ class Prepared(ABC):
 
     async def check_writable(self) -> None:
         """Raise ReadOnly unless the server accepts writes. A replica lists prepared transactions too."""
-        setting = await self._database.ask_primary(self._is_read_only)
+        setting = await self._database.query_primary(self._is_read_only)
         if str(setting).lower() not in ("0", "off"):
             raise ReadOnly(
                 "the database server is read-only, so nothing was changed. After a failover, the service"

@@ -23,9 +23,9 @@ from .base import InDoubt, Prepared, Unsupported
 END_ATTEMPTS_MAX: Final = 8
 """Attempts to resolve a transaction, since a server takes a moment to notice a closed connection."""
 
-_UNKNOWN: Final = 1397
+_UNKNOWN_XID: Final = 1397
 """XAER_NOTA: there is no such transaction, or it is not detached."""
-_MAY_NOT_RECOVER: Final = frozenset({1401, 1227})
+_RECOVER_DENIED: Final = frozenset({1401, 1227})
 """XAER_RMERR and "access denied", MySQL's two errors for XA RECOVER without the privilege."""
 _INCOMPLETE_ROLLBACK: Final = 1196
 """The warning that a non-transactional table was changed."""
@@ -52,8 +52,8 @@ class _Xid(NamedTuple):
     @property
     def origin(self) -> tuple[int | None, bytes]:
         """The Unix time and the database in the qualifier. The time is None if another program chose it."""
-        since, _, schema = self.qualifier.partition(b" ")
-        return (int(since), schema) if since.isdigit() else (None, b"")
+        started_s, _, schema = self.qualifier.partition(b" ")
+        return (int(started_s), schema) if started_s.isdigit() else (None, b"")
 
 
 class OnMysql(Prepared):
@@ -111,9 +111,9 @@ class OnMysql(Prepared):
     async def find(self) -> str | None:
         [[schema]] = await self._database.select("SELECT DATABASE()")
         # A long name may be shortened or just truncated. DTM's clients record no name.
-        ours = (_shorten(schema), schema.encode()[:_SCHEMA_BYTES_MAX], b"")
+        schema_names = (_shorten(schema), schema.encode()[:_SCHEMA_BYTES_MAX], b"")
         for xid in await _recover(self._database):
-            if (xid.name, xid.format) == (self._name.encode(), _OUR_FORMAT) and xid.origin[1] in ours:
+            if (xid.name, xid.format) == (self._name.encode(), _OUR_FORMAT) and xid.origin[1] in schema_names:
                 return xid.sql
         return None
 
@@ -127,7 +127,7 @@ class OnMysql(Prepared):
                     await self._database.execute(f"XA {op.upper()} {found}")
                 return
             except Exception as error:
-                if _UNKNOWN not in self._database.error_codes(error) or number == END_ATTEMPTS_MAX - 1:
+                if _UNKNOWN_XID not in self._database.error_codes(error) or number == END_ATTEMPTS_MAX - 1:
                     raise
             await io.sleep(backoff_s(number, first_s=0.005, max_s=0.32, jitter=0))
 
@@ -135,8 +135,8 @@ class OnMysql(Prepared):
     async def list(database: Database) -> list[InDoubt]:
         in_doubt = []
         for xid in await _recover(database):
-            since, schema = xid.origin
-            age_s = None if since is None else max(int(time.time()) - since, 0)
+            started_s, schema = xid.origin
+            age_s = None if started_s is None else max(int(time.time()) - started_s, 0)
             in_doubt.append(
                 InDoubt(xid.name.decode(errors="replace"), schema.decode(errors="replace"), age_s, None)
             )
@@ -152,7 +152,7 @@ async def _recover(database: Database) -> list[_Xid]:
     try:
         rows = await database.select("XA RECOVER /*!50705 CONVERT XID */")
     except Exception as error:
-        if _MAY_NOT_RECOVER.isdisjoint(database.error_codes(error)):
+        if _RECOVER_DENIED.isdisjoint(database.error_codes(error)):
             raise
         raise Unsupported(
             "this MySQL user may not list prepared transactions, and so cannot finish them. Nothing was"

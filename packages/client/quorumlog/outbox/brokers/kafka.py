@@ -40,7 +40,7 @@ _GAPLESS: Final = {
     "message.timeout.ms": 0,
     "retries": 2**31 - 1,
 }
-_ONE_BY_ONE_S: Final = 60.0
+_UNBATCHED_S: Final = 60.0
 """How long to send one message per key at a time after a topic rejects several. The topic may limit the batch
 size, in which case every attempt would cost a backoff."""
 _GAPLESS_TOPICS_MAX: Final = 16
@@ -68,7 +68,7 @@ class Kafka(Transport):
         self._timeout_s = timeout_s
         self._producers: dict[str, _Producer] = {}
         """The gapless producers by URL, and the ordinary producer under ""."""
-        self._one_by_one_until: dict[str, float] = {}
+        self._unbatched_until: dict[str, float] = {}
 
     async def close(self) -> None:
         self._producers.clear()
@@ -86,22 +86,22 @@ class Kafka(Transport):
         """Send a message and its successors, and return the results up to the first failure."""
         from confluent_kafka import KafkaError
 
-        if not first.successors or not self._may_send_several(first.url):
+        if not first.successors or not self._can_pipeline(first.url):
             return [await self.deliver(first)]
         producer = self._producer(first.url, client_settings(self._settings, {}, _GAPLESS))
         errors = await producer.send([first, *first.successors], self._timeout_s)
-        if errors[-1] is not None and self._producers.get(first.url) is producer:  # else it was abandoned
+        if errors[-1] is not None and self._producers.get(first.url) is producer:  # unless already discarded
             self._discard(first.url, producer)
             if errors[-1].fatal() or errors[-1].code() == KafkaError.MSG_SIZE_TOO_LARGE:
-                self._one_by_one_until[first.url] = time.monotonic() + _ONE_BY_ONE_S
+                self._unbatched_until[first.url] = time.monotonic() + _UNBATCHED_S
         return [producer.result(first, error) for error in errors]
 
-    def _may_send_several(self, url: str) -> bool:
+    def _can_pipeline(self, url: str) -> bool:
         now = time.monotonic()
-        self._one_by_one_until = {each: end for each, end in self._one_by_one_until.items() if end > now}
+        self._unbatched_until = {each: end for each, end in self._unbatched_until.items() if end > now}
         is_idempotent = str(self._settings["enable.idempotence"]).lower() in ("true", "t", "1")
         is_within_limit = len({"", url, *self._producers}) <= 1 + _GAPLESS_TOPICS_MAX
-        return is_idempotent and is_within_limit and url not in self._one_by_one_until
+        return is_idempotent and is_within_limit and url not in self._unbatched_until
 
     def _producer(self, name: str, settings: Mapping[str, Any]) -> _Producer:
         if name not in self._producers:
@@ -145,7 +145,7 @@ class _Producer:
         self.last_error = ""
         """The last client-level error reported by librdkafka, such as a failed login."""
         self._producer = Producer({**settings, "error_cb": on_error}, logger=_ProducerLog())
-        self._waiting: set[asyncio.Future[Any]] = set()
+        self._pending: set[asyncio.Future[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._pause_s = _POLL_S_MIN
 
@@ -156,7 +156,7 @@ class _Producer:
         errors: list[Any] = []
         try:
             reports = self._produce(messages)
-            self._waiting.update(reports)
+            self._pending.update(reports)
             if self._timer is None or self._pause_s > _POLL_S_MIN:
                 self._poll_after(_POLL_S_MIN)
             try:
@@ -166,8 +166,8 @@ class _Producer:
                         if errors[-1] is not None:
                             break
             finally:
-                self._waiting.difference_update(reports)
-                if not self._waiting:
+                self._pending.difference_update(reports)
+                if not self._pending:
                     self._stop_polling()
         except KafkaException as raised:
             errors.append(raised.args[0])
@@ -182,8 +182,8 @@ class _Producer:
         if error is None:
             self.last_error = ""
             return SUCCESS
-        is_vague = error.code() == KafkaError._MSG_TIMED_OUT and self.last_error
-        detail = f". Last error: {redact(self.last_error)}" if is_vague else ""
+        is_bare_timeout = error.code() == KafkaError._MSG_TIMED_OUT and self.last_error
+        detail = f". Last error: {redact(self.last_error)}" if is_bare_timeout else ""
         result = failed(f"{message.url}: {error.str()}{detail}")
         return result._replace(is_too_large=error.code() == KafkaError.MSG_SIZE_TOO_LARGE)
 
@@ -218,11 +218,11 @@ class _Producer:
         try:
             self._producer.poll(0)
         except Exception as error:  # a fatal error, or one from a callback in the service's settings
-            for report in self._waiting:
+            for report in self._pending:
                 if not report.done():
                     report.set_exception(error)
                     report.exception()  # only the first failure of a key is awaited
-        if any(report.done() for report in self._waiting):
+        if any(report.done() for report in self._pending):
             self._poll_after(_POLL_S_MIN)
 
     def _poll_after(self, pause_s: float) -> None:

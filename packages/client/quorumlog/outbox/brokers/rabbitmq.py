@@ -27,7 +27,7 @@ VARIABLE: Final = "QUORUMLOG_RABBITMQ"
 CLOSE_S_MAX: Final = 1.0
 _CHANNELS_MAX: Final = 65_535
 """AMQP's highest channel number, which applies if the broker sets no limit."""
-_MISSING_MAX: Final = 10_000
+_MISSING_CACHE_MAX: Final = 10_000
 """The number of missing exchange names that a connection remembers."""
 
 
@@ -71,7 +71,6 @@ class RabbitMq(Transport):
         return SUCCESS
 
     def _retire(self, connection: _Connection) -> None:
-        """Stop using a connection, and close it in the background."""
         if connection is self._connection:
             self._connection = None
             closing = asyncio.create_task(connection.close())
@@ -91,8 +90,8 @@ class _Connection:
         self._idle_channels: list[Any] = []
         self._channel_number = 0
         self._senders = 0
-        self._is_unused = asyncio.Event()
-        self._missing: set[str] = set()
+        self._drained = asyncio.Event()
+        self._missing_exchanges: set[str] = set()
 
     async def _open(self) -> Any:
         await self._client.connect()
@@ -113,7 +112,7 @@ class _Connection:
 
     async def close(self) -> None:
         """Wait for in-flight messages, then close without waiting for an unresponsive broker."""
-        await self._is_unused.wait()
+        await self._drained.wait()
         self._opening.cancel()
         await asyncio.wait([self._opening], timeout=CLOSE_S_MAX)
         # aio-pika's finalizer warns unless `close` has completed. A second call has nothing left to wait for.
@@ -126,14 +125,14 @@ class _Connection:
     async def send(self, message: Message) -> None:
         """Return once the broker has routed and confirmed the message."""
         self._senders += 1
-        self._is_unused.clear()
+        self._drained.clear()
         try:
             await (await shield(self._opening)).transport.ready()  # waits while it is blocked
             await self._route(message)
         finally:
             self._senders -= 1
             if not self._senders:
-                self._is_unused.set()
+                self._drained.set()
 
     async def _route(self, message: Message) -> None:
         """Publish to the destination in the URL.
@@ -143,19 +142,19 @@ class _Connection:
         """
         exchange, _, routing_key = message.url.removeprefix("rabbitmq://").rpartition("/")
         decoded = exchange_and_key(message.url)
-        if "/" in exchange and exchange not in self._missing and EXCHANGE.fullmatch(exchange):
+        if "/" in exchange and exchange not in self._missing_exchanges and EXCHANGE.fullmatch(exchange):
             try:
                 return await self._publish(message, exchange, routing_key)
             except _Refused as refusal:
                 if refusal.is_unroutable:
                     raise
-            if len(self._missing) >= _MISSING_MAX:
-                self._missing.clear()
-            self._missing.add(exchange)
+            if len(self._missing_exchanges) >= _MISSING_CACHE_MAX:
+                self._missing_exchanges.clear()
+            self._missing_exchanges.add(exchange)
         try:
             await self._publish(message, *decoded)
         except _Refused:
-            self._missing.discard(exchange)  # it may be declared before the next attempt
+            self._missing_exchanges.discard(exchange)  # it may be declared before the next attempt
             if "/" not in exchange and (exchange, routing_key) != decoded:
                 with suppress(_Refused, ValueError):
                     return await self._publish(message, exchange, routing_key)

@@ -61,7 +61,7 @@ class RabbitMqReader:
         self.problem = NOT_CONNECTED
         self._channel: Any = None
         self._check: _SubscriptionCheck
-        self._arrived = Prefetched()
+        self._prefetched = Prefetched()
         self._last_tag = 0
 
     @asynccontextmanager
@@ -69,7 +69,7 @@ class RabbitMqReader:
         from .rabbitmq_frames import TolerantConnection
 
         connection = TolerantConnection(self._url)
-        self._arrived = Prefetched()
+        self._prefetched = Prefetched()
         try:
             async with asyncio.timeout(self._timeout_s):
                 await connection.connect()
@@ -89,14 +89,14 @@ class RabbitMqReader:
                 raise
             raise ConnectionError("the connection was closed") from None  # aiormq cancels what is pending
         finally:
-            with closing(self._arrived), suppress(Exception):
+            with closing(self._prefetched), suppress(Exception):
                 await asyncio.wait_for(connection.close(), CLOSE_S_MAX)
 
     async def read(self) -> list[Record]:
         batch = [await self._next()]
         size = len(batch[0].body)
-        while not self._arrived.is_empty() and len(batch) < BATCH_RECORDS_MAX and size < BATCH_BYTES_MAX:
-            batch.append(await self._arrived.get())
+        while not self._prefetched.is_empty() and len(batch) < BATCH_RECORDS_MAX and size < BATCH_BYTES_MAX:
+            batch.append(await self._prefetched.get())
             size += len(batch[-1].body)
         self._last_tag = batch[-1].tag
         return list(map(self._record, batch))
@@ -122,7 +122,7 @@ class RabbitMqReader:
         from aiormq import ChannelPreconditionFailed
 
         try:
-            await self._channel.basic_consume(self._queue, self._arrived.put, arguments={_PRIORITY: 0})
+            await self._channel.basic_consume(self._queue, self._prefetched.put, arguments={_PRIORITY: 0})
         except ChannelPreconditionFailed as error:
             if _PRIORITY not in str(error):
                 raise
@@ -135,7 +135,7 @@ class RabbitMqReader:
         while self._is_subscribed():
             with suppress(TimeoutError):
                 async with asyncio.timeout(_CHECK_S):
-                    message = await self._arrived.get()
+                    message = await self._prefetched.get()
                 self._check.misses = 0
                 return message
             if self._is_subscribed():
@@ -185,7 +185,7 @@ class _SubscriptionCheck:
 
     def close(self) -> None:
         if self._running and not self._running.cancel() and not self._running.cancelled():
-            self._running.exception()  # or asyncio would log it
+            self._running.exception()  # mark it as retrieved
 
     async def run(self, queue: str) -> None:
         """Raise an exception if the queue is missing, or has lost all its subscribers."""

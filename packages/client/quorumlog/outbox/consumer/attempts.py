@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple
 from ..._protocol.redaction import redact
 from ...barrier import Barrier
 from ...databases import Database, WrongUse
-from ...databases.outages import causes, is_fault_of_database
+from ...databases.outages import causes, is_database_failure
 from ...errors import InvalidPayload, Refused
 from ...responses import _parse, _payload_type
 from ...tracing import resume_trace
@@ -52,7 +52,7 @@ class Outcome(NamedTuple):
 
     results: Sequence[AttemptResult] = ()
     """The results of the leading messages. All but the last are successes."""
-    alone: int = 0
+    solo_count: int = 0
     """How many of the following messages must not share a transaction."""
 
 
@@ -126,8 +126,8 @@ class Series:
     def outcomes(self, interruption: AttemptResult | None) -> list[Outcome]:
         """Return the outcome as a one-item list. `interruption` is the reason that `run` did not finish."""
         results = self.results.copy()
-        is_open = len(results) < len(self._messages) and self._messages[len(results)] is self.current
-        if interruption and is_open:
+        is_unfinished = len(results) < len(self._messages) and self._messages[len(results)] is self.current
+        if interruption and is_unfinished:
             late = deferred("the database has not begun its transaction in time")
             results.append(interruption if self._is_called else late)
         return [Outcome(results)]
@@ -150,13 +150,13 @@ class Series:
             elif not await barrier.was_committed_on(database):
                 return AttemptResult(Verdict.REFUSED, "it was not processed")
         except Refused as refusal:
-            return refusal_of(refusal)
+            return refusal_result(refusal)
         except Exception as error:
             return self._failure(database, error)
         return SUCCESS
 
     def _failure(self, database: Database, error: Exception) -> AttemptResult:
-        is_database_fault = is_fault_of_database(database, error)
+        is_database_fault = is_database_failure(database, error)
         # Misuse of the database by the program is also no reason to give up on a message.
         if self._is_called and not is_database_fault and not isinstance(error, WrongUse):
             return self._function.failure(error, Verdict.FAILED)
@@ -168,7 +168,7 @@ class Series:
         return self._function.call(message, handle)
 
 
-def refusal_of(error: Refused) -> AttemptResult:
+def refusal_result(error: Refused) -> AttemptResult:
     text = redact(str(error))[:REASON_CHARACTERS_MAX].encode(errors="replace").decode()
     return AttemptResult(Verdict.REFUSED, f"refused: {text}", refusal=text)
 

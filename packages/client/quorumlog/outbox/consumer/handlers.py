@@ -48,7 +48,7 @@ from ...errors import Refused
 from ..relay.fairness import URL_SHARES
 from ..results import SUCCESS, AttemptResult, Verdict, deferred, failed
 from ..table import Message, use_in_request_scope
-from .attempts import Function, Outcome, Series, Use, refusal_of
+from .attempts import Function, Outcome, Series, Use, refusal_result
 
 CLAIMED_S: Final = 1.0
 """A process claims about as many messages as it can attempt in this time, and leaves the rest to others."""
@@ -72,7 +72,7 @@ class _Job:
 
     messages: list[Message]
     """The messages that have no result yet."""
-    alone: int
+    solo_count: int
     """How many of the next messages must not share a transaction."""
     results: list[AttemptResult] = field(default_factory=list)
     claimed_at: float = field(default_factory=time.monotonic)
@@ -95,7 +95,7 @@ class Handler:
         self._connect = connect
         self._function = Function(function)
         self._timeout_s = timeout_s
-        self._shares = shares
+        self._is_sharing = shares
         self._is_asynchronous = False
         self._waiting: deque[_Job] = deque()
         self._running: set[asyncio.Task[None]] = set()
@@ -139,7 +139,7 @@ class Handler:
             return [self._defer(first)]
         if failure := self._late_failures.pop(first.id, None):
             return [failure]
-        job = _Job([first, *first.successors], alone=0 if first.is_new else 1)
+        job = _Job([first, *first.successors], solo_count=0 if first.is_new else 1)
         if not self._waiting:
             asyncio.get_running_loop().call_soon(self._start)  # after all of this poll's jobs have arrived
         self._waiting.append(job)
@@ -156,37 +156,34 @@ class Handler:
         return job.results or [self._defer(first)]
 
     def _defer(self, message: Message) -> AttemptResult:
-        """Return the result for a message that cannot be attempted now."""
         if message.id in self._overdue:
             return deferred("an earlier call of the function has still not returned")
         return deferred(self.problem() or message.reason)  # a backlog alone does not make it stuck
 
     def _stop_sharing(self, reason: str | None) -> None:
-        if self._shares and reason:
-            self._shares = False
+        if self._is_sharing and reason:
+            self._is_sharing = False
             logger.warning("messages do not share transactions, despite share_transactions: %s", reason)
 
     def _start(self) -> None:
-        """Assign waiting jobs to free threads."""
         while self._waiting and (free := self._concurrency - len(self._running)) > 0:
-            task = asyncio.create_task(self._supervise(*self._take(free)))
+            task = asyncio.create_task(self._supervise(*self._dequeue(free)))
             self._running.add(task)
             task.add_done_callback(self._running.remove)
             task.add_done_callback(lambda _: self._start())
 
-    def _take(self, free: int) -> tuple[list[_Job], Series | Batch]:
-        """Dequeue the work for one of the `free` threads."""
+    def _dequeue(self, free: int) -> tuple[list[_Job], Series | Batch]:
         first = self._waiting[0]
-        if first.alone or not self._shares:
+        if first.solo_count or not self._is_sharing:
             self._waiting.popleft()
-            messages = first.messages[: first.alone] if self._shares else first.messages
+            messages = first.messages[: first.solo_count] if self._is_sharing else first.messages
             return [first], Series(self._function, messages, self._timeout_s)
         jobs_max = ceil(len(self._waiting) / free)
         if self._duration_s:  # for a fast function, a few full batches are cheaper than one per thread
             jobs_max = max(jobs_max, int(BATCH_S_MAX / self._duration_s))
         jobs: list[_Job] = []
         parts, capacity = [], MESSAGES_MAX
-        while capacity and len(jobs) < jobs_max and self._waiting and not self._waiting[0].alone:
+        while capacity and len(jobs) < jobs_max and self._waiting and not self._waiting[0].solo_count:
             jobs.append(self._waiting.popleft())
             parts.append(jobs[-1].messages[:capacity])
             capacity -= len(parts[-1])
@@ -255,13 +252,13 @@ class Handler:
         outcomes = work.outcomes(interruption)
         if isinstance(work, Batch):
             self._stop_sharing(work.why_not_shareable)
-        duration_s = elapsed_s / max(sum(len(each.results) + each.alone for each in outcomes), 1)
+        duration_s = elapsed_s / max(sum(len(each.results) + each.solo_count for each in outcomes), 1)
         self._duration_s += (duration_s - self._duration_s) / 8 if self._duration_s else duration_s
-        for job, (results, alone) in zip(jobs, outcomes, strict=True):
+        for job, (results, solo_count) in zip(jobs, outcomes, strict=True):
             job.results += results
             remaining = job.messages[len(results) :]
             job.messages = list(takewhile(lambda each: each.id not in self._overdue, remaining))
-            job.alone = max(job.alone - len(results), alone)
+            job.solo_count = max(job.solo_count - len(results), solo_count)
             is_late = time.monotonic() - job.claimed_at >= (CLAIMED_S if job.results else WAIT_S_MAX)
             if is_late or not job.messages or (results and results[-1] != SUCCESS):
                 job.finished.set()
@@ -291,7 +288,7 @@ class Batch:
         try:
             await use(self._transact)
         except Exception:
-            end = partial(self._barrier.end_if_committed, culprit=_call(self.current))
+            end = partial(self._barrier.end_if_committed, culprit=_row_key(self.current))
             with suppress(Exception):  # the messages run alone next, which reports a persistent error
                 if await use(partial(transact, body=end)):
                     self.why_not_shareable = "the function has committed by itself"
@@ -300,14 +297,16 @@ class Batch:
         """Return the outcome of each part. An interruption is not blamed on any message."""
         if not self._is_committed:
             first, *others = map(len, self._results)
-            return [Outcome(alone=begun) for begun in (max(first, 1), *others)]
-        return [Outcome(list(filter(None, results)), alone=results.count(None)) for results in self._results]
+            return [Outcome(solo_count=started) for started in (max(first, 1), *others)]
+        return [
+            Outcome(list(filter(None, results)), solo_count=results.count(None)) for results in self._results
+        ]
 
     async def _transact(self, database: Database) -> None:
-        await transact(database, self._share)
+        await transact(database, self._run_batch)
         self._is_committed = True
 
-    async def _share(self, database: Database) -> None:
+    async def _run_batch(self, database: Database) -> None:
         if self._has_begun:
             raise RuntimeError("a batch is not repeated after a conflict")
         self._has_begun = True
@@ -321,20 +320,22 @@ class Batch:
             await database.select(
                 f"SELECT set_config('lock_timeout', '{LOCK_WAIT_MS}', true), {', '.join(limits)}"
             )
-        recorded = await self._barrier.begin(database, [_call(each) for part in self._parts for each in part])
+        recorded = await self._barrier.begin(
+            database, [_row_key(each) for part in self._parts for each in part]
+        )
         await database.set_savepoint()
-        await self._attempt_in_turn(database, recorded)
+        await self._attempt_parts(database, recorded)
         await database.release_savepoint()
         await self._barrier.end(database)
 
-    async def _attempt_in_turn(self, database: Database, recorded: set[Call]) -> None:
+    async def _attempt_parts(self, database: Database, recorded: set[Call]) -> None:
         """Attempt each part up to the first message that does not succeed, until the time is up."""
         until = time.monotonic() + min(BATCH_S_MAX, self._timeout_s)
         for part, results in zip(self._parts, self._results, strict=True):
             for message in part:
                 self.current = message
                 results.append(None)
-                if _call(message) not in recorded:
+                if _row_key(message) not in recorded:
                     results[-1] = await self._attempt(database, message)
                     database.expire_objects()
                 if reason := database.why_not_shareable():  # the function added a listener
@@ -355,14 +356,14 @@ class Batch:
             await database.set_savepoint()
             if not isinstance(error, Refused) or is_aborted or any(map(database.driver_error, causes(error))):
                 return None
-            result = refusal_of(error)
-            if message.is_reversible:  # otherwise a refusal is not final
-                self._barrier.note_refusal(_call(message), result.refusal)
+            result = refusal_result(error)
+            if message.is_reversible:  # only such a message can be refused for good
+                self._barrier.note_refusal(_row_key(message), result.refusal)
             return result
         await database.renew_savepoint()
-        self._barrier.note_success(_call(message))
+        self._barrier.note_success(_row_key(message))
         return SUCCESS
 
 
-def _call(message: Message) -> Call:
+def _row_key(message: Message) -> Call:
     return Call(message.id, *message.branch)

@@ -28,7 +28,7 @@ from ...databases.statements import listed
 from ...transactions import new_gid
 from ..brokers.interface import Record
 from ..destinations import PAYLOAD_BYTES_MAX
-from ..metadata import Metadata, partition_in
+from ..metadata import Metadata, parse_partition
 from ..names import (
     CONSUMER_SCHEME,
     UNREADABLE_URL,
@@ -40,7 +40,7 @@ from ..names import (
 )
 from ..relay.leases import check_table
 from ..relay.partitions import rewind
-from ..table import Message, as_stored, insert, now_ms, trace_metadata
+from ..table import Message, escape_non_ascii, insert, now_ms, trace_metadata
 
 _SMALL_PAYLOAD_BYTES: Final = 8 << 10
 """Rows up to this size share a statement. Larger ones could exceed MySQL's `max_allowed_packet`."""
@@ -124,22 +124,24 @@ class Inbox(NamedTuple):
                 verbatim=record.body.isascii() and b"\\u" in record.body,
                 url=self.url,
             )
-            check_back = details._replace(received="" if self.url else _as_received(record, row)).added_to("")
+            check_back = details._replace(
+                received="" if self.url else _encode_received(record, row)
+            ).merge_into("")
             if len(check_back) > _METADATA_BYTES_MAX:
                 raise ValueError(f"its headers need over {_METADATA_BYTES_MAX} bytes")
             return Entry(as_name(message_id), [row | {"check_back": check_back, "payload": payload}])
         except ValueError as error:
             text = f"the message cannot be delivered: {error}"
-            kept = _as_kept(original, record.id) if payload else ""
-            row["check_back"] = metadata._replace(problem=text, url=url, received=kept).added_to("")
-            return Entry(as_name(message_id), _unreadable(row, record.body, text), text)
+            saved = _encode_unreadable(original, record.id) if payload else ""
+            row["check_back"] = metadata._replace(problem=text, url=url, received=saved).merge_into("")
+            return Entry(as_name(message_id), _unreadable_rows(row, record.body, text), text)
 
     async def find_unreadable(self, database: Database) -> list[int]:
         """Return the numbers of the pending unreadable rows, for all consumers."""
         query = "SELECT number FROM quorumlog_outbox WHERE is_open = 1 AND url = ?"
         return sorted(number for (number,) in await database.select(query, UNREADABLE_URL))
 
-    async def read_again(self, numbers: Sequence[int], database: Database) -> list[str]:
+    async def reparse(self, numbers: Sequence[int], database: Database) -> list[str]:
         """Make the given rows deliverable if the current settings can read them, and return their ids.
 
         Each row keeps its number, and thus its position. A row that turns out to be a duplicate is deleted.
@@ -149,7 +151,7 @@ class Inbox(NamedTuple):
         query = f"SELECT number, id, check_back FROM quorumlog_outbox WHERE number IN ({listed(numbers)})"  # noqa: S608
         ids, partitions = [], set[str]()
         for number, old_id, check_back in sorted(await database.select(f"{query} AND {is_unreadable}")):
-            entry = await self._kept_entry(database, number, Metadata.parse(check_back))
+            entry = await self._restore_entry(database, number, Metadata.parse(check_back))
             if entry is None or entry.problem:
                 continue
             row: Columns = {
@@ -165,29 +167,29 @@ class Inbox(NamedTuple):
                 continue  # an operator dropped it, or another process read it
             if row["id"] == old_id or await record_received(database, [entry.message_id], self.name):
                 ids.append(str(row["id"]))
-                partitions.add(partition_in(str(row["check_back"])))
+                partitions.add(parse_partition(str(row["check_back"])))
             else:
                 await database.execute("DELETE FROM quorumlog_outbox WHERE number = ?", number)
         for partition in sorted(partitions - {""}):
             await rewind(database, partition)
         return ids
 
-    async def _kept_entry(self, database: Database, number: int, metadata: Metadata) -> Entry | None:
+    async def _restore_entry(self, database: Database, number: int, metadata: Metadata) -> Entry | None:
         """Return the entry for an unreadable row's record, or None if it is not ours or was not kept."""
         if metadata.url != consumer_url(self.name, self.source) or not metadata.received:
             return None
-        kept = json.loads(metadata.received)
-        if "headers" not in kept and not self.url:
+        saved = json.loads(metadata.received)
+        if "headers" not in saved and not self.url:
             return None
         rows = await database.select("SELECT payload FROM quorumlog_outbox WHERE number = ?", number)
         if not rows:
             return None
-        message_id, key = (kept[name].encode(errors="surrogateescape") for name in ("id", "key"))
+        message_id, key = (saved[name].encode(errors="surrogateescape") for name in ("id", "key"))
         trace = {"traceparent": metadata.traceparent, "tracestate": metadata.tracestate}
         record = Record(
-            message_id, key, b64decode(rows[0][0]), kept.get("headers", trace), "", kept["partition"]
+            message_id, key, b64decode(rows[0][0]), saved.get("headers", trace), "", saved["partition"]
         )
-        return self.entry(record) if "headers" in kept else self._entry(record, record)
+        return self.entry(record) if "headers" in saved else self._entry(record, record)
 
     def with_settings(self, message: Message) -> Message:
         """Apply this consumer's current settings to a message. Unset settings keep their stored values."""
@@ -210,17 +212,17 @@ class Inbox(NamedTuple):
     async def store(self, entries: Sequence[Entry], database: Database) -> None:
         """Insert the entries that are not duplicates, in the caller's transaction."""
         await database.limit_lock_waits()
-        firsts: dict[str, Entry] = {}
+        unique: dict[str, Entry] = {}
         for entry in entries:
-            firsts.setdefault(entry.message_id, entry)
-        new_ids = await record_received(database, firsts, self.name)
-        rows = [row for entry in firsts.values() if entry.message_id in new_ids for row in entry.rows]
+            unique.setdefault(entry.message_id, entry)
+        new_ids = await record_received(database, unique, self.name)
+        rows = [row for entry in unique.values() if entry.message_id in new_ids for row in entry.rows]
         for is_small, run in groupby(rows, lambda row: len(str(row["payload"])) <= _SMALL_PAYLOAD_BYTES):
             for statement in [list(run)] if is_small else [[row] for row in run]:
                 await insert(database, statement)
 
 
-def _as_received(record: Record, row: Columns) -> str:
+def _encode_received(record: Record, row: Columns) -> str:
     """Return as JSON the `ReceivedMessage` fields that the row cannot supply, or "" if there are none."""
     fields: dict[str, object] = {}
     for name, column, value in (("id", "id", record.id), ("key", "message_key", record.key)):
@@ -232,7 +234,7 @@ def _as_received(record: Record, row: Columns) -> str:
     return json.dumps({"headers": headers, **fields}) if headers or fields else ""
 
 
-def _as_kept(original: Record, message_id: bytes) -> str:
+def _encode_unreadable(original: Record, message_id: bytes) -> str:
     """Serialize an unreadable record without its body. If the headers are too large, keep the id instead."""
     fields = {"key": _text(original.key), "partition": original.partition}
     headers = {name: _text(each) for name, each in original.headers.items()}
@@ -263,10 +265,10 @@ def _payload(record: Record) -> str:
         json.loads(text, parse_int=str)  # `int` rejects very long numbers
     except ValueError, RecursionError:
         raise ValueError("its payload is not JSON in UTF-8") from None
-    return as_stored(text)
+    return escape_non_ascii(text)
 
 
-def _unreadable(row: Columns, body: bytes, problem: str) -> list[Columns]:
+def _unreadable_rows(row: Columns, body: bytes, problem: str) -> list[Columns]:
     """Return rows that keep the body for an operator. They share an id, so `drop` abandons them together."""
     row = row | {"url": UNREADABLE_URL, "due_unix_ms": _NEVER_UNIX_MS}
     first, *others = (

@@ -30,7 +30,7 @@ from ..names import UNREADABLE_URL, check_consumer, consumer_of, with_consumer
 from ..relay import Relay
 from ..relay.delivery import Delivery
 from ..relay.fairness import SLOT, URL_SHARES
-from ..relay.leases import given_up
+from ..relay.leases import abandon_delivery
 from ..relay.loop import Attempted
 from ..relay.poller import Poller
 from ..relay.scanner import INTERRUPTED, PAGE_ROWS, Receiver
@@ -258,7 +258,7 @@ class Consumer(Relay):
                 break
             if self._handler and _is_final_refusal(last, results[-1]):
                 # The barrier has recorded the refusal, so the reversal need not wait for the outbox table.
-                messages[len(results) - 1] = given_up(last, results[-1])
+                messages[len(results) - 1] = abandon_delivery(last, results[-1])
                 results.pop()
             elif results[-1].verdict is not Verdict.SUCCEEDED:
                 break
@@ -293,10 +293,10 @@ class Consumer(Relay):
         failures = 0
         while True:
             # A quorum queue drops a message that too many subscriptions have taken and not acknowledged.
-            await self._until_stored(self._inbox.check_tables, thread)
+            await self._retry_transaction(self._inbox.check_tables, thread)
             try:
                 async with self._reader.subscribe():
-                    await self._read_again(thread)
+                    await self._reparse_unreadable(thread)
                     while True:
                         await self._store(await self._reader.read(), thread)
                         await self._reader.acknowledge()
@@ -306,12 +306,12 @@ class Consumer(Relay):
                 await self._back_off("cannot read from its broker", error, failures)
                 failures += 1
 
-    async def _read_again(self, thread: DaemonThread) -> None:
+    async def _reparse_unreadable(self, thread: DaemonThread) -> None:
         """Release the messages that were unreadable under earlier settings."""
-        numbers = await self._until_stored(self._inbox.find_unreadable, thread)
+        numbers = await self._retry_transaction(self._inbox.find_unreadable, thread)
         for start in range(0, len(numbers), BATCH_RECORDS_MAX):
             page = numbers[start : start + BATCH_RECORDS_MAX]
-            if ids := await self._until_stored(partial(self._inbox.read_again, page), thread):
+            if ids := await self._retry_transaction(partial(self._inbox.reparse, page), thread):
                 logger.info("the consumer %s can now read %d stored messages", self._inbox.name, len(ids))
                 self._new_ids += ids
                 self._has_stored.set()
@@ -320,7 +320,7 @@ class Consumer(Relay):
         entries = [self._inbox.entry(record) for record in records if record.body or self._takes_tombstones]
         if not entries:
             return
-        await self._until_stored(partial(self._inbox.store, entries), thread)
+        await self._retry_transaction(partial(self._inbox.store, entries), thread)
         rows = [entry.rows[0] for entry in entries]
         self._new_ids += {row["message_key"]: str(row["id"]) for row in rows}.values()
         self._has_stored.set()
@@ -331,7 +331,7 @@ class Consumer(Relay):
                 )
                 self._log.warn(entry.problem[:60], text, str(entry.rows[0]["id"]), entry.problem)
 
-    async def _until_stored[Result](
+    async def _retry_transaction[Result](
         self, body: Callable[[Database], Awaitable[Result]], thread: DaemonThread
     ) -> Result:
         """Retry a transaction until it commits. Requeuing would count against RabbitMQ's delivery limit."""
@@ -394,7 +394,7 @@ class BarrierCleaner:
                     database, self._cursor, self._after_s, FORGET_PAGE_ROWS
                 )
                 ids = {call: message_id for call in old if (message_id := self._message_id(call))}
-                needed = await _unfinished(database, set(ids.values())) if ids else set()
+                needed = await _find_unfinished(database, set(ids.values())) if ids else set()
                 if expired := [call for call, message_id in ids.items() if message_id not in needed]:
                     await database.limit_lock_waits()
                     await barrier_batches.delete(database, expired)
@@ -413,7 +413,7 @@ class BarrierCleaner:
         return None
 
 
-async def _unfinished(database: Database, message_ids: set[str]) -> set[str]:
+async def _find_unfinished(database: Database, message_ids: set[str]) -> set[str]:
     """Return the ids of the messages that may still be attempted."""
     query = f"SELECT id, is_open, state FROM quorumlog_outbox WHERE id IN ({markers(message_ids)})"  # noqa: S608
     rows = await database.select(query, *message_ids)

@@ -25,7 +25,7 @@ from ..brokers.workflows import WorkflowRequests
 from ..names import UNREADABLE_URL
 from ..results import SUCCESS, AttemptResult, Verdict, failed
 from ..reversals import describe, reversal_headers
-from ..table import ASKING, REVERSING, WAITING, Message, as_sent
+from ..table import ASKING, REVERSING, WAITING, Message, request_body
 from .fairness import DELIVERIES_MAX
 
 GRACE_S: Final = 2.0
@@ -64,7 +64,7 @@ class Delivery:
         return self._transports[scheme]
 
     async def close(self) -> None:
-        closing = (_isolated(each.close(), GRACE_S) for each in self._transports.values())
+        closing = (_run_isolated(each.close(), GRACE_S) for each in self._transports.values())
         await asyncio.gather(*closing, return_exceptions=True)
 
     async def deliver(self, message: Message) -> list[AttemptResult]:
@@ -77,14 +77,14 @@ class Delivery:
         try:
             resume_trace(message.trace)
             attempt = self._transport(message.url.partition("://")[0]).deliver_in_order(message)
-            return await _isolated(attempt, self._timeout_s + GRACE_S)
+            return await _run_isolated(attempt, self._timeout_s + GRACE_S)
         except Exception as error:
             return [failed(f"{redact_url(message.url)}: {type(error).__name__}: {redact(str(error))}")]
 
 
-async def _isolated[Result](step: Coroutine[Any, Any, Result], timeout_s: float) -> Result:
-    """Run `step` in its own task, since a broker's client may ignore a cancellation or raise one itself."""
-    task = asyncio.create_task(step)
+async def _run_isolated[Result](coroutine: Coroutine[Any, Any, Result], timeout_s: float) -> Result:
+    """Run `coroutine` in its own task: a broker's client may ignore a cancellation or raise one itself."""
+    task = asyncio.create_task(coroutine)
     try:
         await asyncio.wait([task], timeout=timeout_s)
     finally:
@@ -125,12 +125,12 @@ class Calls(Transport):
         await self._http.close()
 
     async def deliver(self, message: Message) -> AttemptResult:
-        method, url, branch_id, op = _call(message)
+        method, url, branch_id, op = _next_request(message)
         if not url:
             missing = "check_back" if message.state == ASKING else "reverse"
             return failed(f"it needs `{missing}`, which its consumer no longer has", was_sent=False)
         params = {"gid": message.id, "trans_type": "msg", "branch_id": branch_id, "op": op}
-        body = "" if method == "GET" else as_sent(message)
+        body = "" if method == "GET" else request_body(message)
         signature = signature_headers(self._credentials.signing_keys, method, url, params, body.encode())
         headers = with_trace(self._credentials.headers_for(url), message.trace)
         if message.state == REVERSING:
@@ -162,7 +162,7 @@ class Calls(Transport):
         return AttemptResult(result, reason, reply.was_sent, refusal=text, is_outage=is_outage)
 
 
-def _call(message: Message) -> tuple[str, str, str, str]:
+def _next_request(message: Message) -> tuple[str, str, str, str]:
     """Return the method, URL, branch id and operation of the next call for a message."""
     if message.state == ASKING:
         return "GET", message.check_back_url, *message.branch

@@ -130,7 +130,6 @@ class FairQueue:
             branch.running += cost
 
     def release(self, number: int) -> None:
-        """Release the shares held by a taken candidate."""
         branch, held = self._root, self._held.pop(number)
         branch.running -= held
         for name in self._routes.pop(number):
@@ -140,7 +139,6 @@ class FairQueue:
                 del parent.children[name]
 
     def _branches(self, number: int) -> list[_Branch]:
-        """Return the branches from the root to the URL of a candidate."""
         return list(accumulate(self._routes[number], lambda up, name: up.children[name], initial=self._root))
 
     def _take(self, branch: _Branch, route: Route) -> Candidate | None:

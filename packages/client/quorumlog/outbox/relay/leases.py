@@ -20,7 +20,7 @@ from ..table import (
     REVERSING,
     WAITING,
     Message,
-    after_in_key,
+    key_range_query,
     now_ms,
     payload_bytes,
     printable,
@@ -44,7 +44,8 @@ async def claim(database: Database, candidates: Sequence[Candidate], lease_s: fl
         return []
     lease, until = secrets.token_hex(8), now_ms() + int(lease_s * 1000)
     if interrupted := [each for each in candidates if each.is_interrupted]:
-        await _update_candidates(database, interrupted, reason=INTERRUPTED)  # it may happen again
+        # Record the interruption, so that a second one in a row is noticed.
+        await _update_candidates(database, interrupted, reason=INTERRUPTED)
     await _update_candidates(database, candidates, lease=lease, due_unix_ms=until)
     rows = await database.select(
         f"SELECT {MESSAGE_COLUMNS} FROM quorumlog_outbox"  # noqa: S608 - names and numbers
@@ -52,11 +53,11 @@ async def claim(database: Database, candidates: Sequence[Candidate], lease_s: fl
         lease,
     )
     claimed = sorted(Message(*row) for row in rows)
-    await note_may_arrive(database, claimed)
+    await mark_maybe_delivered(database, claimed)
     return claimed
 
 
-async def note_may_arrive(database: Database, messages: Iterable[Message]) -> None:
+async def mark_maybe_delivered(database: Database, messages: Iterable[Message]) -> None:
     """Mark messages as possibly delivered, so that after a crash none is reversed without a check-back."""
     if reversible := [each.number for each in messages if not each.may_have_arrived and each.is_reversible]:
         await _update(database, reversible, {"may_have_arrived": 1})
@@ -70,7 +71,7 @@ async def with_successors(
     columns = MESSAGE_COLUMNS.replace("payload", f"CASE WHEN {is_new} THEN payload END AS payload")
     queries, values = [], []
     for index, first in enumerate(firsts):
-        hint, condition, parameters = after_in_key(database, first.message_key, first.number)
+        hint, condition, parameters = key_range_query(database, first.message_key, first.number)
         query = f"SELECT {columns} FROM quorumlog_outbox {hint} WHERE is_open = 1 AND {condition}"  # noqa: S608
         queries.append(f"SELECT * FROM ({query} LIMIT {int(count)}) AS key_{index}")  # noqa: S608
         values += parameters
@@ -98,7 +99,7 @@ def next_state(message: Message, result: AttemptResult) -> str:
     if result.verdict is Verdict.SUCCEEDED:
         return "reversed" if message.state == REVERSING else "sent"
     if message.state == REVERSING and message.failures + 1 >= message.failures_max:
-        return "dropped" if message.metadata.tombstone else REVERSING  # it has no payload to reverse
+        return "dropped" if message.metadata.tombstone else REVERSING  # a tombstone has no payload
     if message.state == REVERSING or not message.is_reversible or result.verdict is Verdict.DEFERRED:
         return message.state
     if result.verdict is Verdict.REFUSED:
@@ -108,11 +109,11 @@ def next_state(message: Message, result: AttemptResult) -> str:
     return ASKING if message.may_have_arrived or result.was_sent else REVERSING
 
 
-def given_up(message: Message, result: AttemptResult) -> Message:
+def abandon_delivery(message: Message, result: AttemptResult) -> Message:
     """Return a waiting message moved to its next state, with the reason in its metadata."""
     cause, text = (REFUSED, result.refusal) if result.verdict is Verdict.REFUSED else (FAILED, result.reason)
     metadata = Metadata(cause=cause, reason=printable(text), attempts=message.failures + 1)
-    check_back = metadata.added_to(message.check_back)  # the next attempts overwrite `failures` and `reason`
+    check_back = metadata.merge_into(message.check_back)  # later attempts overwrite `failures` and `reason`
     return message._replace(state=next_state(message, result), failures=0, check_back=check_back)
 
 
@@ -121,16 +122,18 @@ async def record_results(
 ) -> None:
     """Write the results of attempts and schedule the next ones, except where the lease has been lost."""
     now = now_ms()
-    groups: dict[tuple[_Record, str], list[int]] = {}  # one statement covers a claim's successes
+    groups: dict[tuple[_Update, str], list[int]] = {}  # one statement covers a claim's successes
     for message, result in results:
-        groups.setdefault((_record(message, result, now, keep_s), message.lease), []).append(message.number)
+        groups.setdefault((_to_update(message, result, now, keep_s), message.lease), []).append(
+            message.number
+        )
     for (record, lease), numbers in groups.items():
         columns = {name: value for name, value in record._asdict().items() if value is not None}
         # A successor has no lease of its own.
         await _update(database, numbers, columns, "AND lease = ? AND is_open <> 0", lease)
 
 
-class _Record(NamedTuple):
+class _Update(NamedTuple):
     """The columns that a result changes."""
 
     state: str
@@ -144,21 +147,21 @@ class _Record(NamedTuple):
     lease: str = ""
 
 
-def _record(message: Message, result: AttemptResult, now: int, keep_s: float) -> _Record:
+def _to_update(message: Message, result: AttemptResult, now: int, keep_s: float) -> _Update:
     state = next_state(message, result)
     may_have_arrived = int(message.may_have_arrived or result.was_sent)
     reason = printable(result.reason)
     check_back = None if message.state == WAITING else message.check_back  # the row may still be waiting
     if state in FINAL_STATES:
         failures = message.failures if message.state == WAITING else 0
-        return _Record(state, 0, failures, may_have_arrived, reason, now + int(keep_s * 1000), check_back)
+        return _Update(state, 0, failures, may_have_arrived, reason, now + int(keep_s * 1000), check_back)
     failures, delay_s = 0, 0.0
     if state == message.state:
         failures = message.failures if result.verdict is Verdict.DEFERRED else message.failures + 1
         delay_s = backoff_s(failures, first_s=1, max_s=BACKOFF_S_MAX)
     elif message.state == WAITING:
-        check_back = given_up(message, result).check_back
-    return _Record(state, 1, failures, may_have_arrived, reason, now + int(delay_s * 1000), check_back)
+        check_back = abandon_delivery(message, result).check_back
+    return _Update(state, 1, failures, may_have_arrived, reason, now + int(delay_s * 1000), check_back)
 
 
 async def remove_expired(database: Database) -> int:

@@ -40,7 +40,7 @@ from .scanner import Receiver
 
 STOP_MARGIN_S: Final = 5.0
 """How much longer than an attempt a stopping relay waits, so that it can record the last results."""
-_AFTER_FAILURE: Final = {
+_FAILURE_MESSAGES: Final = {
     WAITING: "will be retried, and the messages behind it wait",
     ASKING: "has failed too often, and will be reversed unless it was processed",
     REVERSING: "is not reversed yet, and the messages behind it wait",
@@ -155,7 +155,8 @@ class Relay:
         if now - polled_at > self._poll_s + self._timeout_s:
             return f"the database has not answered for {now - polled_at:.0f} s, or the event loop is blocked"
         for ended_at, result in self._last_attempts.values():
-            may_be_retried = now - ended_at < BACKOFF_S_MAX + self._timeout_s  # or it was dropped
+            # A failed message that was not retried within the longest backoff must have been dropped.
+            may_be_retried = now - ended_at < BACKOFF_S_MAX + self._timeout_s
             if result != SUCCESS and may_be_retried:
                 return f"the broker has not taken the last message: {printable(result.reason)}"
         return ""
@@ -238,7 +239,7 @@ class Relay:
                     message, results = task.result()
                     poller.finish(message, *results)
                     self._log_failure((message, *message.successors)[len(results) - 1], results[-1])
-                    self._note_broker(message, results[-1])
+                    self._record_broker_result(message, results[-1])
         finally:
             for task in running:
                 task.cancel()
@@ -264,15 +265,14 @@ class Relay:
     async def _pause(
         self, pause_s: float, stopping: asyncio.Task[Any], running: Collection[asyncio.Task[Any]]
     ) -> None:
-        """Wait until it is time for the next poll."""
         await asyncio.wait([stopping, *running], timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
 
     def _log_failure(self, message: Message, result: AttemptResult) -> None:
         """Log a failed attempt. A refusal that starts a reversal is not a failure."""
         state = next_state(message, result)
         begins_reversal = state == REVERSING and message.state != REVERSING
-        is_answer = result.verdict is Verdict.REFUSED and begins_reversal
-        if result.verdict is Verdict.SUCCEEDED or is_answer or not result.reason:
+        is_expected = result.verdict is Verdict.REFUSED and begins_reversal
+        if result.verdict is Verdict.SUCCEEDED or is_expected or not result.reason:
             return
         origin: tuple[Any, ...] = tuple(message.url.split("/")[:3])
         if result.error:
@@ -281,13 +281,13 @@ class Relay:
             origin = origin, result.reason[:20]  # enough to distinguish a consumer's few reasons
         subject, text = (
             (origin, message.state, state, result.verdict),
-            f"message %s {_AFTER_FAILURE[state]}: %s",
+            f"message %s {_FAILURE_MESSAGES[state]}: %s",
         )
         is_bug = result.error is not None and not result.is_outage
         level = logging.ERROR if is_bug else logging.WARNING  # error trackers report only errors
         self._log.warn(subject, text, message.id, result.reason, level=level, error=result.error)
 
-    def _note_broker(self, message: Message, result: AttemptResult) -> None:
+    def _record_broker_result(self, message: Message, result: AttemptResult) -> None:
         if (scheme := message.url.partition("://")[0]) in self._last_attempts:
             self._last_attempts[scheme] = time.monotonic(), SUCCESS if result.is_too_large else result
 
@@ -299,7 +299,6 @@ class Relay:
 
 
 async def until_signal(run: Callable[[asyncio.Event], Awaitable[None]]) -> None:
-    """Await `run` with an event that SIGINT and SIGTERM set."""
     stopped = asyncio.Event()
     with suppress(RuntimeError):  # on Windows, an interrupt ends the process immediately
         for number in (signal.SIGINT, signal.SIGTERM):

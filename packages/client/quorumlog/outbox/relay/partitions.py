@@ -30,7 +30,7 @@ from ...barrier_batches import read_state, swap_state
 from ...databases import Database
 from ...databases.errors import RowExists
 from ...databases.statements import listed
-from ..metadata import PARTITION_PREFIX, Metadata, begins_with, partition_prefix
+from ..metadata import PARTITION_PREFIX, Metadata, has_prefix, partition_prefix
 from ..names import UNREADABLE_URL, partition_name
 from ..results import AttemptResult, Verdict
 from ..table import FINAL_STATES, MESSAGE_COLUMNS, Message, now_ms, oldest_of_key, payload_bytes
@@ -58,7 +58,7 @@ class _Position(NamedTuple):
     """The number of the row whose turn it is. While that row is pending, every run starts with it."""
     version: str = ""
 
-    def past(self, number: int, message_id: str) -> _Position:
+    def advance(self, number: int, message_id: str) -> _Position:
         return self._replace(cursor=number, cursor_id=message_id) if number > self.cursor else self
 
 
@@ -87,7 +87,7 @@ class Partitions:
         self._retry_at = 0.0
         """No retry starts before this time. A failed retry delays the next one by its own duration."""
         self._claimed_at = 0.0
-        self._count = 1
+        self._run_length = 1
         self._run: Run | None = None
         self._results: Sequence[AttemptResult] = ()
         self.chosen: Candidate | None = None
@@ -98,7 +98,7 @@ class Partitions:
         return self._run is not None and not self._results
 
     @property
-    def has_run_new(self) -> bool:
+    def has_finished_fresh_run(self) -> bool:
         """Whether a run that was not a retry has just finished."""
         return bool(self._results and self._run and self._run.partition not in self._has_retried)
 
@@ -120,7 +120,7 @@ class Partitions:
         self._run, self._results, partition = self._run._replace(first=first), results, self._run.partition
         if first.is_new or results[0].verdict is Verdict.SUCCEEDED:
             self._has_retried.discard(partition)
-            self._count = min(max(2 * len(results), self._count // 2), MESSAGES_MAX)
+            self._run_length = min(max(2 * len(results), self._run_length // 2), MESSAGES_MAX)
         else:
             self._has_retried.add(partition)
             self._retry_at = 2 * time.monotonic() - self._claimed_at
@@ -136,8 +136,8 @@ class Partitions:
         position = _parse(self._run.stored)._replace(current=0)
         for message, result in zip(_messages(self._run.first), self._results, strict=False):
             if result.verdict is Verdict.SUCCEEDED:
-                position = position.past(message.number, message.id)
-            elif _keeps_turn(message, result):
+                position = position.advance(message.number, message.id)
+            elif _stays_current(message, result):
                 position = position._replace(current=message.number)
         await _save(database, self._run.partition, self._run.stored, position)
 
@@ -148,27 +148,27 @@ class Partitions:
         if run.first:
             self._run, self._claimed_at = run, time.monotonic()
 
-    async def claim(self, database: Database, partition: str, *, is_alone: bool = False) -> Run:
-        """Claim the next run of a partition, if it has one. `is_alone` limits it to one message."""
+    async def claim(self, database: Database, partition: str, *, is_single: bool = False) -> Run:
+        """Claim the next run of a partition, if it has one. `is_single` limits it to one message."""
         self.chosen, stored = None, await read_state(database, partition)
         due, may_retry = self._due.get(partition, set()), time.monotonic() >= self._retry_at
         rows = PartitionRows(database, self._url, partition, max(due, default=0))
-        position = await _validated(database, _parse(stored))
+        position = await _validate_cursor(database, _parse(stored))
         current, position = await rows.get(position.current), position._replace(current=0)
         if current and current.due_unix_ms > now_ms():
             return Run(partition, stored)
-        if current and current.is_leased and current.was_interrupted:  # twice now, so it counts as failing
+        if current and current.is_leased and current.was_interrupted:  # the second interruption in a row
             if saved := await _save(database, partition, stored, position):
                 await leases.postpone(database, self._candidate(current), INTERRUPTED, self._lease_s)
             return Run(partition, saved, has_more=True)
         start = (
             current.number if current else await self._next_skipped(database, partition, position, may_retry)
         )
-        count = 1 if is_alone else self._count
+        count = 1 if is_single else self._run_length
         skipped, chosen, stop = await rows.plan(start or position.cursor + 1, count, retried=start)
         is_exhausted = not start and (stop is not None or not skipped)
         if skipped and not start:
-            position = position.past(skipped[-1].number, skipped[-1].id)
+            position = position.advance(skipped[-1].number, skipped[-1].id)
         if stop and not chosen and stop.oldest_of_key <= position.cursor:
             # It waits for a skipped row, which the scanner of a large table may find only much later.
             chosen = (await rows.plan(stop.oldest_of_key, count, retried=stop.oldest_of_key)).chosen
@@ -210,7 +210,7 @@ class Partitions:
         if not claimed:  # it was dropped, or taken by a process that orders only keys
             await _save(database, run.partition, stored, position)
             return run
-        successors = () if chosen[0].is_leased else await successors_in(database, chosen)
+        successors = () if chosen[0].is_leased else await read_successors(database, chosen)
         return Run(run.partition, stored, claimed[0]._replace(successors=successors))
 
     def _candidate(self, row: Row) -> Candidate:
@@ -222,10 +222,10 @@ async def rewind(database: Database, partition: str) -> None:
     stored = await read_state(database, partition)
     position = _parse(stored)
     if position.cursor and not await _save(database, partition, stored, _Position(current=position.current)):
-        raise RowExists("another process has changed the position")  # so that the transaction is retried
+        raise RowExists("another process has changed the position")  # makes `transact` retry
 
 
-async def _validated(database: Database, position: _Position) -> _Position:
+async def _validate_cursor(database: Database, position: _Position) -> _Position:
     """Return the position, without its cursor if that row has been deleted."""
     query = f"SELECT id FROM quorumlog_outbox WHERE number = {position.cursor:d}"  # noqa: S608
     if position.cursor and await database.select(query) != [(position.cursor_id,)]:
@@ -233,7 +233,7 @@ async def _validated(database: Database, position: _Position) -> _Position:
     return position
 
 
-def _keeps_turn(message: Message, result: AttemptResult) -> bool:
+def _stays_current(message: Message, result: AttemptResult) -> bool:
     """Return whether an unfinished message still goes next because it is not failing."""
     return result.is_outage or leases.next_state(message, result) not in (message.state, *FINAL_STATES)
 
@@ -296,7 +296,7 @@ class PartitionRows:
         """Choose up to `count` rows starting at number `start`. The only failing row allowed is `retried`."""
         for limit in (count, PAGE_ROWS):
             rows = await self._page(start, limit)
-            skipped, chosen, stop = _choose(rows, await _failing(self._database, rows), retried)
+            skipped, chosen, stop = _choose(rows, await _find_failing(self._database, rows), retried)
             if stop or len(rows) < limit or len(chosen) == count:
                 break
         if chosen and chosen[0].has_partition and self._is_unknown:
@@ -320,13 +320,13 @@ class PartitionRows:
     async def _read(self, start: int, end: int, limit: int) -> list[Row]:
         """Return the first pending rows of a partition within a range of numbers."""
         condition, values = self._condition()
-        keyless = Metadata(partition=self._partition, keyless=True).added_to("")
+        keyless = Metadata(partition=self._partition, keyless=True).merge_into("")
         rows = await self._database.select(
             f"SELECT number, id, due_unix_ms + 0 AS due, {oldest_of_key(self._database)} AS oldest,"  # noqa: S608
             f" reason <> '' AS has_reason, lease <> '' AS is_leased,"
             f" reason = '{INTERRUPTED}' AS was_interrupted,"
-            f" url = '{UNREADABLE_URL}' AS is_unreadable, {begins_with(PARTITION_PREFIX)} AS has_partition,"
-            f" {begins_with(keyless)} AS is_keyless, {payload_bytes(self._database)} AS size"
+            f" url = '{UNREADABLE_URL}' AS is_unreadable, {has_prefix(PARTITION_PREFIX)} AS has_partition,"
+            f" {has_prefix(keyless)} AS is_keyless, {payload_bytes(self._database)} AS size"
             f" FROM quorumlog_outbox given WHERE number BETWEEN {start:d} AND {end:d} AND is_open + 0 = 1"
             f" AND {condition} ORDER BY number LIMIT {limit:d}",
             *(PARTITION_PREFIX, keyless, *values),
@@ -337,8 +337,8 @@ class PartitionRows:
         if self._is_unknown:
             return "url = ?", [self._url]
         prefix = partition_prefix(self._partition)
-        without = f"url = ? AND NOT {begins_with(PARTITION_PREFIX)}"
-        return f"({begins_with(prefix)} OR ({without}))", [prefix, self._url, PARTITION_PREFIX]
+        without = f"url = ? AND NOT {has_prefix(PARTITION_PREFIX)}"
+        return f"({has_prefix(prefix)} OR ({without}))", [prefix, self._url, PARTITION_PREFIX]
 
 
 def _choose(rows: Sequence[Row], failing: set[int], retried: int) -> Plan:
@@ -363,7 +363,7 @@ def _choose(rows: Sequence[Row], failing: set[int], retried: int) -> Plan:
     return Plan(skipped, list(chosen.values()), None)
 
 
-async def _failing(database: Database, rows: Sequence[Row]) -> set[int]:
+async def _find_failing(database: Database, rows: Sequence[Row]) -> set[int]:
     """Return the number of the oldest row of each of these rows' keys, where that row has a reason."""
     failing = {row.number for row in rows if row.has_reason}
     if elsewhere := {row.oldest_of_key for row in rows} - {row.number for row in rows}:
@@ -372,7 +372,7 @@ async def _failing(database: Database, rows: Sequence[Row]) -> set[int]:
     return failing
 
 
-async def successors_in(database: Database, chosen: Sequence[Row]) -> tuple[Message, ...]:
+async def read_successors(database: Database, chosen: Sequence[Row]) -> tuple[Message, ...]:
     """Read a run's messages after the first, stopping where another partition has a row for its keys."""
     first, *others = (row.number for row in chosen)
     if not others:
@@ -389,5 +389,5 @@ async def successors_in(database: Database, chosen: Sequence[Row]) -> tuple[Mess
     messages = tuple(
         takewhile(lambda each: each.is_new and not each.lease, sorted(Message(*row) for row in rows))
     )
-    await leases.note_may_arrive(database, messages)
+    await leases.mark_maybe_delivered(database, messages)
     return messages

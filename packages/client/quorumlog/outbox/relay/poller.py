@@ -22,7 +22,7 @@ from typing import Final
 from ...databases import Database, transact
 from ...databases.errors import RowExists
 from ..results import AttemptResult, Verdict
-from ..table import Message, in_ascii
+from ..table import Message, to_ascii
 from ..throttled_log import ThrottledLog
 from . import leases
 from .fairness import SHARE_BYTES, SLOT, Candidate, FairQueue
@@ -53,7 +53,7 @@ class Poller:
         self._scanner = Scanner(self._queue, poll_s, receiver, self._partitions.offer)
         self._results: list[tuple[Message, AttemptResult]] = []
         """The results not yet recorded. Nothing is claimed until they are, so the slots limit them."""
-        self._taken: list[Candidate] = []
+        self._reserved: list[Candidate] = []
         """Candidates that hold a slot but are not claimed yet."""
         self._new_ids: Sequence[str] = ()
         self._may_claim_more = False
@@ -92,15 +92,15 @@ class Poller:
             await _transact(database, leases.check_table)
             claimed, run = await self._poll_row_by_row(database, claims=claims)
         successors = {message.number: len(message.successors) for message in claimed}
-        lost = [each for each in self._taken if each.number not in successors]
-        for candidate in self._taken:
+        lost = [each for each in self._reserved if each.number not in successors]
+        for candidate in self._reserved:
             if count := successors.get(candidate.number):
                 self._queue.charge(candidate.number, count * candidate.cost)
         for candidate in lost:
             self._queue.release(candidate.number)
             self._scanner.ignore(candidate, self._lease_s)
-        self._results, self._taken, self._may_claim_more = [], [], bool(lost or run.has_more)
-        if self._partitions.has_run_new and run.first is None:
+        self._results, self._reserved, self._may_claim_more = [], [], bool(lost or run.has_more)
+        if self._partitions.has_finished_fresh_run and run.first is None:
             self._scanner.expect_more()
         self._partitions.committed(run)
         return [*claimed, run.first] if run.first else claimed
@@ -110,14 +110,13 @@ class Poller:
         await self._record(database, self._results, escapes=self._escapes_reasons)
         if not claims:
             return [], Run()
-        await self._find(database)
+        await self._find_candidates(database)
         claimed = await self._add_successors(
-            database, await leases.claim(database, self._taken, self._lease_s)
+            database, await leases.claim(database, self._reserved, self._lease_s)
         )
         return claimed, await self._claim_run(partial(self._partitions.claim, database))
 
     async def _claim_run(self, claim: Callable[[str], Awaitable[Run]]) -> Run:
-        """Try the partitions until one has a run."""
         has_more = False
         for partition in self._partitions.ready() if self._is_free() else ():
             if (run := await claim(partition)).first:
@@ -127,7 +126,7 @@ class Poller:
 
     async def _add_successors(self, database: Database, claimed: list[Message]) -> list[Message]:
         """Divide half of each destination's remaining capacity among its keys."""
-        costs = {each.number: each.cost for each in self._taken}
+        costs = {each.number: each.cost for each in self._reserved}
         groups: dict[tuple[str, int], list[Message]] = {}
         for message in claimed:
             if costs[message.number] < SLOT and message.message_key != message.id:
@@ -142,17 +141,17 @@ class Poller:
         return [extended.get(message.number, message) for message in claimed]
 
     async def _poll_row_by_row(self, database: Database, *, claims: bool) -> tuple[list[Message], Run]:
-        with suppress(Exception):  # the run then ends when its first message is finished or due
+        with suppress(Exception):  # on failure, the run ends once its first message finishes or is due again
             await _transact(database, self._partitions.release)
         for message, result in self._results:
-            await self._record_alone(database, message, result)
+            await self._record_one(database, message, result)
         if not claims:
             return [], Run()
-        await _transact(database, self._find)
-        claimed = [message for each in self._taken for message in await self._claim_alone(database, each)]
-        return claimed, await self._claim_run(partial(self._claim_run_alone, database))
+        await _transact(database, self._find_candidates)
+        claimed = [message for each in self._reserved for message in await self._claim_one(database, each)]
+        return claimed, await self._claim_run(partial(self._claim_single_run, database))
 
-    async def _find(self, database: Database) -> None:
+    async def _find_candidates(self, database: Database) -> None:
         """Fill the queue, and take the candidates for which there are slots."""
         unfinished_keys = {
             message.message_key: message.number
@@ -162,16 +161,16 @@ class Poller:
         await self._scanner.find_oldest(database, "number", list(unfinished_keys.values()))
         await self._scanner.find_oldest(database, "id", self._new_ids)
         await self._scanner.scan(database)
-        self._taken += self._queue.take()
+        self._reserved += self._queue.take()
 
     async def _record(
         self, database: Database, results: list[tuple[Message, AttemptResult]], *, escapes: bool
     ) -> None:
         if escapes:
-            results = [(message, each._replace(reason=in_ascii(each.reason))) for message, each in results]
+            results = [(message, each._replace(reason=to_ascii(each.reason))) for message, each in results]
         await leases.record_results(database, results, self._keep_s)
 
-    async def _record_alone(self, database: Database, message: Message, result: AttemptResult) -> None:
+    async def _record_one(self, database: Database, message: Message, result: AttemptResult) -> None:
         record = partial(self._record, results=[(message, result)])
         if not result.reason.isascii() and not self._escapes_reasons:
             with suppress(Exception):  # the database's encoding may not support a character
@@ -182,7 +181,7 @@ class Poller:
         except Exception as error:
             _log_row(message.number, "cannot record its result", error)
 
-    async def _claim_alone(self, database: Database, candidate: Candidate) -> list[Message]:
+    async def _claim_one(self, database: Database, candidate: Candidate) -> list[Message]:
         try:
             claim = partial(leases.claim, candidates=[candidate], lease_s=self._lease_s)
             return await _transact(database, claim)
@@ -190,10 +189,10 @@ class Poller:
             await self._postpone_failed(database, candidate, error)
             return []
 
-    async def _claim_run_alone(self, database: Database, partition: str) -> Run:
+    async def _claim_single_run(self, database: Database, partition: str) -> Run:
         try:
             return await _transact(
-                database, partial(self._partitions.claim, partition=partition, is_alone=True)
+                database, partial(self._partitions.claim, partition=partition, is_single=True)
             )
         except Exception as error:
             if self._partitions.chosen:

@@ -28,7 +28,7 @@ from typing import Final, NamedTuple
 
 from ...databases import Database
 from ...databases.statements import listed, markers
-from ..metadata import PARTITION_CHARACTERS_MAX, partition_in
+from ..metadata import PARTITION_CHARACTERS_MAX, parse_partition
 from ..names import CONSUMER_SCHEME, UNREADABLE_URL, consumer_of, consumer_url
 from ..table import IN_KEY_ORDER, REVERSING, now_ms, oldest_of_key, payload_bytes
 from ..throttled_log import ThrottledLog
@@ -36,7 +36,7 @@ from .fairness import DELIVERIES_MAX, SHARE_BYTES, SLOT, Candidate, FairQueue, R
 
 PAUSE_S_MIN: Final = 0.04
 """The pause after a new message. It grows with the time since that message, up to the poll interval."""
-UNATTENDED_MS: Final = 300_000
+UNCLAIMED_WARNING_MS: Final = 300_000
 """When the messages of another consumer have been due for this long, the relay warns."""
 PAGE_ROWS: Final = 1_000
 PAUSE_FACTOR: Final = 20
@@ -107,32 +107,31 @@ class Scanner:
         self._receiver = receiver
         self._own_url = receiver.url
         self._log = ThrottledLog()
-        self._found_at = -inf
+        self._last_new_at = -inf
         """When a message was last due for its first attempt."""
         self._poll_s = poll_s
         self._cursor: int | None = None
         """The last row that the sweep read, or None between rounds."""
         self._round = 0
-        self._urgent: dict[Route | None, int] = {None: 0}
+        self._expedited: dict[Route | None, int] = {None: 0}
         """For each starved branch, the last round that is expedited for it. None stands for all branches."""
-        self._is_one_page = True
+        self._fits_one_page = True
         self._newest: set[tuple[int, ...]] = set()
         """The numbers and due times of the newest rows, when they were last read."""
         self._sweep_at = self._newest_at = 0.0
         self._ignored_until: OrderedDict[tuple[int, int], float] = OrderedDict()
 
     def pause_s(self) -> float:
-        """Return the time until the next scan should run."""
-        if self._urgent or self._queue.starved:
+        if self._expedited or self._queue.starved:
             return 0.0
         now = time.monotonic()
         if self._cursor is not None:
             return max(0.0, self._sweep_at - now)
-        return min(max((now - self._found_at) / 4, PAUSE_S_MIN), self._poll_s)
+        return min(max((now - self._last_new_at) / 4, PAUSE_S_MIN), self._poll_s)
 
     def expect_more(self) -> None:
         """Scan more often for a while, since a new message arrived."""
-        self._found_at = time.monotonic()
+        self._last_new_at = time.monotonic()
 
     def ignore(self, candidate: Candidate, seconds: float) -> None:
         """Ignore an unclaimable row for `seconds`, or until its due time changes."""
@@ -144,13 +143,13 @@ class Scanner:
     async def scan(self, database: Database) -> None:
         """Read the next page of the sweep, and the newest rows, if each is due."""
         began = time.monotonic()
-        for route in self._queue.starved - self._urgent.keys():
+        for route in self._queue.starved - self._expedited.keys():
             self._expedite(route)
-        if self._urgent or began >= self._sweep_at:
+        if self._expedited or began >= self._sweep_at:
             await self._sweep(database)
             now = time.monotonic()
             self._sweep_at = min(now + PAUSE_FACTOR * (now - began), began + self._poll_s)
-        if not self._is_one_page and began >= self._newest_at:
+        if not self._fits_one_page and began >= self._newest_at:
             await self._read_newest(database)
             self._newest_at = began + self._poll_s
 
@@ -167,7 +166,7 @@ class Scanner:
 
     def _expedite(self, route: Route | None) -> None:
         """Sweep without pauses until every row has been read once more."""
-        self._urgent[route] = self._round if self._cursor is None else self._round + 1
+        self._expedited[route] = self._round if self._cursor is None else self._round + 1
 
     async def _sweep(self, database: Database) -> None:
         after = [] if self._cursor is None else [self._cursor]
@@ -178,13 +177,13 @@ class Scanner:
         rows = await _read(database, f"{condition} {IN_KEY_ORDER} LIMIT {PAGE_ROWS}", *after)
         self._offer(_first_of_each_key(rows))
         self._cursor = rows[-1].number if len(rows) == PAGE_ROWS else None
-        self._is_one_page = not after and self._cursor is None
+        self._fits_one_page = not after and self._cursor is None
         if self._cursor is None:
             self._round += 1
-        self._queue.starved -= {route for route, last in self._urgent.items() if last < self._round}
-        self._urgent = {
+        self._queue.starved -= {route for route, last in self._expedited.items() if last < self._round}
+        self._expedited = {
             route: last
-            for route, last in self._urgent.items()
+            for route, last in self._expedited.items()
             if last >= self._round and (route is None or route in self._queue.starved)
         }
 
@@ -198,7 +197,7 @@ class Scanner:
         self._offer(row for row in rows if not row.has_key)
         with_keys = [row.number for row in _first_of_each_key(rows) if row.has_key]
         await self.find_oldest(database, "number", with_keys)
-        if len(rows) > PAGE_ROWS // 2 and None not in self._urgent:  # a burst: there may be more
+        if len(rows) > PAGE_ROWS // 2 and None not in self._expedited:  # a burst: there may be more
             self._expedite(None)
         self._newest = set(newest)
 
@@ -213,11 +212,11 @@ class Scanner:
                 continue
             url, consumer = _from_hex(row.url), consumer_of(_from_hex(row.id))
             if url == self._own_url and self._receiver.orders_partitions and not row.retries_reversal:
-                self._offer_in_partition(partition_in(_from_hex(row.metadata)), row.number)
+                self._offer_in_partition(parse_partition(_from_hex(row.metadata)), row.number)
             elif self._may_deliver(consumer, url):
                 self._queue.put(_candidate(row, url))
-                self._found_at = self._found_at if row.is_retry else now
-            elif now_unix_ms - row.due_unix_ms > UNATTENDED_MS:
+                self._last_new_at = self._last_new_at if row.is_retry else now
+            elif now_unix_ms - row.due_unix_ms > UNCLAIMED_WARNING_MS:
                 text = "messages of the consumer %s wait for a process that runs it on their topic or queue"
                 self._log.warn(consumer, text, consumer)
 

@@ -267,7 +267,6 @@ class ServiceClient:
         return self._track(start_task(coroutine, self._context.copy()))
 
     def _track[Value](self, task: asyncio.Task[Value]) -> asyncio.Task[Value]:
-        """Register a task for `close` to cancel."""
         if task not in self._tasks:  # a timed-out attempt may outlive several executions
             self._tasks[task] = None
             task.add_done_callback(self._tasks.pop)

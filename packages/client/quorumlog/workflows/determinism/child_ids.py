@@ -67,7 +67,6 @@ class ChildIds:
     """The calls in the journal at the time of the claim, and which of them the replay has made."""
 
     def __init__(self, recorded: Sequence[Entry], gid: str) -> None:
-        """Index the recorded calls of the workflow `gid`."""
         self._gid = gid
         self._keys: set[str] = set()
         self._replayed: set[str] = set()

@@ -82,7 +82,6 @@ class Comparison:
             self.divergence.check_compensation(step)
 
     def discard(self) -> None:
-        """Drop all references to the function's objects."""
         self._ambiguous_steps = None
         if self.divergence:
             self.divergence.discard()

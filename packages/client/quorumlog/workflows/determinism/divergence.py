@@ -310,7 +310,6 @@ class RecordedSteps:
             self._lenders[key].append(recorded)
 
     def find_unmatched(self, name: str, inputs: Inputs) -> Iterator[Entry]:
-        """Yield the unmatched steps with this name and data."""
         for key in self._keys(name, inputs, self._shapes[name]):
             yield from self._unmatched.get(key, {}).values()
 

@@ -110,7 +110,6 @@ class Inputs:
 
     @property
     def all_values(self) -> list[Value]:
-        """The values, the keys, and the hidden strings."""
         hidden = [each for values in self.parts.hidden.values() for each in values if type(each) is str]
         return [*self.parts.values, *self.parts.keys, *map(plain_value, hidden)]
 
@@ -188,7 +187,6 @@ def _decode(text: str) -> Fingerprint:
 
 
 def iter_json_scalars(data: str) -> Iterator[str]:
-    """Yield the strings and numbers in JSON."""
     for text, number in _JSON_SCALAR.findall(data):
         yield json.loads(f'"{text}"', strict=False) if "\\" in text else text or number
 

@@ -101,7 +101,6 @@ class Input(NamedTuple):
 
     @property
     def is_constant(self) -> bool:
-        """Whether the value is an immutable container."""
         cls: type = type(self.value)
         return _classify(cls) == "constant"
 
@@ -386,7 +385,6 @@ def named_arguments(
 
 
 def bound_inputs(function: Any) -> Iterator[Input]:
-    """Yield the values bound to a callable."""
     kind = type(function)
     if kind is partial:
         yield from bound_inputs(function.func)

@@ -189,7 +189,6 @@ class UnusableResults:
         return outcome._replace(data=MARK + outcome.data) if outcome.kind == "done" else None
 
     def mutation_error(self, step: Entry, what: str = "an object", *, is_done: bool = True) -> Held:
-        """Return the error for a step that mutated `what`."""
         if is_done:
             rerun = tx_command("rerun", self._gid, options=f"--from {step.id} --reason TEXT")
             return Held(f"{DIFFERS}: {_describe(step, what)}{_DONE_HINT.format(rerun=rerun)}")

@@ -102,7 +102,6 @@ class Taints:
             self._tainted |= dict.fromkeys((value.text, *_new_id_suffixes(value.text, inputs)), taint)
 
     def find_steps_that_lost(self, step: Entry, inputs: Inputs) -> Iterator[Entry]:
-        """Yield the similar steps that lost one of these values."""
         if self._lost:
             group, private = _swap_group(step), inputs.fingerprint.private
             for each in (*map(inputs.hash_value, inputs.parts.values), private, private and _ANY_PRIVATE):

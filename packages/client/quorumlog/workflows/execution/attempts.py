@@ -387,7 +387,6 @@ class Timeout:
 
     @contextmanager
     def suspended(self) -> Iterator[None]:
-        """Stop the timer during the block, and restart it afterwards."""
         self._timer.cancel()
         try:
             yield

@@ -320,7 +320,6 @@ class Execution(ExecutionState):
         self._pause()
 
     def _pause(self) -> None:
-        """Start no further step or attempt."""
         if self._is_open:
             self.replay.is_paused = True
             for each in self.replay.operations.values():
@@ -425,7 +424,6 @@ class Execution(ExecutionState):
         return self.replay.recorded.get(operation.id, operation.entry).seen >= self.actions.rewind.seen
 
     def _apply_operator_result(self, attempts: Attempts) -> None:
-        """Stop a step's attempts if an operator has completed the step."""
         if result := self.operator_result(attempts.operation, "compensate" if attempts.is_undo else "action"):
             attempts.complete(result)
 
@@ -585,7 +583,6 @@ class Execution(ExecutionState):
     # --- waiting --------------------------------------------------------------------------------------------
 
     def notify_progress(self) -> None:
-        """Wake the waiters, and notify the health check and the worker."""
         super().notify_progress()
         if self._is_open and not self.is_terminated:
             self.health.watch(self._is_only_waiting, self._has_active_steps)

@@ -138,7 +138,7 @@ class LostSteps:
         try:
             return await call()
         except Refused as refusal:  # any other refusal will recur below
-            rows = step_rows.listed_in(str(refusal))
+            rows = step_rows.parse_listing(str(refusal))
         finally:
             del self._list_parameters[step.id]
         self._rows |= {(row.branch_id, row.tag): row for row in rows}
@@ -294,7 +294,6 @@ def _step_label(step: Entry) -> str:
 
 
 def _row_step_id(row: StepRow) -> str:
-    """Return the id of the step that a row belongs to."""
     return _RUN_SUFFIX.sub("", row.branch_id, count=1)
 
 

@@ -52,7 +52,6 @@ class OperatorActions:
                     self.late_children.clear()
 
     def reruns(self, step_id: str) -> int:
-        """Return how many times an operator has rerun a step."""
         return len(self._earlier_runs.get(step_id, ()))
 
     def earlier_runs(self, step_id: str) -> Sequence[Entry]:

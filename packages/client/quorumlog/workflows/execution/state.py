@@ -225,7 +225,6 @@ class ExecutionState:
     # --- waiting --------------------------------------------------------------------------------------------
 
     def notify_progress(self) -> None:
-        """Wake the waiters whose conditions hold now."""
         for waiter, condition in self._waiters.items():
             if not waiter.done() and (self.is_terminated or condition()):
                 waiter.set_result(None)
@@ -259,7 +258,6 @@ class ExecutionState:
             work.add_done_callback(lambda _: work.cancelled() or work.exception())  # avoid asyncio's warning
 
     def track_overdue(self, attempt: asyncio.Task[Any], name: str) -> None:
-        """Track a timed-out attempt until it finishes."""
 
         def forget(_: object) -> None:
             del self.overdue[attempt]

@@ -63,7 +63,6 @@ def uses_only_literals(function: FunctionType) -> bool:
 
 
 def literals_in(function: object) -> frozenset[str]:
-    """Return the string and integer literals in a function."""
     return _literals(getattr(unwrap(function), "__code__", None))
 
 

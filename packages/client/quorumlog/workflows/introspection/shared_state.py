@@ -32,7 +32,6 @@ _INSTALL_PATHS: Final = tuple(sysconfig.get_path(name) for name in ("stdlib", "p
 
 
 def package_of(module: object) -> str:
-    """Return the top-level package of a module name."""
     return str(module).partition(".")[0]
 
 

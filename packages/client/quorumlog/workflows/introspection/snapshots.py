@@ -144,7 +144,6 @@ class _Group(NamedTuple):
     record: list[Any]
 
     def contents(self) -> Iterator[tuple[Any, dict[Any, Any]]]:
-        """Yield each object with its recorded contents."""
         return zip(self.objects, self.accessor.split(self.record, len(self.objects)), strict=True)
 
     def changed(self) -> Iterator[object]:
@@ -278,7 +277,6 @@ def are_constant(function: Callable[..., Any], arguments: Iterable[Any]) -> bool
 
 
 def _exclude_ids(ids: set[int], objects: Sequence[Any]) -> Sequence[Any]:
-    """Return the distinct objects whose ids are not in `ids`."""
     object_ids = {*map(id, objects)}
     if len(object_ids) == len(objects) and object_ids.isdisjoint(ids):
         return objects
@@ -317,7 +315,6 @@ def _lazy_attributes(value: object, names: Iterable[str]) -> Iterator[str]:
 
 
 def _group_by_class(values: Sequence[Any]) -> Iterator[_ClassBatch]:
-    """Yield the values of each class, apart from constants."""
     kinds = {*map(type, values)}
     for kind in kinds - SCALARS:
         if not _is_constant(kind):
@@ -350,7 +347,6 @@ def _role(kind: type, packages: frozenset[str]) -> Literal["data", "object", "op
 
 @lru_cache(maxsize=1_024)
 def _accessors(kind: type) -> Sequence[_SequenceAccessor]:
-    """Return the accessors for the contents of a class's objects."""
     if issubclass(kind, CALLABLES):
         return [_SequenceAccessor(bound_objects)]
     if issubclass(kind, dict):

@@ -58,7 +58,6 @@ def is_waiting_in(task: asyncio.Task[Any], functions: Iterable[Callable[..., Any
 
 
 def awaited_by(task: asyncio.Future[Any] | None) -> asyncio.Future[Any] | None:
-    """Return the future that a task waits for, or None."""
     return getattr(task, "_fut_waiter", None)
 
 

@@ -133,7 +133,6 @@ class Connection:
 
     @property
     def backlog(self) -> int:
-        """The number of commands awaiting a response."""
         return len(self._queue) + len(self._in_flight)
 
     async def request(self, route: str, body: Mapping[str, Any]) -> Answer:

@@ -87,7 +87,6 @@ class Journal:
 
     @property
     def timer_s(self) -> float:
-        """The time until the next timer is due."""
         return self._due_s - asyncio.get_running_loop().time()
 
     async def open(self) -> tuple[Legacy, list[Entry]]:
@@ -127,7 +126,6 @@ class Journal:
         self._schedule_send()
 
     def is_queued(self, entry: Entry) -> bool:
-        """Return whether an entry has not been sent yet."""
         return any(each is entry for each in self._entries)
 
     def drop_timers(self, timers: Sequence[str]) -> None:

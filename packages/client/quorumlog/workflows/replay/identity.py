@@ -65,12 +65,10 @@ def is_same_step(recorded: Entry, requested: Entry) -> bool:
 
 
 def step_name(step: Entry) -> str:
-    """Return the name of a step, without the host if it is a URL."""
     return urlsplit(step.name).path if step.type == "post" and step.origin != NAMED else step.name
 
 
 def describe_step(step: Entry) -> str:
-    """Return a step's id and name, for use in messages."""
     return f"step {step.id}, {redact(step.name)}"
 
 

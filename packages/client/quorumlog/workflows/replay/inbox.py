@@ -23,7 +23,6 @@ class Inbox:
 
     @property
     def received(self) -> int:
-        """The number of messages that the function has received."""
         return len(self._taken)
 
     @property

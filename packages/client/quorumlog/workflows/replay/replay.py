@@ -351,7 +351,6 @@ class Replay:
     # --- called by the execution ----------------------------------------------------------------------------
 
     def receive(self, entries: Sequence[Entry]) -> None:
-        """Process the next journal entries."""
         self._backlog += entries
         if entries and not self._is_scheduled:
             self._advance()

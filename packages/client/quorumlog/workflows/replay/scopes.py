@@ -136,7 +136,6 @@ class Scope:
             parent._inner[self] = None
 
     def lineage(self) -> Iterator[Scope]:
-        """Yield this scope and its enclosing scopes."""
         scope: Scope | None = self
         while scope is not None:
             yield scope

@@ -59,7 +59,6 @@ _LOOP: Final = _Loop()
 
 
 def begin[Result](coroutine: Coroutine[Any, Any, Result]) -> Future[Result]:
-    """Schedule a coroutine on the workers' event loop."""
     return asyncio.run_coroutine_threadsafe(coroutine, _LOOP.get())
 
 

@@ -42,7 +42,6 @@ class LogicalClock:
         return max(self.time, *(each.earliest_end for each in self._joined)) if self._joined else inf
 
     def start(self) -> None:
-        """Make this the clock of the current task."""
         CLOCK.set(self)
         self._resume()
 

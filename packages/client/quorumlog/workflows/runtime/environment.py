@@ -165,7 +165,6 @@ def _call[Result](function: Callable[[], Result]) -> Result:
 
 
 def _pause_step_timeout() -> AbstractContextManager[None]:
-    """Exclude the wait for a thread from the step's timeout."""
     caller = CALLER.get()
     return caller.timeout.suspended() if isinstance(caller, Attempts) and caller.timeout else nullcontext()
 

@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 from ..._protocol.answers import UNCLEAR, UNCLEAR_ADVICE
 from ..._protocol.entries import Entry
 from ..._protocol.redaction import redact, redact_url, secrets_of
-from ...barrier import ACTION_DONE, Barrier, Json, create_table, lacks_table
+from ...barrier import ACTION_DONE, Barrier, Json, create_table, is_missing_table
 from ...databases import Source, use
 from ...errors import Refused, UnclearAnswer
 from ...http import NO_ANSWER_IN_TIME
@@ -155,7 +155,7 @@ class Step(NamedTuple):
             try:
                 return await call(apply)
             except Exception as error:
-                if not lacks_table(error):
+                if not is_missing_table(error):
                     raise
                 await call(lambda: create_table(connect))
                 return await call(apply)
