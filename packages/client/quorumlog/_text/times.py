@@ -6,7 +6,7 @@ import re
 from datetime import datetime
 from typing import Final
 
-from quorumlog._text.iso import plain
+from quorumlog._text.words import plain
 
 _CLOCK: Final = re.compile(r"(?<=[T ])([0-9]{1,2})[:.]([0-9]{2})(?:[:.]([0-9]{2}))?")
 _FRACTIONAL_HOUR: Final = re.compile(r"[T ][0-9]{1,2}[.,]")
