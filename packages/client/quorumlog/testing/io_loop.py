@@ -48,7 +48,7 @@ CANCEL_S_MAX: Final = 5.0
 """How long cancelled tasks have to roll back and close their connections."""
 
 _ENGINE: Final = ("quorumlog.workflows.", "quorumlog.testing.")
-_NEVER_IO: Final = ("asyncio.tasks", "asyncio.taskgroups", *_ENGINE)
+_NEVER_IO: Final = ("asyncio.tasks", "asyncio.taskgroups", "quorumlog.cancellation", *_ENGINE)
 _PRIMITIVES: Final = ("asyncio.locks", "asyncio.queues")
 
 _RUN_STATE: Final = ("_thread_id", "_stopping", "_old_agen_hooks")
