@@ -100,7 +100,7 @@ def set_up(you: Workstation, hosts: Hosts) -> None:
         assert hosts.path(ADDRESSES[0], f"/etc/quorumlog/{name}").stat().st_mode & 0o777 == 0o640
 
     python = hosts.path(ADDRESSES[0], "/opt/quorumlog/bin/python")
-    python.symlink_to(Path("~root/.local/share/uv/python/bin/python3").expanduser())
+    python.symlink_to("/admin/.local/share/uv/python/bin/python3")
     you.is_refused("quorumlog-config/hosts/n1/install.sh root@10.0.0.1", "in a home directory")
     python.unlink()
 

@@ -47,7 +47,7 @@ class Hosts:
         subprocess.run([*prefix, "ip", "address", "add", f"{address}/24", "dev", "peers"], check=True)
         for path in ("etc/systemd/system", "opt/quorumlog/bin", "var/lib"):
             (root / path).mkdir(parents=True)
-        (root / "etc/passwd").write_text("root:x:0:0::/:/bin/sh\n")
+        (root / "etc/passwd").write_text("root:x:0:0::/admin:/bin/sh\n")
         (root / "etc/group").write_text("root:x:0:\n")
         (root / "etc/hosts").hardlink_to(self._engine.directory / "hosts")
         shutil.copy("/etc/ld.so.cache", root / "etc")
