@@ -113,7 +113,8 @@ async def test_reads_wait_for_memory_and_return_the_same(store, read):
     alone, send = await member.read_unsent(read)
     reads = asyncio.gather(*(member.read(read) for _ in range(20)))
     await until(lambda: len(member.memory.waiting) == 20)
-    assert await member.read(everything(limit=1)), "a read that fits does not wait for the others"
+    one_key = RangeRequest(key=b"0", range_end=b"1")  # with a limit of 1, the uncompiled code would hold two
+    assert await member.read(one_key), "a read that fits does not wait for the others"
     send()
     assert set(await reads) == {alone}
     assert member.memory.taken_bytes == 0
