@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Callable, Iterable
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -35,6 +35,19 @@ _PENDING_CALLS_MAX: Final = 2**31 - 1
 their outcome would be unknown."""
 
 
+@cache
+def _silence_grpcio() -> None:
+    """Keep grpcio from logging forks and lost connections to the application's stderr.
+
+    It reads the variable when its core starts, which the first channel causes. That must not happen at
+    import, since the process may still fork.
+    """
+    if "GRPC_VERBOSITY" not in os.environ:
+        os.environ["GRPC_VERBOSITY"] = "NONE"
+        grpc.insecure_channel("unix:unused").close()  # it dials only for a call
+        os.environ.pop("GRPC_VERBOSITY", None)
+
+
 def server(
     *,
     options: Iterable[tuple[str, Any]] | None = None,
@@ -47,6 +60,7 @@ def server(
 
     The two metadata arguments have no effect: grpcio adds nothing to refusals, and runs each call in a task.
     """
+    _silence_grpcio()
     ignore_poller_errors()
     user_options = tuple(options or ())
     settings = Settings.of(user_options)
@@ -151,6 +165,7 @@ def insecure_channel(
     target: str, options: Iterable[tuple[str, Any]] | None = None, compression: Any = None
 ) -> Channel:
     _check_process()
+    _silence_grpcio()
     return Channel(grpc.aio.insecure_channel(target, options=tuple(options or ()), compression=compression))
 
 
@@ -158,6 +173,7 @@ def secure_channel(
     target: str, credentials: Any, options: Iterable[tuple[str, Any]] | None = None, compression: Any = None
 ) -> Channel:
     _check_process()
+    _silence_grpcio()
     return Channel(
         grpc.aio.secure_channel(target, credentials, options=tuple(options or ()), compression=compression)
     )
