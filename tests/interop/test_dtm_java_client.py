@@ -57,7 +57,7 @@ async def java(servers, client):
         database.execute(f"CREATE TABLE IF NOT EXISTS {table}")
     shown = re.search(r'new DtmClient\("(.+?)"\)', PAGE.read_text("utf-8"))[1]
     address = shown.replace("HOST:36789", client.address)
-    url = f"jdbc:mariadb://localhost/shop?user=root&localSocket={database.socket}"
+    url = f"jdbc:mariadb://localhost/shop?user=root&sslMode=disable&localSocket={database.socket}"
     async with running_java(SOURCE, classes, address, url) as program:
         yield JavaShop(program, await program.read(), database, client.gid)
 
