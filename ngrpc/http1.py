@@ -53,19 +53,19 @@ class ProtocolDetector(asyncio.Protocol):
             return
         else:
             protocol = self._http1()
-        self._leave()
+        self._unregister()
         transport.set_protocol(protocol)
         protocol.connection_made(transport)
         protocol.data_received(self._received)
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._leave()
+        self._unregister()
 
     def abort(self) -> None:
         if self.transport is not None:
             self.transport.abort()
 
-    def _leave(self) -> None:
+    def _unregister(self) -> None:
         self._server.undecided.discard(self)
         if self._timer is not None:
             self._timer.cancel()

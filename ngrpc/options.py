@@ -139,7 +139,7 @@ class Settings:
         return max(self.connection_bytes_max, self.message_bytes_max + _MESSAGE_SLACK_BYTES)
 
     @property
-    def common_bytes_max(self) -> int:
+    def shared_bytes_max(self) -> int:
         """Limit for the memory of all connections. It leaves room for one message of the maximum size."""
         return max(self.server_bytes_max, 5 * (self.message_bytes_max + _MESSAGE_SLACK_BYTES))
 

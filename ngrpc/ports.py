@@ -64,9 +64,9 @@ class Ports:
             for listening in sockets
         ]
 
-    def accept_last(self) -> set[asyncio.Task[None]]:
+    def accept_backlog(self) -> set[asyncio.Task[None]]:
         """Accept the connections in the backlog of each socket. Return the tasks that set them up."""
-        return set().union(*(listener.accept_last() for listener in self._listeners))
+        return set().union(*(listener.accept_backlog() for listener in self._listeners))
 
     def close(self) -> None:
         for listener in self._listeners:

@@ -33,12 +33,12 @@ class StatusCode(enum.Enum):
 
 CODES = {code.value[0]: code for code in StatusCode}
 
-_CODE_OF_HEADER = {b"%d" % number: code for number, code in CODES.items()}
+_HEADER_TO_CODE = {b"%d" % number: code for number, code in CODES.items()}
 
 
-def code_of(header: bytes) -> StatusCode:
+def parse_status_header(header: bytes) -> StatusCode:
     """Return the status code in a grpc-status header."""
-    return _CODE_OF_HEADER.get(header, StatusCode.UNKNOWN)
+    return _HEADER_TO_CODE.get(header, StatusCode.UNKNOWN)
 
 
 def number_of(code: Any) -> int:

@@ -9,7 +9,7 @@ from raft.runtime.membership.members import check_peer_urls, logged_members, log
 from raft.runtime.offline_log import LoggedCommand, StateLost, logged_commands
 from raft.semisync.stats import WAIT_BUCKETS_MS, AckCounters, AckStats
 from raft.storage.durations import BOUNDS_S, Durations
-from raft.storage.last_append import machine_s
+from raft.storage.last_append import uptime_s
 from raft.transport.address import address_of, check_can_listen
 from raft.transport.interface import TransportStats
 
@@ -36,7 +36,7 @@ __all__ = [
     "logged_commands",
     "logged_members",
     "logged_membership",
-    "machine_s",
     "policy_index",
     "unsatisfiable_reasons",
+    "uptime_s",
 ]

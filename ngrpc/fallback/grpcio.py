@@ -184,7 +184,8 @@ def server_credentials(
 ) -> Any:
     """Like `ngrpc.server_credentials`, but grpcio reads the files only once, and refuses restrictions."""
     _refuse(restrictions)
-    context = tls.server_credentials(certificate, key, client_authorities)  # its errors are clearer
+    # Our own loader validates the files first, because its errors are clearer than grpcio's.
+    context = tls.server_credentials(certificate, key, client_authorities)
     pair = (Path(key).read_bytes(), Path(certificate).read_bytes())
     credentials: Any = grpc.ssl_server_credentials(
         [pair], _read(client_authorities), bool(client_authorities)

@@ -25,7 +25,7 @@ from ngrpc.http1 import ProtocolDetector
 from ngrpc.options import Settings
 from ngrpc.ports import Ports
 from ngrpc.sockets.forks import close_socket_on_fork
-from ngrpc.sockets.peer import Identities, address_of, auth_context_of
+from ngrpc.sockets.peer import Identities, address_of, get_auth_context
 
 _FLUSH_S: Final = 1.0
 """The time that a stopping server waits for clients to read grpcio's final output."""
@@ -48,7 +48,7 @@ class RelayServer:
         self._http1 = http1
         self._ports = Ports(settings, self.make_protocol)
         self._is_stopping = False
-        self._server = make_server(interceptors=[CallGroups(), _Identifier(self.clients)])
+        self._server = make_server(interceptors=[CallGroups(), _IdentityInterceptor(self.clients)])
         self._server.add_insecure_port(self.sockets.target)
 
     def __getattr__(self, name: str) -> Any:
@@ -98,11 +98,11 @@ class RelayServer:
         return True
 
 
-class _End(asyncio.Protocol):
+class _RelayEnd(asyncio.Protocol):
     """One side of a relay. It reads only as fast as the opposite side can write."""
 
     transport: asyncio.Transport
-    other: _End
+    other: _RelayEnd
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
@@ -122,7 +122,7 @@ class _End(asyncio.Protocol):
             self.other.transport.resume_reading()
 
 
-class _Client(_End):
+class _Client(_RelayEnd):
     """The connection from a client."""
 
     def __init__(self, server: RelayServer) -> None:
@@ -130,7 +130,7 @@ class _Client(_End):
         self._loop = asyncio.get_running_loop()
         self._peer = ""
         """The peer address that grpcio sees."""
-        self._early: list[bytes] | None = []
+        self._early_data: list[bytes] | None = []
         """Data buffered until the connection to grpcio is established; None afterwards."""
         self._stalled: asyncio.TimerHandle | None = None
         self.closed: asyncio.Future[None] = self._loop.create_future()
@@ -138,7 +138,7 @@ class _Client(_End):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self._server.connections.add(self)
-        self.address, self.auth_context = address_of(transport), auth_context_of(transport)
+        self.address, self.auth_context = address_of(transport), get_auth_context(transport)
         self.transport.pause_reading()
         self._connecting = self._loop.create_task(self._connect())
 
@@ -155,7 +155,7 @@ class _Client(_End):
             self.transport.abort()
 
     def backend_connected(self, backend: _Backend) -> None:
-        early, self._early, self.other = self._early or [], None, backend
+        early, self._early_data, self.other = self._early_data or [], None, backend
         if self.closed.done():
             backend.transport.abort()
             return
@@ -172,21 +172,21 @@ class _Client(_End):
             self._stalled = self._loop.call_later(self._server.settings.stalled_write_s, self.transport.abort)
 
     def data_received(self, data: bytes) -> None:
-        if self._early is None:
+        if self._early_data is None:
             super().data_received(data)
         else:
-            self._early.append(data)
+            self._early_data.append(data)
 
     def connection_lost(self, error: Exception | None) -> None:
         self._server.connections.discard(self)
         self.closed.set_result(None)
         if self._stalled is not None:
             self._stalled.cancel()
-        if self._early is None:
+        if self._early_data is None:
             self.other.transport.abort()
 
 
-class _Backend(_End):
+class _Backend(_RelayEnd):
     """The connection to grpcio."""
 
     other: _Client
@@ -219,7 +219,7 @@ class _Context(Identities):
         return getattr(self._context, name)
 
 
-class _Identifier(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # only its stub is generic
+class _IdentityInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # only its stub is generic
     """Gives each handler a `_Context`, and refuses calls that were not relayed."""
 
     def __init__(self, clients: dict[str, _Client]) -> None:
@@ -231,12 +231,12 @@ class _Identifier(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  # only
             return None
         name = next(name for name in _BEHAVIOURS if getattr(handler, name) is not None)
         return getattr(grpc, f"{name}_rpc_method_handler")(
-            self._identified(getattr(handler, name)),
+            self._wrap_behaviour(getattr(handler, name)),
             handler.request_deserializer,
             handler.response_serializer,
         )
 
-    def _identified(self, behaviour: Any) -> Any:
+    def _wrap_behaviour(self, behaviour: Any) -> Any:
         async def call(request: Any, context: Any) -> Any:
             return await behaviour(request, await self._context_for(context))
 

@@ -53,7 +53,7 @@ class Connection(asyncio.Protocol):
         self._timer_s = inf
         """The timer's expiry, which is never after the deadline and often before it. This saves starting and
         cancelling a timer for each request."""
-        self._is_last = False
+        self._is_done_reading = False
         """Whether the connection has stopped reading requests."""
         self._waiting: deque[tuple[Request, _Handler]] = deque()
         self._is_paused = False
@@ -73,7 +73,7 @@ class Connection(asyncio.Protocol):
         """The current request's handler; None if the request was refused."""
         self._body = bytearray()
         self._body_bytes = 0
-        self._other_bytes = 0
+        self._non_body_bytes = 0
         """Received bytes outside the body."""
 
     def close(self) -> None:
@@ -115,22 +115,23 @@ class Connection(asyncio.Protocol):
         self._server.connections.add(self)
         self._set_deadline(self._settings.idle_s_max, self.abort)
         if len(self._server.connections) > (limit := self._settings.connections_max):
-            self._refuse_rest(_too_many(f"this node has reached its limit of {limit} connections"))
+            self._refuse_rest(_too_many_requests(f"this node has reached its limit of {limit} connections"))
 
     def data_received(self, data: bytes) -> None:
-        if self._is_last:
+        if self._is_done_reading:
             return
-        self._other_bytes += len(data)
+        self._non_body_bytes += len(data)
         try:
             self._parse(data)
         except httptools.HttpParserError as error:
-            if not self._is_last:
+            if not self._is_done_reading:
                 self._refuse_rest(_as_http_error(error))
             return
-        if self._other_bytes > HEAD_BYTES_MAX + _CHUNK_BYTES_MAX * self._body_bytes:
+        if self._non_body_bytes > HEAD_BYTES_MAX + _CHUNK_BYTES_MAX * self._body_bytes:
             self._refuse_rest(_bad_request(f"the headers have more than {HEAD_BYTES_MAX} bytes"))
         elif self._is_paused:
-            if self._settings.stalled_s_max is not None:  # meanwhile a disconnect goes unnoticed
+            # While reading is paused, a disconnect goes unnoticed, so a timeout must end the connection.
+            if self._settings.stalled_s_max is not None:
                 self._set_deadline(self._settings.stalled_s_max, self.abort)
         elif self._handler is not None and self._deadline is None:
             self._await_body()
@@ -208,7 +209,7 @@ class Connection(asyncio.Protocol):
         try:
             self._handler = self._server.begin(request)
         except Exception as error:
-            self._queue(request, _raising(error))
+            self._queue(request, _error_handler(error))
 
     def _await_body(self) -> None:
         """Wait for the body of an admitted request whose head arrived first."""
@@ -225,7 +226,7 @@ class Connection(asyncio.Protocol):
             self._transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
     def on_body(self, part: bytes) -> None:
-        self._other_bytes -= len(part)
+        self._non_body_bytes -= len(part)
         self._body_bytes += len(part)
         if self._handler is None:
             return
@@ -234,12 +235,12 @@ class Connection(asyncio.Protocol):
         if self._body_bytes > self._settings.body_bytes_max:
             self._refuse_size()
         elif self._server.bodies_bytes > self._settings.bodies_bytes_max:
-            self._refuse(_too_many("too many large requests are being answered"))
+            self._refuse(_too_many_requests("too many large requests are being answered"))
 
     def on_message_complete(self) -> None:
         if self._parser.should_upgrade():
             return
-        self._is_last = not self._parser.should_keep_alive()
+        self._is_done_reading = not self._parser.should_keep_alive()
         if self._request is not None and self._handler is not None:
             self._request.body = bytes(self._body)
             self._queue(self._request, self._handler)
@@ -253,7 +254,7 @@ class Connection(asyncio.Protocol):
             return
         self._drop_body()
         self._handler = None
-        self._queue(self._request, _raising(error))
+        self._queue(self._request, _error_handler(error))
 
     def _refuse_size(self) -> None:
         reason = f"the body has more than {self._settings.body_bytes_max} bytes"
@@ -262,7 +263,7 @@ class Connection(asyncio.Protocol):
     def _refuse_rest(self, error: HttpError) -> None:
         """Refuse the current request, and stop reading: the start of the next one cannot be found."""
         self._refuse(error)
-        self._is_last = True
+        self._is_done_reading = True
 
     def _drop_body(self) -> None:
         self._server.bodies_bytes -= len(self._body)
@@ -319,16 +320,16 @@ class Connection(asyncio.Protocol):
                 await body.aclose()
             return
         is_complete = request is not self._request
-        self._is_last |= not is_complete or response.is_last or self._server.is_closing
-        is_last = self._is_last and not self._waiting
+        self._is_done_reading |= not is_complete or response.is_last or self._server.is_closing
+        is_last = self._is_done_reading and not self._waiting
         if isinstance(body, bytes):
-            head = self._head(request, response, is_last=is_last)
+            head = self._format_head(request, response, is_last=is_last)
             transport.write(head if request.method == "HEAD" else head + body)
         else:
             # HTTP/1.0 has no chunks. Closing the connection marks the end of the response.
             is_last |= request.version == "1.0"
             async with aclosing(body):
-                transport.write(self._head(request, response, is_last=is_last))
+                transport.write(self._format_head(request, response, is_last=is_last))
                 await self._stream(transport, request, body)
         if not self._has_room.is_set():
             await self._wait_for_room()
@@ -377,8 +378,8 @@ class Connection(asyncio.Protocol):
             transport.write_eof()
         self._set_deadline(REFUSED_BODY_S_MAX, self.abort)
 
-    def _head(self, request: Request, response: Response, *, is_last: bool) -> bytes:
-        head = _first_lines(response.status, response.media_type, self._settings.headers, int(time()))
+    def _format_head(self, request: Request, response: Response, *, is_last: bool) -> bytes:
+        head = _common_head(response.status, response.media_type, self._settings.headers, int(time()))
         for name, value in response.headers.items():
             head += f"{name}: {value}\r\n"
         if isinstance(response.body, bytes):
@@ -395,7 +396,7 @@ class Connection(asyncio.Protocol):
 
 
 @lru_cache(maxsize=16)
-def _first_lines(status: int, media_type: str, headers: tuple[tuple[str, str], ...], unix_s: int) -> str:
+def _common_head(status: int, media_type: str, headers: tuple[tuple[str, str], ...], unix_s: int) -> str:
     fields = [("Content-Type", media_type), ("Date", formatdate(unix_s, usegmt=True)), *headers]
     lines = "".join(f"{name}: {value}\r\n" for name, value in fields)
     return f"HTTP/1.1 {status:d} {HTTPStatus(status).phrase}\r\n{lines}"
@@ -407,7 +408,7 @@ def _reset_on_close(transport: asyncio.Transport, *, is_enabled: bool) -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", is_enabled, 0))
 
 
-def _raising(error: Exception) -> _Handler:
+def _error_handler(error: Exception) -> _Handler:
     async def refuse(_: Request) -> Response:
         raise error
 
@@ -418,7 +419,7 @@ def _bad_request(reason: str) -> HttpError:
     return HttpError(HTTPStatus.BAD_REQUEST, reason)
 
 
-def _too_many(reason: str) -> HttpError:
+def _too_many_requests(reason: str) -> HttpError:
     return HttpError(HTTPStatus.TOO_MANY_REQUESTS, reason)
 
 

@@ -59,7 +59,7 @@ class Call:
             assert stream is not None
             message = stream.take()
             if message is not None:
-                return message if type(message) is bytes else self._decompressed(message)
+                return message if type(message) is bytes else self._maybe_decompress(message)
             if stream.is_ended or stream.is_closed or stream.fault is not None:
                 return None
             await self._wait_for_change(take)
@@ -79,7 +79,7 @@ class Call:
             self._reader = None
             stream.deliver_to(None, None)
 
-    def _decompressed(self, message: bytes) -> bytes:
+    def _maybe_decompress(self, message: bytes) -> bytes:
         """Decompress a message if necessary."""
         if type(message) is bytes:
             return message

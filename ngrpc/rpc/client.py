@@ -58,7 +58,7 @@ class Method:
 
     def __init__(self, channel: Channel, path: str, serializer: Any, deserializer: Any, kind: Any) -> None:
         self._channel = channel
-        self._headers = channel.headers_of(path)
+        self._headers = channel.method_headers(path)
         self._serializer = serializer
         self._deserializer = deserializer
         self._kind = kind
@@ -85,7 +85,7 @@ class Method:
         return self._kind(channel, headers, timeout_s, encoding, serializer, deserializer, request)
 
 
-class OneRequestMethod(Method):
+class UnaryRequestMethod(Method):
     """A method that takes one message."""
 
     def __call__(
@@ -105,7 +105,7 @@ class OneRequestMethod(Method):
         return self._begin(message, timeout, metadata, compression)
 
 
-class ManyRequestsMethod(Method):
+class StreamRequestMethod(Method):
     """A method that takes an iterable of messages, or None if the caller will `write` them."""
 
     def __call__(
@@ -145,19 +145,19 @@ class Channel:
         self._endpoint = parse_target(target)
         self._context = context
         self._rotation = self.settings.address_rotation
-        self._races = self.settings.first_dial_races
+        self._races_addresses = self.settings.first_dial_races
         self._link: ClientLink | None = None
         self._dialling: asyncio.Task[ClientLink] | None = None
         self.early_calls: dict[Callable[[Link], None], None] = {}
         """One-shot callbacks for the next connection that starts its HTTP/2 handshake."""
         agent = f"{self.settings.user_agent} {USER_AGENT}".strip().encode()
         host = "localhost" if isinstance(self._endpoint, str) else str(self._endpoint)
-        self._first_headers = [
+        self._headers_before_path = [
             (b":method", b"POST"),
             (b":scheme", b"http" if context is None else b"https"),
             (b":authority", (self.settings.authority or host).encode()),
         ]
-        self._other_headers = [
+        self._headers_after_path = [
             (b"content-type", b"application/grpc"),
             (b"te", b"trailers"),
             (b"user-agent", agent),
@@ -184,9 +184,9 @@ class Channel:
         request_serializer: Any = None,
         response_deserializer: Any = None,
         _registered_method: bool | None = False,
-    ) -> OneRequestMethod:
+    ) -> UnaryRequestMethod:
         """Return a callable for a method that takes one message and returns one."""
-        return OneRequestMethod(self, method, request_serializer, response_deserializer, UnaryCall)
+        return UnaryRequestMethod(self, method, request_serializer, response_deserializer, UnaryCall)
 
     def unary_stream(
         self,
@@ -194,9 +194,9 @@ class Channel:
         request_serializer: Any = None,
         response_deserializer: Any = None,
         _registered_method: bool | None = False,
-    ) -> OneRequestMethod:
+    ) -> UnaryRequestMethod:
         """Return a callable for a method that takes one message and returns many."""
-        return OneRequestMethod(self, method, request_serializer, response_deserializer, ClientCall)
+        return UnaryRequestMethod(self, method, request_serializer, response_deserializer, ClientCall)
 
     def stream_unary(
         self,
@@ -204,9 +204,9 @@ class Channel:
         request_serializer: Any = None,
         response_deserializer: Any = None,
         _registered_method: bool | None = False,
-    ) -> ManyRequestsMethod:
+    ) -> StreamRequestMethod:
         """Return a callable for a method that takes many messages and returns one."""
-        return ManyRequestsMethod(self, method, request_serializer, response_deserializer, UnaryCall)
+        return StreamRequestMethod(self, method, request_serializer, response_deserializer, UnaryCall)
 
     def stream_stream(
         self,
@@ -214,9 +214,9 @@ class Channel:
         request_serializer: Any = None,
         response_deserializer: Any = None,
         _registered_method: bool | None = False,
-    ) -> ManyRequestsMethod:
+    ) -> StreamRequestMethod:
         """Return a callable for a method that takes many messages and returns many."""
-        return ManyRequestsMethod(self, method, request_serializer, response_deserializer, ClientCall)
+        return StreamRequestMethod(self, method, request_serializer, response_deserializer, ClientCall)
 
     @property
     def is_ready(self) -> bool:
@@ -276,8 +276,8 @@ class Channel:
     async def _dial(self) -> ClientLink:
         """Connect to the first address that completes the HTTP/2 handshake. The TCP handshake is not enough:
         the kernel completes it even for a hung process."""
-        delay_s = NEXT_ADDRESS_DELAY_S if self._races else self.settings.handshake_timeout_s
-        self._races = True
+        delay_s = NEXT_ADDRESS_DELAY_S if self._races_addresses else self.settings.handshake_timeout_s
+        self._races_addresses = True
         async with asyncio.timeout(self.settings.handshake_timeout_s):
             attempts = [partial(self._connect, address) for address in await self._addresses()]
             earlier = set(self._links)
@@ -293,9 +293,9 @@ class Channel:
         finally:
             self.is_resolving = False
         if self._rotation:
-            addresses.sort(key=str)  # name servers rotate too
+            addresses.sort(key=str)  # the resolver's order may change between lookups
         first = self._rotation % len(addresses)
-        self._rotation += 1  # if this connection breaks, another server may do better
+        self._rotation += 1  # the next dial starts with the next address
         return addresses[first:] + addresses[:first]
 
     async def _connect(self, address: HostPort | str) -> ClientLink:
@@ -332,9 +332,9 @@ class Channel:
             raise ConnectionError(link.cause)
         return link
 
-    def headers_of(self, path: str) -> list[tuple[bytes, bytes]]:
+    def method_headers(self, path: str) -> list[tuple[bytes, bytes]]:
         """Return the headers that are the same for all calls of a method."""
-        return [*self._first_headers, (b":path", path.encode()), *self._other_headers]
+        return [*self._headers_before_path, (b":path", path.encode()), *self._headers_after_path]
 
 
 def _retrieve_exception(dialling: asyncio.Task[ClientLink]) -> None:

@@ -23,8 +23,8 @@ from ngrpc.status import (
     RpcError,
     StatusCode,
     UsageError,
-    code_of,
     message_of,
+    parse_status_header,
 )
 from quorumlog.cancellation import shield
 
@@ -33,14 +33,14 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_CODE_OF_RESET: Final = {
+_RESET_TO_STATUS: Final = {
     _http2.REFUSED_STREAM: StatusCode.UNAVAILABLE,
     _http2.CANCEL: StatusCode.CANCELLED,
     _http2.ENHANCE_YOUR_CALM: StatusCode.RESOURCE_EXHAUSTED,
     _http2.INADEQUATE_SECURITY: StatusCode.PERMISSION_DENIED,
 }
 
-_CODE_OF_HTTP: Final = {
+_HTTP_TO_STATUS: Final = {
     b"400": StatusCode.INTERNAL,
     b"401": StatusCode.UNAUTHENTICATED,
     b"403": StatusCode.PERMISSION_DENIED,
@@ -98,20 +98,20 @@ class ClientCall(Call):
         """The connection on which the call was sent while the channel is still dialling
         (ngrpc.early_method)."""
         self._outcome: asyncio.Future[Outcome] = loop.create_future()
-        self._begun: asyncio.Future[None] | None = None
+        self._headers_received: asyncio.Future[None] | None = None
         """Resolved when the response headers arrive. None if no task waits for them."""
-        self._feeding: asyncio.Task[None] | None = None
+        self._feed_task: asyncio.Task[None] | None = None
         self._deadline_s: float | None = None
         self._timer: asyncio.TimerHandle | None = None
         if timeout_s is not None:
             self._deadline_s = loop.time() + timeout_s
             self._timer = loop.call_later(timeout_s, self._expire)
-        self._opening: asyncio.Task[None] | None = None
+        self._dial_task: asyncio.Task[None] | None = None
         link = channel.live_link
         if link is not None:
             self._open(link)
         else:
-            self._opening = loop.create_task(self._dial())
+            self._dial_task = loop.create_task(self._dial())
 
     def __del__(self) -> None:
         link, stream = self._link, self._stream
@@ -121,7 +121,7 @@ class ClientCall(Call):
 
     def feed(self, requests: Any) -> None:
         """Send all messages of an iterable, then call `done_writing`."""
-        self._feeding = asyncio.get_running_loop().create_task(self._feed(requests))
+        self._feed_task = asyncio.get_running_loop().create_task(self._feed(requests))
 
     async def _feed(self, requests: Any) -> None:
         try:
@@ -133,7 +133,8 @@ class ClientCall(Call):
                     await self.write(request)
             await self.done_writing()
         except RpcError:
-            self.cancel()  # a no-op if the call has finished, which is the usual cause
+            # Usually the write failed because the call had finished, and then this does nothing.
+            self.cancel()
         except Exception as error:
             logger.exception("the requests of a call cannot be made: %s", type(error).__name__)
             self._give_up(
@@ -152,7 +153,7 @@ class ClientCall(Call):
             except CompressionError as error:
                 self._give_up(Outcome(error.code, str(error)))
         if message is None:
-            self._raise_unless_ok(await self._ended())
+            self._raise_unless_ok(await self._wait_for_outcome())
             return EOF
         return convert(self._deserializer, message)
 
@@ -193,8 +194,8 @@ class ClientCall(Call):
 
     async def wait_for_connection(self) -> None:
         """Wait until the call is sent or fails."""
-        if self._opening is not None and not self._opening.done():
-            await asyncio.wait([self._opening])
+        if self._dial_task is not None and not self._dial_task.done():
+            await asyncio.wait([self._dial_task])
 
     def cancel(self) -> bool:
         """Cancel the call. Return False if it had already finished."""
@@ -218,22 +219,22 @@ class ClientCall(Call):
         self._outcome.add_done_callback(lambda _: callback(self))
 
     async def code(self) -> StatusCode:
-        return (await self._ended()).code
+        return (await self._wait_for_outcome()).code
 
     async def details(self) -> str:
-        return (await self._ended()).details
+        return (await self._wait_for_outcome()).details
 
     async def trailing_metadata(self) -> Metadata:
-        return (await self._ended()).trailing
+        return (await self._wait_for_outcome()).trailing
 
     async def initial_metadata(self) -> Metadata:
         """Return the metadata that the server sent before its first message."""
         await self.wait_for_connection()
         while not self._outcome.done() and self._stream is not None and not self._stream.is_begun:
-            if self._begun is None:
-                self._begun = asyncio.get_running_loop().create_future()
-            await asyncio.wait([self._begun])
-        return self._initial()
+            if self._headers_received is None:
+                self._headers_received = asyncio.get_running_loop().create_future()
+            await asyncio.wait([self._headers_received])
+        return self._parse_initial_metadata()
 
     def __aiter__(self) -> Messages:
         return Messages(self)
@@ -246,7 +247,7 @@ class ClientCall(Call):
         try:
             link = await self._channel.link()
         except (OSError, ValueError) as error:  # ValueError for an invalid host name
-            text = f"failed to connect to {self._channel.target}: {_reason_of(error)}"
+            text = f"failed to connect to {self._channel.target}: {_describe_dial_error(error)}"
             self._finish(_CLOSED if self._channel.is_closed else Outcome(StatusCode.UNAVAILABLE, text))
         except Exception as error:
             logger.exception("dialling %s failed", self._channel.target)
@@ -284,7 +285,7 @@ class ClientCall(Call):
         if self._request is None or not self._retries_left or self._channel.is_closed:
             return False
         self._retries_left -= 1
-        self._opening = asyncio.get_running_loop().create_task(self._dial())
+        self._dial_task = asyncio.get_running_loop().create_task(self._dial())
         return True
 
     def _waker(self) -> Any:
@@ -293,7 +294,7 @@ class ClientCall(Call):
 
     def wake(self) -> None:
         if self._early_link is not None:
-            return  # the dial decides whether this connection is used
+            return  # wait until the channel knows whether this connection has won the dial
         stream = self._stream
         assert stream is not None
         if stream.fault is not None:
@@ -301,36 +302,38 @@ class ClientCall(Call):
         elif not self._outcome.done() and (stream.is_ended or stream.is_closed):
             if stream.error_code == _http2.REFUSED_STREAM and not stream.is_begun and self._retry():
                 return
-            self._finish(self._outcome_of(stream))
+            self._finish(self._derive_outcome(stream))
             if not stream.is_answered:
                 # The server has responded and needs no more requests.
                 stream.reset(_http2.NO_ERROR)
-        if self._begun is not None and not self._begun.done():
-            self._begun.set_result(None)
+        if self._headers_received is not None and not self._headers_received.done():
+            self._headers_received.set_result(None)
         super().wake()
 
-    def _outcome_of(self, stream: _http2.Stream) -> Outcome:
+    def _derive_outcome(self, stream: _http2.Stream) -> Outcome:
         """Derive the call's outcome from its finished stream."""
         headers = stream.headers if stream.trailers is None else stream.trailers
         by_name = dict(headers)
         status = by_name.get(b"grpc-status")
         if status is not None:
             return Outcome(
-                code_of(status), message_of(by_name.get(b"grpc-message", b"")), from_headers(headers)
+                parse_status_header(status),
+                message_of(by_name.get(b"grpc-message", b"")),
+                from_headers(headers),
             )
         assert self._link is not None
         if stream.error_code == _http2.CANCEL and self.time_remaining() == 0:
-            return _EXPIRED  # the server noticed it first
+            return _EXPIRED  # the deadline passed, and the server's reset beat our timer
         if self._link.transport is None:
             return _CLOSED if self._channel.is_closed else Outcome(StatusCode.UNAVAILABLE, self._link.cause)
         if stream.error_code or not stream.is_ended:
-            code = _CODE_OF_RESET.get(stream.error_code, StatusCode.INTERNAL)
+            code = _RESET_TO_STATUS.get(stream.error_code, StatusCode.INTERNAL)
             return Outcome(code, f"the stream was reset, with error {stream.error_code} of HTTP/2")
         http_status = dict(stream.headers).get(b":status", b"")
         text = (
             f"the server answered without a status of gRPC, and with {http_status.decode('latin-1')} of HTTP"
         )
-        return Outcome(_CODE_OF_HTTP.get(http_status, StatusCode.UNKNOWN), text)
+        return Outcome(_HTTP_TO_STATUS.get(http_status, StatusCode.UNKNOWN), text)
 
     def _expire(self) -> None:
         self._give_up(_EXPIRED)
@@ -341,8 +344,8 @@ class ClientCall(Call):
         self._finish(outcome)
         if self._stream is not None and self._link is not None:
             self._stream.reset(_http2.CANCEL)
-        if self._opening is not None:
-            self._opening.cancel()
+        if self._dial_task is not None:
+            self._dial_task.cancel()
 
     def _finish(self, outcome: Outcome) -> None:
         if self._outcome.done():
@@ -350,19 +353,19 @@ class ClientCall(Call):
         self._outcome.set_result(outcome)
         if self._timer is not None:
             self._timer.cancel()
-        if self._feeding is not None:
-            self._feeding.cancel()
+        if self._feed_task is not None:
+            self._feed_task.cancel()
 
-    def _initial(self) -> Metadata:
+    def _parse_initial_metadata(self) -> Metadata:
         return () if self._stream is None else from_headers(self._stream.headers)
 
     def _raise_unless_ok(self, outcome: Outcome) -> None:
         if outcome.is_given_up:
             raise asyncio.CancelledError(outcome.details)
         if outcome.code is not StatusCode.OK:
-            raise AioRpcError(outcome.code, self._initial(), outcome.trailing, outcome.details)
+            raise AioRpcError(outcome.code, self._parse_initial_metadata(), outcome.trailing, outcome.details)
 
-    async def _ended(self) -> Outcome:
+    async def _wait_for_outcome(self) -> Outcome:
         if self._outcome.done():
             return self._outcome.result()
         return await shield(self._outcome)
@@ -390,7 +393,7 @@ class UnaryCall(ClientCall):
 
     async def _answer(self) -> Any:
         try:
-            outcome = await self._ended()
+            outcome = await self._wait_for_outcome()
         except asyncio.CancelledError:
             self.cancel()
             raise
@@ -399,17 +402,17 @@ class UnaryCall(ClientCall):
         if message is None:
             raise self._response_error(StatusCode.INTERNAL, "the server answered with no message", outcome)
         try:
-            return convert(self._deserializer, self._decompressed(message))
+            return convert(self._deserializer, self._maybe_decompress(message))
         except CompressionError as error:
             raise self._response_error(error.code, str(error), outcome) from None
 
     def _response_error(self, code: StatusCode, text: str, outcome: Outcome) -> AioRpcError:
-        return AioRpcError(code, self._initial(), outcome.trailing, text)
+        return AioRpcError(code, self._parse_initial_metadata(), outcome.trailing, text)
 
 
-def _reason_of(error: Exception) -> str:
+def _describe_dial_error(error: Exception) -> str:
     """Return why connecting failed, as the operating system's message if there is one."""
-    if isinstance(error, socket.gaierror):  # uses its own error numbers
+    if isinstance(error, socket.gaierror):  # resolver error codes are not errno values
         return str(error.strerror)
     if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError):
         return os.strerror(error.errno)

@@ -34,17 +34,17 @@ class RpcMethodHandler(NamedTuple):
 class HandlerCallDetails:
     """Describes a call to a generic handler."""
 
-    __slots__ = ("_headers", "has_shown_metadata", "method")
+    __slots__ = ("_headers", "method", "was_metadata_read")
 
     def __init__(self, method: str, headers: Sequence[tuple[bytes, bytes]]) -> None:
         self.method = method
-        self.has_shown_metadata = False
+        self.was_metadata_read = False
         """Whether `invocation_metadata` was read. If so, the handler may depend on it, and is not cached."""
         self._headers = headers
 
     @property
     def invocation_metadata(self) -> Metadata:
-        self.has_shown_metadata = True
+        self.was_metadata_read = True
         return from_headers(self._headers)
 
 

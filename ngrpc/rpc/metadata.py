@@ -36,19 +36,19 @@ _TIMEOUT_DIGITS_MAX = 8
 
 def to_headers(metadata: Iterable[tuple[str, str | bytes]]) -> list[tuple[bytes, bytes]]:
     """Return metadata as pairs of bytes. Raises ValueError for keys and values that are not allowed."""
-    return [_header(key, value) for key, value in metadata]
+    return [_encode_header(key, value) for key, value in metadata]
 
 
 @lru_cache(maxsize=256)
-def _name(key: str) -> bytes:
+def _encode_key(key: str) -> bytes:
     name = key.encode("ascii", "replace")
     if not _KEY.fullmatch(key) or name in _RESERVED:
         raise ValueError(f"metadata cannot have the key {key!r}")
     return name
 
 
-def _header(key: str, value: str | bytes) -> tuple[bytes, bytes]:
-    name = _name(key)
+def _encode_header(key: str, value: str | bytes) -> tuple[bytes, bytes]:
+    name = _encode_key(key)
     if key.endswith("-bin"):
         data = value.encode() if isinstance(value, str) else value
         return name, binascii.b2a_base64(data, newline=False).rstrip(b"=")
@@ -71,13 +71,13 @@ def from_headers(headers: Iterable[tuple[bytes, bytes]]) -> Metadata:
             continue
         if name.endswith(b"-bin"):
             for part in value.split(b","):
-                metadata.append((name.decode("latin-1"), _decoded(part)))
+                metadata.append((name.decode("latin-1"), _decode_base64(part)))
         else:
             metadata.append((name.decode("latin-1"), value.decode("latin-1")))
     return tuple(metadata)
 
 
-def _decoded(value: bytes) -> bytes:
+def _decode_base64(value: bytes) -> bytes:
     try:
         return binascii.a2b_base64(value + b"=" * (-len(value) % 4))
     except binascii.Error:
@@ -93,7 +93,7 @@ def timeout_header(timeout_s: float) -> bytes:
     return b"%dH" % min(timeout_s / 3600, 10**_TIMEOUT_DIGITS_MAX - 1)
 
 
-def timeout_of(header: bytes) -> float:
+def parse_timeout(header: bytes) -> float:
     """Convert a grpc-timeout header to seconds. Raises ValueError."""
     digits, unit = header[:-1], header[-1:]
     if unit not in _UNIT_S or not digits.isdigit() or len(digits) > _TIMEOUT_DIGITS_MAX:

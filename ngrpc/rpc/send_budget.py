@@ -33,7 +33,7 @@ class Kind(Enum):
     """A message of any other stream."""
 
     @classmethod
-    def of_unary(cls, size_bytes: int) -> Kind:
+    def for_unary_response(cls, size_bytes: int) -> Kind:
         return cls.UNARY if size_bytes <= BULK_BYTES else cls.BULK
 
 
@@ -77,7 +77,7 @@ class SendBudget:
     def _is_within_limits(self) -> bool:
         """Return whether the connection is within its share: a quarter of the server's free budget, and at
         least one response. A call therefore waits only for its own client."""
-        free_bytes = self._settings.common_bytes_max - self._server_bytes[self._kind]
+        free_bytes = self._settings.shared_bytes_max - self._server_bytes[self._kind]
         return not self._reserved or self._used_bytes < min(self._settings.held_bytes_max, free_bytes // 4)
 
     def _grant(self) -> None:

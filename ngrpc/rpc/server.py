@@ -25,11 +25,11 @@ from ngrpc.rpc.compression import Compression
 from ngrpc.rpc.direct_call import USUAL_HEADERS, answer_directly
 from ngrpc.rpc.handlers import HandlerCallDetails
 from ngrpc.rpc.link import Link
-from ngrpc.rpc.metadata import timeout_of
+from ngrpc.rpc.metadata import parse_timeout
 from ngrpc.rpc.plain_request import PlainRequest
 from ngrpc.rpc.send_budget import UNREAD, Kind, SendBudget
 from ngrpc.rpc.server_call import ServerContext, status_headers
-from ngrpc.sockets.peer import address_of, auth_context_of
+from ngrpc.sockets.peer import address_of, get_auth_context
 from ngrpc.status import CODES, Metadata, StatusCode
 
 logger = logging.getLogger(__name__)
@@ -113,7 +113,7 @@ class Server:
         """Whether a call with metadata of this name may be answered directly."""
         self.calls_max = calls_max
         self.compression = compression
-        self.memory = _http2.Memory(settings.common_bytes_max)
+        self.memory = _http2.Memory(settings.shared_bytes_max)
         self.reserved_bytes: Counter[Kind] = Counter()
         """The sum of the send budgets' reservations."""
         self.links: dict[ServerLink, None] = {}
@@ -130,7 +130,7 @@ class Server:
         self.is_leaving = False
         """Whether the server is draining, so that clients should go elsewhere."""
         self._is_stopping = False
-        self._quiet = asyncio.Event()
+        self._handlers_done = asyncio.Event()
         """Set when the last handler exits during shutdown."""
         self._stopped = asyncio.Event()
 
@@ -189,14 +189,14 @@ class Server:
         if links:
             await asyncio.wait([link.closed for link in links])
         while self.call_count:
-            self._quiet.clear()
-            await self._quiet.wait()
+            self._handlers_done.clear()
+            await self._handlers_done.wait()
         self._stopped.set()
 
     async def _drain(self, grace: float) -> None:
         """Close the port, send GOAWAY to all clients, and wait until their connections have closed."""
         self.is_leaving = True
-        setup_tasks = self._ports.accept_last()
+        setup_tasks = self._ports.accept_backlog()
         self._close_listeners()
         for link in self.links:
             link.announce_leave()
@@ -215,9 +215,9 @@ class Server:
     @property
     def traffic(self) -> Traffic:
         """The traffic of all connections since the start."""
-        return self._traffic_of(self.links)
+        return self._total_traffic(self.links)
 
-    def _traffic_of(self, links: Iterable[ServerLink]) -> Traffic:
+    def _total_traffic(self, links: Iterable[ServerLink]) -> Traffic:
         received, sent = self._past_traffic
         for link in links:
             received += link.received_bytes
@@ -235,7 +235,7 @@ class Server:
 
     # For connections and calls -------------------------------------------------------------------------
 
-    def handler_of(self, stream: _http2.Stream) -> Any:
+    def find_handler(self, stream: _http2.Stream) -> Any:
         """Look up a call's handler through the generic handlers. Return None if there is none."""
         path = stream.path
         if path is None:
@@ -244,7 +244,7 @@ class Server:
         for generic in self._generic_handlers:
             handler = generic.service(details)
             if handler is not None:
-                if len(path) <= _PATH_BYTES_MAX and not details.has_shown_metadata:
+                if len(path) <= _PATH_BYTES_MAX and not details.was_metadata_read:
                     if len(self.known_handlers) >= _PATHS_MAX:
                         self.known_handlers.clear()
                     self.known_handlers[path] = handler
@@ -264,12 +264,12 @@ class Server:
 
     def forget_link(self, link: ServerLink) -> None:
         self.links.pop(link, None)
-        self._past_traffic = self._traffic_of([link])
+        self._past_traffic = self._total_traffic([link])
 
     def forget_call(self) -> None:
         self.call_count -= 1
         if not self.call_count and self._is_stopping:
-            self._quiet.set()
+            self._handlers_done.set()
 
 
 @lru_cache(maxsize=16)
@@ -286,7 +286,7 @@ class ServerLink(Link):
         self.server = server
         self._plain_headers: list[tuple[bytes, bytes]] | None = None
         self._backlog: Backlog | None = None
-        self._has_announced_leave = False
+        self._has_sent_goaway = False
         self._send_budgets: dict[Kind, SendBudget] = {}
         self.http2.on_bdp_ping = partial(self.loop.call_later, BDP_ACK_DELAY_S, self.http2.ack_bdp_ping)
         self.closed: asyncio.Future[None] = self.loop.create_future()
@@ -300,8 +300,8 @@ class ServerLink(Link):
 
     def announce_leave(self) -> None:
         """Send a graceful GOAWAY, unless one was already sent."""
-        if not self._has_announced_leave:
-            self._has_announced_leave = True
+        if not self._has_sent_goaway:
+            self._has_sent_goaway = True
             self.http2.announce_leave()
 
     def ended(self) -> None:
@@ -320,7 +320,7 @@ class ServerLink(Link):
         handler = self.server.known_handlers.get(stream.path)
         if handler is None:
             try:
-                handler = self.server.handler_of(stream)
+                handler = self.server.find_handler(stream)
             except Exception as error:
                 # Only this call has failed, not the others on the connection.
                 logger.exception("a generic handler failed: %s", type(error).__name__)
@@ -338,7 +338,7 @@ class ServerLink(Link):
         server, timeout_s = self.server, None
         if stream.timeout is not None:
             try:
-                timeout_s = timeout_of(stream.timeout)
+                timeout_s = parse_timeout(stream.timeout)
             except ValueError as error:
                 self._refuse(stream, StatusCode.INVALID_ARGUMENT, str(error))
                 return
@@ -405,4 +405,4 @@ class ServerLink(Link):
 
     def auth_context(self) -> dict[str, list[bytes]]:
         """Return the names in the client's verified certificate, or {} if there is none."""
-        return auth_context_of(self.transport)
+        return get_auth_context(self.transport)

@@ -52,7 +52,7 @@ class ServerCall(Call):
         if len(data) > UNSENT_BYTES_MAX:
             if not has_room_for(self, len(data)):
                 return False
-            self._budget = self._budget or self._link.send_budget(Kind.of_unary(len(data)))
+            self._budget = self._budget or self._link.send_budget(Kind.for_unary_response(len(data)))
             self._budget.reserve_nowait(self._stream, len(data))
         self._stream.send(data)
         return True
@@ -62,7 +62,7 @@ def has_room_for(call: ServerCall, size_bytes: int) -> bool:
     """Return whether a unary response of this size would be sent rather than refused."""
     if size_bytes <= UNSENT_BYTES_MAX or call._budget is not None:
         return True
-    return call._link.send_budget(Kind.of_unary(size_bytes)).has_room
+    return call._link.send_budget(Kind.for_unary_response(size_bytes)).has_room
 
 
 def send_away(context: ServerContext) -> None:
@@ -76,7 +76,7 @@ async def reserve_room(context: ServerContext, size_bytes: int) -> None:
     reservation lasts until the call completes. Call this at most once."""
     if context._budget is not None:
         raise UsageError("the call has reserved room already")
-    kind = Kind.BULK if context._handler.response_streaming else Kind.of_unary(size_bytes)
+    kind = Kind.BULK if context._handler.response_streaming else Kind.for_unary_response(size_bytes)
     context._budget = context._link.send_budget(kind)
     await context._budget.reserve(context._stream, size_bytes)
 
@@ -85,7 +85,7 @@ class ServerContext(ServerCall, Identities):
     """The context that a handler receives with the request. It also runs the handler in a task."""
 
     _status: _Status | None = None
-    _is_next_plain = False
+    _skips_next_compression = False
     _cause: StatusCode | None = None
     """The reason why the server cancelled the handler."""
     _timer: asyncio.TimerHandle | None = None
@@ -125,7 +125,7 @@ class ServerContext(ServerCall, Identities):
             raise UsageError("the call is over")
         data = convert(self._handler.response_serializer, message)
         if self._compression:
-            data = self._compressed(data)
+            data = self._maybe_compress(data)
         if len(data) <= UNSENT_BYTES_MAX or self._budget is not None:
             await self._send(data)
             return
@@ -190,7 +190,7 @@ class ServerContext(ServerCall, Identities):
         self._compression = Compression(compression)
 
     def disable_next_message_compression(self) -> None:
-        self._is_next_plain = True
+        self._skips_next_compression = True
 
     def invocation_metadata(self) -> Metadata:
         return from_headers(self._stream.headers)
@@ -224,11 +224,11 @@ class ServerContext(ServerCall, Identities):
         handler, stream = self._handler, self._stream
         try:
             if handler.request_streaming or handler.response_streaming:
-                await self._answer_many(handler)
+                await self._run_streaming_handler(handler)
             else:
                 while not stream.is_ended:
                     await self._wait_for_change()
-                self._answer_once(await handler.unary_unary(self._only_request(), self))
+                self._finish_unary(await handler.unary_unary(self._take_unary_request(), self))
                 if stream.unsent_bytes > UNSENT_BYTES_MAX:
                     await self._wait_until_sent()
             if self._status is None:
@@ -250,7 +250,7 @@ class ServerContext(ServerCall, Identities):
         finally:
             self._release()
 
-    def _only_request(self) -> Any:
+    def _take_unary_request(self) -> Any:
         message, self._request = self._request, None
         if message is None:
             message = self._stream.take()
@@ -258,29 +258,29 @@ class ServerContext(ServerCall, Identities):
             self._finish(StatusCode.INTERNAL, "the call ended without a request", ())
             raise AbortError
         if type(message) is not bytes:
-            message = self._decompressed(message)
+            message = self._maybe_decompress(message)
         return convert(self._handler.request_deserializer, message)
 
-    def _answer_once(self, response: Any) -> None:
+    def _finish_unary(self, response: Any) -> None:
         if self._status is not None and number_of(self._status.code):
             return
         data = convert(self._handler.response_serializer, response)
         if self._compression:
-            data = self._compressed(data)
+            data = self._maybe_compress(data)
         if self._status is None and len(data) <= UNSENT_BYTES_MAX:
             self._link.answer(self._stream, data)
         elif not self._send_response(data):
             self._finish(StatusCode.RESOURCE_EXHAUSTED, UNREAD, ())
 
-    async def _answer_many(self, handler: Any) -> None:
+    async def _run_streaming_handler(self, handler: Any) -> None:
         """Run a handler that receives or sends many messages."""
         request: Any = Messages(self)
         if not handler.request_streaming:
             while not self._stream.is_ended:
                 await self._wait_for_change()
-            request = self._only_request()
+            request = self._take_unary_request()
         if not handler.response_streaming:
-            self._answer_once(await handler.stream_unary(request, self))
+            self._finish_unary(await handler.stream_unary(request, self))
             await self._wait_until_sent()
             return
         behaviour = handler.stream_stream if handler.request_streaming else handler.unary_stream
@@ -307,7 +307,7 @@ class ServerContext(ServerCall, Identities):
             headers.append((b"grpc-encoding", ENCODINGS[self._compression]))
         self._stream.begin(headers)
 
-    def _compressed(self, data: bytes) -> bytes:
+    def _maybe_compress(self, data: bytes) -> bytes:
         """Compress a message if the client supports it."""
         encoding = ENCODINGS[self._compression]
         if not self._stream.is_answering:
@@ -316,8 +316,8 @@ class ServerContext(ServerCall, Identities):
                 self._compression = Compression.NoCompression
                 return data
             self._begin(())
-        if self._is_next_plain:
-            self._is_next_plain = False
+        if self._skips_next_compression:
+            self._skips_next_compression = False
             return data
         return compress(data, encoding)
 
@@ -350,7 +350,7 @@ class ServerContext(ServerCall, Identities):
             return
         self._cause = cause
         if inspect.getcoroutinestate(self.task.get_coro()) == inspect.CORO_CREATED:  # type: ignore[arg-type]
-            self._release()  # `_run` never starts, so it cannot do this
+            self._release()  # a task cancelled before it starts never reaches the cleanup in `_run`
         self.task.cancel()
 
     def _finish(self, code: Any, details: str, trailing: Metadata) -> None:

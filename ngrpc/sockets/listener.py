@@ -23,12 +23,12 @@ from functools import partial
 from typing import Any, Final
 
 from ngrpc.sockets.forks import close_socket_on_fork
-from ngrpc.tls.handshake import Handshake, is_plaintext, turn_away
+from ngrpc.tls.handshake import Handshake, is_plaintext, reject_with_reply
 from quorumlog.keepalive import enable_keepalive
 
 logger = logging.getLogger(__name__)
 
-_ACCEPTED_MAX: Final = 64
+_ACCEPT_BATCH_MAX: Final = 64
 """The limit on connections accepted per event loop iteration, so that other work is not starved."""
 _BACKOFF_S: Final = 1.0
 """The backoff after a persistent failure, such as running out of descriptors or memory."""
@@ -68,8 +68,8 @@ class Listener:
         self._loop = asyncio.get_running_loop()
         self._listening = listening
         self._make_protocol = make_protocol
-        self._refused_from = max(descriptors_max() - spare_descriptors, 0)
-        self._crowded_from = self._refused_from - self._refused_from // 8
+        self._refusal_fd_min = max(descriptors_max() - spare_descriptors, 0)
+        self._reclaim_fd_min = self._refusal_fd_min - self._refusal_fd_min // 8
         self._make_room = make_room
         self._tls = tls
         self._handshake_timeout_s = handshake_timeout_s if tls else None
@@ -79,21 +79,21 @@ class Listener:
         self._name = name if isinstance(name, str) else f"{name[0]}:{name[1]}"
         self._setup_tasks: dict[asyncio.Task[None], None] = {}
         """Connection setup tasks, oldest first."""
-        self._resuming: asyncio.TimerHandle | None = None
+        self._resume_timer: asyncio.TimerHandle | None = None
         self._warned_s: dict[str, float] = {}
         listening.setblocking(False)
         close_socket_on_fork(listening, owner=self)
         self._listen()
 
-    def accept_last(self) -> set[asyncio.Task[None]]:
+    def accept_backlog(self) -> set[asyncio.Task[None]]:
         """Accept the connections in the backlog, which closing would reset. Return the tasks that set them
         up. Call `close` afterwards."""
         self._accept()
         return set(self._setup_tasks)
 
     def close(self) -> None:
-        if self._resuming is not None:
-            self._resuming.cancel()
+        if self._resume_timer is not None:
+            self._resume_timer.cancel()
         self._loop.remove_reader(self._listening)
         self._listening.close()
         if self._plaintext_reply:  # refused clients may linger
@@ -101,11 +101,11 @@ class Listener:
                 self._loop.call_soon(task.cancel)
 
     def _listen(self) -> None:
-        self._resuming = None
+        self._resume_timer = None
         self._loop.add_reader(self._listening, self._accept)
 
     def _accept(self) -> None:
-        for _ in range(_ACCEPTED_MAX):
+        for _ in range(_ACCEPT_BATCH_MAX):
             try:
                 accepted, _ = self._listening.accept()
             except BlockingIOError, InterruptedError, ConnectionAbortedError:
@@ -115,21 +115,21 @@ class Listener:
                     "no connection can be accepted on %s, with %d descriptors for them: " + str(error)
                 )
                 self._loop.remove_reader(self._listening)
-                self._resuming = self._loop.call_later(_BACKOFF_S, self._listen)
+                self._resume_timer = self._loop.call_later(_BACKOFF_S, self._listen)
                 return
-            self._take(accepted)
+            self._handle_accepted(accepted)
 
-    def _take(self, accepted: socket.socket) -> None:
+    def _handle_accepted(self, accepted: socket.socket) -> None:
         fd = accepted.fileno()
-        if fd >= self._crowded_from:
+        if fd >= self._reclaim_fd_min:
             self._make_room()
-        if fd >= self._refused_from:
+        if fd >= self._refusal_fd_min:
             accepted.close()
             self._warn_of_shortage(
                 "connections on %s are refused: there are none left of the %d descriptors for them"
             )
             return
-        if fd >= self._crowded_from:
+        if fd >= self._reclaim_fd_min:
             self._warn_of_shortage(
                 "connections on %s will soon be refused: most of the %d descriptors for them are in use"
             )
@@ -141,7 +141,8 @@ class Listener:
         if len(self._setup_tasks) > self._handshakes_max:
             oldest = next(iter(self._setup_tasks))
             del self._setup_tasks[oldest]
-            self._loop.call_soon(oldest.cancel)  # once it has started, so that it closes its socket
+            # Let the task start first: if it were cancelled earlier, it would never close its socket.
+            self._loop.call_soon(oldest.cancel)
             if self._should_log("handshakes"):
                 logger.warning("too many TLS handshakes are in progress on %s: ending the oldest", self._name)
 
@@ -155,9 +156,9 @@ class Listener:
                     async with asyncio.timeout(self._handshake_timeout_s):
                         if await is_plaintext(accepted):
                             log_refusal("it does not speak TLS, but this port is https")
-                            await turn_away(accepted, self._plaintext_reply)
+                            await reject_with_reply(accepted, self._plaintext_reply)
                             return
-                    tls = Handshake.of(tls, lambda error: log_refusal(_reason_of(error)))
+                    tls = Handshake.of(tls, lambda error: log_refusal(_describe_tls_error(error)))
                 cleanup.pop_all()
             try:
                 await self._loop.connect_accepted_socket(
@@ -166,11 +167,11 @@ class Listener:
             except ssl.SSLEOFError, ssl.SSLZeroReturnError:
                 pass
             except ssl.SSLError as error:
-                log_refusal(_reason_of(error))
+                log_refusal(_describe_tls_error(error))
 
     def _warn_of_shortage(self, text: str) -> None:
         if self._should_log(text):
-            logger.warning(text, self._name, self._refused_from)
+            logger.warning(text, self._name, self._refusal_fd_min)
 
     def _warn_of_refusal(self, name: Any, reason: str) -> None:
         host = name[0] if isinstance(name, tuple) else name
@@ -187,7 +188,7 @@ class Listener:
         return True
 
 
-def _reason_of(error: ssl.SSLError) -> str:
+def _describe_tls_error(error: ssl.SSLError) -> str:
     """Return OpenSSL's reason for a failed TLS handshake."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate is not valid: {error.verify_message}"

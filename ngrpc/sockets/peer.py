@@ -14,7 +14,7 @@ def address_of(transport: asyncio.BaseTransport | None) -> str:
     return f"ipv6:[{name[0]}]:{name[1]}" if ":" in name[0] else f"ipv4:{name[0]}:{name[1]}"
 
 
-def auth_context_of(transport: asyncio.BaseTransport | None) -> dict[str, list[bytes]]:
+def get_auth_context(transport: asyncio.BaseTransport | None) -> dict[str, list[bytes]]:
     """Return the names in the client's verified certificate, or {} if there is none."""
     certificate = None if transport is None else transport.get_extra_info("peercert")
     if not certificate:

@@ -61,7 +61,7 @@ class _Files(NamedTuple):
         paths = (self.certificate, self.key, self.authorities, self.restrictions.crl)
         try:
             stats = [os.stat(path) for path in paths if path]
-        except OSError as error:  # loading them reports it
+        except OSError as error:  # `load_into` will report the error
             return (error.filename,)
         return tuple((status.st_ino, status.st_mtime_ns, status.st_size) for status in stats)
 

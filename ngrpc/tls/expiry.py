@@ -58,17 +58,17 @@ def first_to_expire(chain: Sequence[Certificate], authorities: Sequence[Certific
     """Return the first certificate to expire in `chain` or among its issuers in `authorities`. If several
     issuers match, use the last to expire, since it is a renewal of the others."""
 
-    def limit_of(certificate: Certificate) -> Certificate:
+    def first_expiring(certificate: Certificate) -> Certificate:
         if certificate not in limits:
             limits[certificate] = certificate  # CAs may have signed each other
             issuers = [] if certificate.is_issued_by(certificate) else authorities
-            issuer_limits = (limit_of(issuer) for issuer in issuers if certificate.is_issued_by(issuer))
+            issuer_limits = (first_expiring(issuer) for issuer in issuers if certificate.is_issued_by(issuer))
             last = max(issuer_limits, key=_BY_EXPIRY, default=certificate)
             limits[certificate] = min(certificate, last, key=_BY_EXPIRY)
         return limits[certificate]
 
     limits: dict[Certificate, Certificate] = {}
-    return min(map(limit_of, chain), key=_BY_EXPIRY)
+    return min(map(first_expiring, chain), key=_BY_EXPIRY)
 
 
 def next_to_expire(authorities: Sequence[Certificate], now_s: float) -> Certificate:
@@ -83,17 +83,17 @@ def _parse(der: bytes) -> Certificate:
     """Parse a certificate in DER. Raises ValueError."""
     (_, certificate), *_ = _elements(der)
     (_, signed), *_ = _elements(certificate)
-    _algorithm, issuer, validity, subject, key = _tagged(signed, _SEQUENCE)
+    _algorithm, issuer, validity, subject, key = _elements_with_tag(signed, _SEQUENCE)
     _not_before, (tag, not_after) = _elements(validity)
     year = "%y" if tag == _UTC_TIME else "%Y"
     extensions = {
         identifier: content
-        for wrapped in _tagged(signed, _EXTENSIONS)
-        for listed in _tagged(wrapped, _SEQUENCE)
-        for identifier, value in _by_identifier(listed)
+        for wrapped in _elements_with_tag(signed, _EXTENSIONS)
+        for listed in _elements_with_tag(wrapped, _SEQUENCE)
+        for identifier, value in _identified_values(listed)
         for _, content in _elements(value)
     }
-    names = dict(pair for _, part in _elements(subject) for pair in _by_identifier(part))
+    names = dict(pair for _, part in _elements(subject) for pair in _identified_values(part))
     return Certificate(
         expires_s=datetime.strptime(not_after.decode(), f"{year}%m%d%H%M%S%z").timestamp(),
         common_name=names.get(_COMMON_NAME, b"").decode(errors="replace"),
@@ -101,15 +101,15 @@ def _parse(der: bytes) -> Certificate:
         issuer=issuer,
         key=key,
         key_id=extensions.get(_SUBJECT_KEY_ID, b""),
-        issuer_key_id=next(_tagged(extensions.get(_AUTHORITY_KEY_ID, b""), _KEY_IDENTIFIER), b""),
+        issuer_key_id=next(_elements_with_tag(extensions.get(_AUTHORITY_KEY_ID, b""), _KEY_IDENTIFIER), b""),
     )
 
 
-def _tagged(encoded: bytes, wanted: int) -> Iterator[bytes]:
+def _elements_with_tag(encoded: bytes, wanted: int) -> Iterator[bytes]:
     return (content for tag, content in _elements(encoded) if tag == wanted)
 
 
-def _by_identifier(encoded: bytes) -> Iterator[tuple[bytes, bytes]]:
+def _identified_values(encoded: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield the object identifier and the value of each attribute or extension."""
     for _, entry in _elements(encoded):
         (_, identifier), *_, (_, value) = _elements(entry)

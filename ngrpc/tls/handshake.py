@@ -70,7 +70,7 @@ async def is_plaintext(accepted: socket.socket) -> bool:
     return accepted.recv(1, socket.MSG_PEEK) not in (_HANDSHAKE_RECORD, b"")
 
 
-async def turn_away(accepted: socket.socket, reply: bytes) -> None:
+async def reject_with_reply(accepted: socket.socket, reply: bytes) -> None:
     """Send `reply`, and discard what the client sends until it closes the connection. Raises OSError."""
     loop = asyncio.get_running_loop()
     await loop.sock_sendall(accepted, reply)

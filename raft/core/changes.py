@@ -48,7 +48,7 @@ def apply_change(current: Membership, change: MembershipChange, learners_max: in
     details = _merged_details(current, change, voters | learners)
     labels = _merged_labels(current, change, voters | learners)
     if voters == current.voters:
-        new = _simple(current, voters, learners, details, labels)
+        new = _simple_membership(current, voters, learners, details, labels)
         if new == current and not retired:
             raise ChangeRefused(ChangeRefusal.NOTHING_TO_DO)
     else:
@@ -59,7 +59,7 @@ def apply_change(current: Membership, change: MembershipChange, learners_max: in
             learners_next=learners & current.voters,
             auto_leave=change.auto_leave,
             details=tuple(sorted(details.items())),
-            removed=_removed(current, voters | learners | current.voters),
+            removed=_removed_ids(current, voters | learners | current.voters),
             labels=tuple(sorted(labels.items())),
             ack=current.ack,
             command_kinds=current.command_kinds,
@@ -80,7 +80,7 @@ def apply_change(current: Membership, change: MembershipChange, learners_max: in
 def leave_joint(joint: Membership) -> Membership:
     """Return the configuration that a joint one leads to."""
     learners = joint.learners | joint.learners_next
-    return _simple(joint, joint.voters, learners, dict(joint.details), dict(joint.labels))
+    return _simple_membership(joint, joint.voters, learners, dict(joint.details), dict(joint.labels))
 
 
 def with_state(current: Membership, state: AckState) -> Membership:
@@ -95,7 +95,7 @@ def is_bookkeeping(before: Membership, after: Membership) -> bool:
 
 
 def is_at_risk(current: Membership, new: Membership, heard: Set[NodeId]) -> bool:
-    """Whether the `heard` (recently active) members would fall short of a majority of the new voters.
+    """Whether the recently active members (`heard`) would fall short of a majority of the new voters.
 
     A member that is just being added does not count as heard: it may never be started. A cluster of one may
     add a second voter anyway, since it has no other way to grow. Unless that voter was a learner, the cluster
@@ -153,7 +153,7 @@ def _with_policy(current: Membership, change: MembershipChange) -> Membership:
         raise ChangeRefused(ChangeRefusal.MALFORMED)
     if unsatisfiable_reasons(change.ack.requirement, current):
         raise ChangeRefused(ChangeRefusal.ACKS_IMPOSSIBLE)
-    new = replace(current, ack=AckSettings(change.ack, _state_under(change.ack, current.ack)))
+    new = replace(current, ack=AckSettings(change.ack, _initial_ack_state(change.ack, current.ack)))
     if new == current:
         # This includes a retry of a change whose reply was lost.
         raise ChangeRefused(ChangeRefusal.NOTHING_TO_DO)
@@ -169,7 +169,7 @@ def _with_kinds(current: Membership, change: MembershipChange) -> Membership:
     return replace(current, command_kinds=kinds)
 
 
-def _state_under(policy: AckPolicy, before: AckSettings) -> AckState:
+def _initial_ack_state(policy: AckPolicy, before: AckSettings) -> AckState:
     """Return the initial state for `policy`. It resets to SYNC only if the guarantee changes. Otherwise,
     changing a timeout while a member is down would make every write wait for that member again."""
 
@@ -234,7 +234,7 @@ def _merged_labels(
     return {node_id: labels for node_id, labels in merged.items() if labels and node_id in kept}
 
 
-def _simple(
+def _simple_membership(
     before: Membership,
     voters: frozenset[NodeId],
     learners: frozenset[NodeId],
@@ -246,12 +246,12 @@ def _simple(
         voters=voters,
         learners=learners,
         details=tuple(sorted(pair for pair in details.items() if pair[0] in members)),
-        removed=_removed(before, members),
+        removed=_removed_ids(before, members),
         labels=tuple(sorted(pair for pair in labels.items() if pair[0] in members)),
         ack=before.ack,
         command_kinds=before.command_kinds,
     )
 
 
-def _removed(before: Membership, members: frozenset[NodeId]) -> tuple[NodeId, ...]:
+def _removed_ids(before: Membership, members: frozenset[NodeId]) -> tuple[NodeId, ...]:
     return (*before.removed, *sorted(before.members - members))[-REMOVED_MAX:]

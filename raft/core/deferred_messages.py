@@ -61,11 +61,12 @@ class DeferredMessages:
         match timer.kind:
             case "round":
                 if not leadership.reads.timed:
-                    return  # it was confirmed in time, and no other has begun
+                    return  # the round was confirmed in time, and no newer round is pending
                 if leadership.reads.timed == timer.position:
                     leadership.round_overdue()
             case "commit":
-                if self._log.commit_index == timer.position:  # otherwise a later append has carried it
+                # Announce the commit index unless it has advanced, in which case an append has carried it.
+                if self._log.commit_index == timer.position:
                     leadership.announce_commits(timer.position)
             case "append":
                 leadership.overdue_index = timer.position

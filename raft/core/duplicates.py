@@ -9,10 +9,10 @@ from __future__ import annotations
 from raft.core.messages import ChangeRequest, Propose
 from raft.core.types import NodeId
 
-REQUESTS_KEPT_MAX = 1024
+TRACKED_REQUESTS_MAX = 1024
 """The number of request ids remembered per run. Older ids are treated as duplicates."""
 
-RUNS_KEPT_MAX = 256
+TRACKED_RUNS_MAX = 256
 """The number of runs remembered per term, across all members. Each restart of a member begins a run."""
 
 
@@ -30,8 +30,8 @@ class SeenRequests:
         if request_id <= self._floor or request_id in self._above:
             return False
         self._above.add(request_id)
-        if len(self._above) > REQUESTS_KEPT_MAX:
-            kept = sorted(self._above)[REQUESTS_KEPT_MAX // 2 :]
+        if len(self._above) > TRACKED_REQUESTS_MAX:
+            kept = sorted(self._above)[TRACKED_REQUESTS_MAX // 2 :]
             self._floor = kept[0] - 1
             self._above = set(kept)
         return True
@@ -44,7 +44,7 @@ def is_duplicate(
     run = (request.sender, request.run_id)
     seen = seen_by_run.get(run)
     if seen is None:
-        if len(seen_by_run) >= RUNS_KEPT_MAX:
+        if len(seen_by_run) >= TRACKED_RUNS_MAX:
             del seen_by_run[next(iter(seen_by_run))]
         seen = seen_by_run[run] = SeenRequests()
     return not seen.add(request.request_id)

@@ -46,7 +46,7 @@ class ElectionTimer:
         """The remaining postponement; None if there was none since the last election or leader."""
         self.yields = False
         """Whether to let the other members campaign first."""
-        self._draw()
+        self._randomize_timeout()
 
     @property
     def suspects_leader(self) -> bool:
@@ -73,9 +73,9 @@ class ElectionTimer:
             self._suspicion_left_ticks = 0
         # Votes wait for possibly slow disks, and a candidate that retries too early wastes a term.
         if self._suspicion_left_ticks and role is not Role.CANDIDATE:
-            self._draw_short()
+            self._randomize_short_timeout()
         else:
-            self._draw()
+            self._randomize_timeout()
 
     def reset(self) -> None:
         """Wait a whole election timeout from now on, because a member leads or is about to."""
@@ -83,7 +83,7 @@ class ElectionTimer:
         self.elapsed_ticks = 0
         if self._suspicion_left_ticks:
             self._suspicion_left_ticks = 0
-            self._draw()
+            self._randomize_timeout()
 
     def suspect_leader(self) -> None:
         """Campaign soon, and repeatedly: a voter may refuse because it has not noticed the failure yet, or
@@ -105,12 +105,12 @@ class ElectionTimer:
         """Campaign again soon after a split vote, if this member suspects the former leader."""
         if self._suspicion_left_ticks:
             self.elapsed_ticks = 0
-            self._draw_short()
+            self._randomize_short_timeout()
 
-    def _draw(self) -> None:
+    def _randomize_timeout(self) -> None:
         timeout = self._config.election_timeout_ticks
         self._deadline_ticks = self._random.randrange(timeout, 2 * timeout)
 
-    def _draw_short(self) -> None:
+    def _randomize_short_timeout(self) -> None:
         """Pick a random timeout of a few ticks, so that colliding candidates retry at different times."""
         self._deadline_ticks = self._random.randrange(1, 1 + self._config.suspicion_ticks_max)

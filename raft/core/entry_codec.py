@@ -103,7 +103,7 @@ def decode_entries(block: bytes) -> list[Entry]:
             or end > size
             or len(entries) >= BLOCK_ENTRIES_MAX
         ):
-            raise ValueError(_fault(index, term, kind, length, expected, last_term))
+            raise ValueError(_describe_violation(index, term, kind, length, expected, last_term))
         add(Entry(index, term, kind, block[offset:end]))
         offset = end
         expected += 1
@@ -154,10 +154,10 @@ def scan_entries(block: bytes | memoryview) -> BlockScan:
 
 def _check(index: int, term: int, kind: int, length: int, expected: int, last_term: int) -> None:
     if index != expected or term < max(last_term, 1) or kind > _KIND_MAX or length > ENTRY_DATA_BYTES_MAX:
-        raise ValueError(_fault(index, term, kind, length, expected, last_term))
+        raise ValueError(_describe_violation(index, term, kind, length, expected, last_term))
 
 
-def _fault(index: int, term: int, kind: int, length: int, expected: int, last_term: int) -> str:
+def _describe_violation(index: int, term: int, kind: int, length: int, expected: int, last_term: int) -> str:
     if index != expected:
         return f"entry {index} stands where {expected} was expected"
     if index < 1:

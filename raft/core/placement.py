@@ -49,7 +49,7 @@ HOLD: Final = 10
 REPEATED_HOLD: Final = 30
 HOLD_MAX: Final = 1800
 OPERATOR_HOLD: Final = 300
-FORGOTTEN_AFTER: Final = 2 * HOLD_MAX
+BACKOFF_RESET: Final = 2 * HOLD_MAX
 """Earlier transfers no longer lengthen a hold time after this long without another."""
 
 
@@ -72,7 +72,7 @@ class LeaderReason(IntEnum):
 
     @classmethod
     def _missing_(cls, value: object) -> LeaderReason:
-        return cls.UNKNOWN  # of a later release
+        return cls.UNKNOWN  # a reason that a later release has added
 
     @property
     def explanation(self) -> str:
@@ -95,7 +95,7 @@ _EXPLANATIONS: Final = {
 }
 
 
-def priority_of(labels: Labels) -> int | None:
+def parse_priority(labels: Labels) -> int | None:
     """Return the priority that a member's labels give it; None if the label is not a number."""
     text = dict(labels).get(PRIORITY_LABEL, str(DEFAULT_PRIORITY))
     return int(text) if text.isdecimal() else None
@@ -139,8 +139,8 @@ class Placement:
     __slots__ = (
         "_config",
         "_fit_ticks",
-        "_meeting_ticks",
         "_operator_ticks",
+        "_policy_fit_ticks",
         "_policy_transfers",
         "_priorities",
         "_quiet_ticks",
@@ -160,13 +160,13 @@ class Placement:
         self._fit_ticks: dict[NodeId, int] = {}
         self.meets_policy: Mapping[NodeId, bool] = {}
         """At the leader: whether each voter could meet the ack policy as leader, where known."""
-        self._meeting_ticks: dict[NodeId, int] = {}
+        self._policy_fit_ticks: dict[NodeId, int] = {}
         """For how long each fit voter could have met the ack policy while this member could not."""
         self._operator_ticks = 0
         self.reconfigure(membership)
 
     def reconfigure(self, membership: Membership) -> None:
-        priorities = ((member, priority_of(labels)) for member, labels in membership.labels)
+        priorities = ((member, parse_priority(labels)) for member, labels in membership.labels)
         self._priorities = {member: priority for member, priority in priorities if priority is not None}
 
     def priority(self, member: NodeId) -> int:
@@ -180,13 +180,13 @@ class Placement:
         self.speed.tick()
         self._operator_ticks = max(self._operator_ticks - 1, 0)
         self._quiet_ticks += 1
-        if self._quiet_ticks == FORGOTTEN_AFTER * self._config.election_timeout_ticks:
+        if self._quiet_ticks == BACKOFF_RESET * self._config.election_timeout_ticks:
             self._transfers.clear()
             self._policy_transfers.clear()
 
     def elected(self, reason: LeaderReason) -> None:
         """Begin a term as its leader."""
-        self._fit_ticks, self._meeting_ticks, self.meets_policy = {}, {}, {}
+        self._fit_ticks, self._policy_fit_ticks, self.meets_policy = {}, {}, {}
         is_requested = reason is LeaderReason.REQUESTED
         self._operator_ticks = OPERATOR_HOLD * self._config.election_timeout_ticks if is_requested else 0
 
@@ -196,7 +196,7 @@ class Placement:
         if reason is LeaderReason.ACK_POLICY:
             self._policy_transfers[member] += 1
         self._fit_ticks.pop(member, None)
-        self._meeting_ticks.pop(member, None)
+        self._policy_fit_ticks.pop(member, None)
         self._quiet_ticks = 0
 
     def may_yield_to(self, voters: Iterable[NodeId]) -> bool:
@@ -214,16 +214,18 @@ class Placement:
             [] if meets.get(self._config.node_id, True) else [voter for voter in fit if meets.get(voter)]
         )
         self._fit_ticks = {member: self._fit_ticks.get(member, 0) + 1 for member in fit}
-        self._meeting_ticks = {member: self._meeting_ticks.get(member, 0) + 1 for member in meeting}
-        if due := self._held(self._meeting_ticks, ACK_POLICY_HOLD, self._policy_transfers):
+        self._policy_fit_ticks = {member: self._policy_fit_ticks.get(member, 0) + 1 for member in meeting}
+        if due := self._eligible(self._policy_fit_ticks, ACK_POLICY_HOLD, self._policy_transfers):
             return due, LeaderReason.ACK_POLICY
         own, is_slow = self.own_priority, self.speed.is_slow
         if is_slow or not self._operator_ticks:
-            held = self._held(self._fit_ticks, HOLD if own else URGENT_HOLD, self._transfers)
+            held = self._eligible(self._fit_ticks, HOLD if own else URGENT_HOLD, self._transfers)
             due = [member for member in held if self.priority(member) > own]
         return due, LeaderReason.SLOW if is_slow else LeaderReason.PRIORITY
 
-    def _held(self, ticks: Mapping[NodeId, int], first_hold: int, transfers: Counter[NodeId]) -> list[NodeId]:
+    def _eligible(
+        self, ticks: Mapping[NodeId, int], first_hold: int, transfers: Counter[NodeId]
+    ) -> list[NodeId]:
         """Return the members whose `ticks` have reached their hold time."""
         timeout_ticks = self._config.election_timeout_ticks
         return [

@@ -40,7 +40,7 @@ from raft.json_machine.digest_rounds import DigestRounds
 from raft.json_machine.files import Rebuild
 from raft.json_machine.held_results import HeldResults
 from raft.json_machine.outcomes import Outcomes
-from raft.json_machine.peer import Peer, VoterVersions, too_new, vote_in
+from raft.json_machine.peer import Peer, VoterVersions, decode_vote, version_error
 from raft.json_machine.replica import NEW_MEMBER, Replica
 from raft.json_machine.switch import Switch
 from raft.json_machine.votes import Electorate, Vote, copy_unanimous, follow_decisions, reconcile
@@ -100,7 +100,7 @@ class Comparison(StateCheck):
         self._stop_serving = components.stop_serving
         self._failed = components.fail
         self._period_ticks = config.election_timeout_ticks
-        self._ticked = asyncio.Event()
+        self._tick_event = asyncio.Event()
         self._lifetime_ticks = REPORT_LIFETIME_PERIODS * self._period_ticks
         self._results = applier.callers = HeldResults(replica, proposals)
         period_s = self._period_ticks * config.tick_interval_s
@@ -111,12 +111,12 @@ class Comparison(StateCheck):
         self._peers: dict[NodeId, Peer] = {}
         self._ticks = self._leader_ticks = self._suspect_ticks = self._next_handover_ticks = 0
         self._deadlock_ticks = self._dispute_ticks = self._restored_ticks = 0
-        self._compared: tuple[LogIndex, set[NodeId]] = (0, set())
+        self._last_comparison: tuple[LogIndex, set[NodeId]] = (0, set())
         """The index of the latest digest, and the members whose digests it was compared with."""
         self._versions = VoterVersions()
-        self._outnumbered: set[NodeId] = set()
+        self._outvoted_peers: set[NodeId] = set()
         """The members that differed while a majority of the voters shared this state."""
-        self._equal: set[NodeId] = set()
+        self._matching_peers: set[NodeId] = set()
         """The members whose digest was the same when it was last compared."""
         self._is_trusted = False
         self._saved_history: DigestHistory | None = replica.history
@@ -128,7 +128,9 @@ class Comparison(StateCheck):
         self._progress: object = None
         self._has_input = True
         self._counted_index: LogIndex = 0
-        self._saved = self._synced = replica.vote.outcomes if replica.has_complete_vote else Outcomes()
+        self._saved_vote = self._synced_vote = (
+            replica.vote.outcomes if replica.has_complete_vote else Outcomes()
+        )
         self._is_saving = self._is_sync_due = False
         self._divergence: str | None = None
         """Why the state has diverged, if it has in this process."""
@@ -165,7 +167,7 @@ class Comparison(StateCheck):
 
     def on_tick(self) -> None:
         self._ticks += 1
-        self._ticked.set()
+        self._tick_event.set()
         replica, is_lost = self._replica, self._snapshots.is_lost
         is_periodic = self._ticks % self._period_ticks == 0
         if is_periodic:
@@ -174,7 +176,7 @@ class Comparison(StateCheck):
             self._poll_trust_marker()
             for node_id, index in self._contradictions().items():
                 self._record_mismatch(node_id, f"the command at index {index} had another outcome there")
-            self._is_sync_due = self._synced != replica.vote.outcomes
+            self._is_sync_due = self._synced_vote != replica.vote.outcomes
             if self._core.role is Role.LEADER and (is_lost or (self.refusal and replica.suspect_index)):
                 self._hand_over()
         if self._is_new:
@@ -191,7 +193,7 @@ class Comparison(StateCheck):
         self._update_refusal()
         connected = self._parts.transport.connected()
         state = (is_lost, self._needed_version, self._digests.last, replica.history)
-        current = (self._saved, self.confirmed_index, self._progress, state, connected)
+        current = (self._saved_vote, self.confirmed_index, self._progress, state, connected)
         if current != self._last_reported or is_periodic or self._is_new:
             self._last_reported = current
             self._send(connected)
@@ -204,7 +206,7 @@ class Comparison(StateCheck):
 
     def _receive(self, report: StateReport) -> None:
         try:
-            vote = vote_in(report)
+            vote = decode_vote(report)
         except ValueError:
             return  # malformed, and dropped like any such message
         if report.sender not in self._parts.members.effective:
@@ -215,7 +217,8 @@ class Comparison(StateCheck):
         self._switch.record(report.sender, report.knows_switch)
         was_copy = before is not None and before.report.is_copy and before.has_state
         if report.is_copy and report.has_state and not was_copy:
-            self._digests.is_urgent = True  # a copy does not count until it has been compared
+            # Compare soon: a state from a snapshot is no evidence until its digest has been compared.
+            self._digests.is_urgent = True
         self._has_input = True
         if report.next_digest_index and not self._snapshots.is_lost:
             self._digests.request(report.next_digest_index)
@@ -235,7 +238,7 @@ class Comparison(StateCheck):
         self._digests.reset()
         self._digests.is_urgent = True
         self.mismatched.clear()
-        self._outnumbered, self._equal, self._is_trusted = set(), set(), False
+        self._outvoted_peers, self._matching_peers, self._is_trusted = set(), set(), False
         self._update_refusal()
 
     # Proposals
@@ -247,7 +250,7 @@ class Comparison(StateCheck):
             raise self.refusal()
         version = self._replica.version_of(command)
         if self._version_max is not None and version > self._version_max:
-            raise too_new()
+            raise version_error()
         return version
 
     def _propose_switch(self) -> bool:
@@ -257,7 +260,7 @@ class Comparison(StateCheck):
         """Pause proposals until this member has a state and knows which versions it may propose."""
         self._version_max: int | None = None if self._snapshots.is_lost else self._find_version_max()
         if self._proposals.is_paused and self._version_max is not None:
-            self._proposals.refuse_newer(self._version_max, too_new)
+            self._proposals.refuse_newer(self._version_max, version_error)
         self._proposals.is_paused = self._version_max is None
 
     def _find_version_max(self) -> int | None:
@@ -265,7 +268,7 @@ class Comparison(StateCheck):
         if replica.state_version == replica.version or self._is_voter:
             return replica.version
         membership = self._core.membership.committed
-        version = self._versions.of_majority(membership, needs_all=not self._is_past_startup)
+        version = self._versions.majority_version(membership, needs_all=not self._is_past_startup)
         return None if version is None else max(version, replica.state_version)
 
     # Reports
@@ -275,7 +278,7 @@ class Comparison(StateCheck):
 
     def _report(self, to: NodeId, next_digest_index: LogIndex) -> StateReport:
         replica, peer, has_state = self._replica, self._peers.get(to), not self._snapshots.is_lost
-        saved = self._saved.after(peer.vote.decided_index) if peer is not None else self._saved
+        saved = self._saved_vote.after(peer.vote.decided_index) if peer is not None else self._saved_vote
         decided_index = min(replica.vote.decided_index, saved.compare(replica.vote.outcomes).same_index)
         digest_index, digest = self._digests.last
         return StateReport(
@@ -301,7 +304,7 @@ class Comparison(StateCheck):
         oldest = self._ticks - self._lifetime_ticks
         self._peers = {node_id: peer for node_id, peer in self._peers.items() if peer.received_ticks > oldest}
         self.mismatched.intersection_update(self._parts.members.effective)
-        self._versions.keep_only(self._parts.members.effective)
+        self._versions.retain(self._parts.members.effective)
 
     @property
     def _is_past_startup(self) -> bool:
@@ -347,7 +350,7 @@ class Comparison(StateCheck):
         electorate.update(
             core.membership.committed, core.commit_index, replica.vote.decided_index, self._ticks
         )
-        votes, assenting = self._others_votes()
+        votes, assenting = self._peer_votes()
         vote = replica.vote if is_lost else replica.vote.continued_by(replica.outcomes)
         vote = follow_decisions(vote, votes, electorate.membership)
         cannot_apply = (
@@ -355,7 +358,9 @@ class Comparison(StateCheck):
         )
         if cannot_apply and self._is_voter:
             vote = self._copy_votes(vote, votes)
-        saved = {node_id: other.outcomes for node_id, other in votes.items()} | {core.node_id: self._saved}
+        saved = {node_id: other.outcomes for node_id, other in votes.items()} | {
+            core.node_id: self._saved_vote
+        }
         replica.vote = vote = electorate.count(vote, saved, assenting)
         self._save_vote()
         same_index, suspect_index = replica.outcomes.compare(vote.outcomes)
@@ -365,9 +370,10 @@ class Comparison(StateCheck):
         self._admit_reads()
         self._applier.slice_entries_max = replica.batch_commands_max
         if self._proposals.fresh and not self._proposals.is_paused:
-            self._wake()  # they may have waited for the state, or for the results of earlier ones
+            # Queued proposals may have been waiting for the state, or for earlier proposals' results.
+            self._wake()
         is_leader = core.role is Role.LEADER
-        progress = (self._saved, suspect_index, is_leader and vote.decided_index)
+        progress = (self._saved_vote, suspect_index, is_leader and vote.decided_index)
         if progress != self._progress:
             self._progress = progress
             self._send(i for i, peer in self._peers.items() if peer.votes and (is_leader or i == core.leader))
@@ -378,7 +384,7 @@ class Comparison(StateCheck):
         applying = [votes[node_id].outcomes for node_id in self._applying_voters() & votes.keys()]
         return copy_unanimous(own, applying or [vote.outcomes for vote in votes.values()])
 
-    def _others_votes(self) -> tuple[dict[NodeId, Vote], set[NodeId]]:
+    def _peer_votes(self) -> tuple[dict[NodeId, Vote], set[NodeId]]:
         """Return the other voters' votes, and the ids of voters that cast none and so count as agreeing."""
         voters = self._voters()
         votes = {node_id: peer.vote for node_id, peer in voters.items() if peer.votes}
@@ -413,7 +419,7 @@ class Comparison(StateCheck):
         replica, (index, own_digest), voters = self._replica, self._digests.last, self._voters()
         equal = [
             node_id
-            for node_id, digest in self._others_digests().items()
+            for node_id, digest in self._peer_digests().items()
             if digest == own_digest and node_id in voters and not voters[node_id].report.suspect_index
         ]
         is_majority = self._core.membership.committed.has_quorum([self._core.node_id, *equal])
@@ -427,19 +433,19 @@ class Comparison(StateCheck):
 
     def _save_vote(self) -> None:
         vote, syncs = self._replica.vote, self._is_sync_due
-        if self._is_saving or (vote.outcomes == self._saved and not syncs):
+        if self._is_saving or (vote.outcomes == self._saved_vote and not syncs):
             return
 
         def on_saved(_: object, error: BaseException | None) -> None:
             if error is not None:
                 self._failed(error)
                 return
-            self._saved, self._is_saving, self._has_input = vote.outcomes, False, True
+            self._saved_vote, self._is_saving, self._has_input = vote.outcomes, False, True
             self._wake()
 
         self._is_saving, self._is_sync_due = True, False
         if syncs:
-            self._synced = vote.outcomes
+            self._synced_vote = vote.outcomes
         self._parts.snapshot_worker.submit(
             partial(self._replica.files.write_vote, vote, syncs=syncs), on_saved
         )
@@ -458,7 +464,7 @@ class Comparison(StateCheck):
             self._send(self._peers, next_digest_index=index)
             self._digests.request(index)
 
-    def _others_digests(self) -> dict[NodeId, str]:
+    def _peer_digests(self) -> dict[NodeId, str]:
         """Return the peers' digests at the index of this member's latest digest."""
         index, _ = self._digests.last
         return {
@@ -469,8 +475,8 @@ class Comparison(StateCheck):
 
     def _compare_digests(self) -> None:
         replica, (index, own_digest) = self._replica, self._digests.last
-        digests = self._others_digests() if index <= replica.vote.decided_index else {}
-        self._compared = (index, set(digests))
+        digests = self._peer_digests() if index <= replica.vote.decided_index else {}
+        self._last_comparison = (index, set(digests))
         self._update_history(own_digest, digests if own_digest else {})
         for node_id, digest in digests.items():
             if digest == own_digest:
@@ -505,10 +511,10 @@ class Comparison(StateCheck):
         )
         stateless = {node_id for node_id, peer in self._peers.items() if not peer.has_state}
         self._replica.history = history._replace(disputers=history.disputers - stateless)
-        self._equal = (self._equal - digests.keys()) | equal.keys()
-        self._outnumbered -= equal.keys()
+        self._matching_peers = (self._matching_peers - digests.keys()) | equal.keys()
+        self._outvoted_peers -= equal.keys()
         if self._core.membership.committed.has_quorum([self._core.node_id, *equal]):
-            self._outnumbered |= history.disputers | (digests.keys() - equal.keys())
+            self._outvoted_peers |= history.disputers | (digests.keys() - equal.keys())
         self._dispute_ticks = self._dispute_ticks + 1 if self._dispute else 0
         if self._dispute_ticks == self._period_ticks:
             logger.error("%s", self._dispute)
@@ -529,7 +535,7 @@ class Comparison(StateCheck):
     def _admit_reads(self) -> None:
         """Block reads while a voter has a different state and no majority has shared ours. Reads wait before
         they are rejected, since the digests that resolve the dispute may be in flight."""
-        is_readable = self._replica.history.disputers <= self._outnumbered or self._has_trusted_state
+        is_readable = self._replica.history.disputers <= self._outvoted_peers or self._has_trusted_state
         is_refused = not is_readable and self._dispute_ticks > self._lifetime_ticks
         self._reads.refusal = partial(StateDisputed, self._dispute) if is_refused else None
         self._reads.limit_to(self.confirmed_index if is_readable or is_refused else 0)
@@ -538,7 +544,7 @@ class Comparison(StateCheck):
     def _has_trusted_state(self) -> bool:
         """Whether an operator trusts this member, or one with the same state."""
         return self._is_trusted or any(
-            self._peers[i].report.is_trusted for i in self._equal & self._peers.keys()
+            self._peers[i].report.is_trusted for i in self._matching_peers & self._peers.keys()
         )
 
     def _poll_trust_marker(self) -> None:
@@ -665,15 +671,15 @@ class Comparison(StateCheck):
         if receiver in self._parts.transport.connected():
             self._digests.is_urgent |= not self._is_compared(index, receiver)
             while not self._is_compared(index, receiver) and self._ticks < end_ticks:
-                self._ticked.clear()
-                await self._ticked.wait()
+                self._tick_event.clear()
+                await self._tick_event.wait()
         if self._dispute and await run_in(self._parts.snapshot_worker, self._replica.files.is_trusted):
             return self._deadlock
         return self._deadlock or self._dispute
 
     def _is_compared(self, index: LogIndex, receiver: NodeId) -> bool:
         """Whether this state, at `index` or later, was compared with each voter that applies commands."""
-        compared_index, compared = self._compared
+        compared_index, compared = self._last_comparison
         others = self._applying_voters() - {receiver}
         return not others or (compared_index >= index and others <= compared)
 

@@ -52,7 +52,7 @@ def digest_steps(state: object, defaultdicts: Defaultdicts) -> Steps[str]:
         for text in _json_pieces(state, set()):
             hasher.update(text)
             yield
-    except _NotJson, ValueError, RecursionError:  # the latter two: a huge integer, or a great depth
+    except _NotJson, ValueError, RecursionError:  # also for a huge integer, or very deep nesting
         hasher = sha256(dump((yield from _ContainerHasher(defaultdicts).hash(state, 0))))
     return hasher.hexdigest()
 
@@ -138,7 +138,8 @@ class _ContainerHasher:
                     chunk[position] = tag_value(member)
             text = ascii(chunk)
             if "\\ud" in text:
-                text = ascii(json.loads(dump(chunk)))  # a restart joins surrogate pairs
+                # Hash strings as they would be after a restart: a JSON round trip joins surrogate pairs.
+                text = ascii(json.loads(dump(chunk)))
             hasher.update(comma + text[1:-1].encode())
             comma = b", "
             self._step_values += len(chunk) + len(text) // CHARS_PER_VALUE
@@ -157,12 +158,12 @@ def _sorted(members: set[Any] | frozenset[Any]) -> Steps[Iterator[Any]]:
         return iter(sorted(members, key=set_order))
     runs, unsorted = [], iter(members)
     while run := sorted(islice(unsorted, STEP_VALUES_MAX), key=set_order, reverse=True):
-        runs.append(_popped(run))
+        runs.append(_drain(run))
         yield
     return heapq.merge(*runs, key=set_order)
 
 
-def _popped(values: list[Any]) -> Iterator[Any]:
+def _drain(values: list[Any]) -> Iterator[Any]:
     """Pop and yield each value. Freeing all sorted runs of a large set at once would overrun a step."""
     while values:
         yield values.pop()

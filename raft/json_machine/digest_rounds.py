@@ -77,7 +77,8 @@ class DigestRounds:
             while self._clock() - begin_s < TURN_S_MAX:
                 next(self._steps)
         except StopIteration as done:
-            if self._spent_s:  # otherwise the state was small or unchanged
+            # Skip rounds that took a single turn, in which the state was small or unchanged.
+            if self._spent_s:
                 self._duration_s = self._spent_s
             self._end(done.value)
         self._spent_s += self._clock() - begin_s

@@ -69,7 +69,7 @@ def encode_state(state: object, defaultdicts: Defaultdicts | None = None) -> Enc
         try:
             return Encoded(dump(state), is_tagged=False)
         except ValueError, RecursionError:
-            pass  # a huge integer, which can be tagged, or a depth that tagging reports
+            pass  # `_tag` can encode a huge integer, and reports excessive nesting
     return Encoded(dump(_tag(state, {}, 0, defaultdicts)), is_tagged=True)
 
 
@@ -167,7 +167,7 @@ def _untag(tagged: Any, containers: list[Any]) -> Any:
     value = deque(maxlen=contents.pop()) if kind is deque else kind()
     if isinstance(value, defaultdict):
         value.default_factory = _TYPES.get(contents.pop())
-    containers.append(value)  # before its members, which may refer to it
+    containers.append(value)  # register it first, since its members may refer to it
     members = [_untag(each, containers) for each in contents]
     if kind in _MAPPINGS:
         for key, member in zip(members[::2], members[1::2], strict=True):

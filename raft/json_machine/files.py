@@ -51,7 +51,7 @@ DISCARDED_NAME: Final = "discarded"
 DIGESTS_NAME: Final = "digests.json"
 TRUSTED_NAME: Final = "trusted"
 
-DIVERGED_KEPT_MAX: Final = 10
+BACKUPS_MAX: Final = 10
 """The number of backups kept of each kind. It is limited because a faulty program may diverge repeatedly."""
 
 PLAIN_FORMAT: Final = 1
@@ -181,7 +181,7 @@ class Files:
         backups = [
             f"{self.path}/{name}" for name in self._disk.listdir(self.path) if name.startswith(f"{kind}-")
         ]
-        for oldest in sorted(backups, key=lambda each: os.stat(each).st_mtime_ns)[:-DIVERGED_KEPT_MAX]:
+        for oldest in sorted(backups, key=lambda each: os.stat(each).st_mtime_ns)[:-BACKUPS_MAX]:
             logger.warning("removing %s, the oldest of the states that were set aside", oldest)
             self._disk.unlink(oldest)
 

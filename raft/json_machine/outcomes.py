@@ -15,10 +15,10 @@ from typing import Final, NamedTuple
 
 from raft.core.types import LogIndex
 
-FAILURES_KEPT_MAX: Final = 4096
+LISTED_FAILURES_MAX: Final = 4096
 """Older failures are only counted. This bounds a report to other members to some tens of kilobytes."""
 
-FAILURES_DROPPED_AT_ONCE: Final = 128
+FAILURES_PER_TRIM: Final = 128
 """Failures are trimmed in chunks of this size, because each trim rewrites the file."""
 
 
@@ -63,7 +63,7 @@ class Outcomes:
             return Match(0)
         if self.origin == other.origin and self.failure_count(after) != other.failure_count(after):
             return Match(0, after)
-        own, others = self._between(after, through), other._between(after, through)
+        own, others = self._failures_between(after, through), other._failures_between(after, through)
         if own is others or own == others:
             return Match(through)
         index = min(set(own) ^ set(others))
@@ -72,7 +72,7 @@ class Outcomes:
     def failure_count(self, through: LogIndex) -> int:
         return self.unlisted_count + bisect_right(self.failures, through)
 
-    def _between(self, after: LogIndex, through: LogIndex) -> Sequence[LogIndex]:
+    def _failures_between(self, after: LogIndex, through: LogIndex) -> Sequence[LogIndex]:
         start, end = bisect_right(self.failures, after), bisect_right(self.failures, through)
         return self.failures if end - start == len(self.failures) else self.failures[start:end]
 
@@ -90,22 +90,24 @@ class Outcomes:
         """Return the record without the commands after `index`."""
         if index >= self.last_index:
             return self
-        return Outcomes(index, self.origin, self.listed_after, self.unlisted_count, self._between(0, index))
+        return Outcomes(
+            index, self.origin, self.listed_after, self.unlisted_count, self._failures_between(0, index)
+        )
 
     def after(self, index: LogIndex) -> Outcomes:
         """Return a shorter record, in which the failures up to `index` are counted but not listed."""
         index = min(index, self.last_index)
         if index <= self.listed_after:
             return self
-        listed = self._between(index, self.last_index)
+        listed = self._failures_between(index, self.last_index)
         return Outcomes(self.last_index, self.origin, index, self.failure_count(index), listed)
 
     def followed_by(self, failures: Sequence[LogIndex], last_index: LogIndex) -> Outcomes:
         """Return the record extended to `last_index`, with the given new `failures`."""
         listed = array("Q", self.failures) + array("Q", failures) if failures else self.failures
         longer = Outcomes(last_index, self.origin, self.listed_after, self.unlisted_count, listed)
-        excess = len(listed) - FAILURES_KEPT_MAX
-        dropped = excess - excess % FAILURES_DROPPED_AT_ONCE
+        excess = len(listed) - LISTED_FAILURES_MAX
+        dropped = excess - excess % FAILURES_PER_TRIM
         return longer.after(listed[dropped - 1]) if dropped > 0 else longer
 
     def continued_by(self, other: Outcomes) -> Outcomes:
@@ -118,7 +120,7 @@ class Outcomes:
             self.last_index
         ):
             return other  # records that share their array are compared at no cost
-        return self.followed_by(other._between(self.last_index, other.last_index), other.last_index)
+        return self.followed_by(other._failures_between(self.last_index, other.last_index), other.last_index)
 
     def encode(self) -> tuple[int, ...]:
         """Encode every field except `last_index` as integers. Indexes are delta-encoded."""

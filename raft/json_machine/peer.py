@@ -40,7 +40,7 @@ class Peer(NamedTuple):
         return DigestHistory(self.report.is_copy, frozenset(self.report.matched))
 
 
-def vote_in(report: StateReport) -> Vote:
+def decode_vote(report: StateReport) -> Vote:
     """Decode the vote in a report. Raises ValueError."""
     if report.vote:
         last_index, decided_index, *failures = report.vote
@@ -58,10 +58,10 @@ class VoterVersions:
         """Record a member's version. A member that reports None is assumed to support every command."""
         self._versions[node_id] = VERSION_MAX if version is None else version
 
-    def keep_only(self, members: Iterable[NodeId]) -> None:
+    def retain(self, members: Iterable[NodeId]) -> None:
         self._versions = {i: self._versions[i] for i in members if i in self._versions}
 
-    def of_majority(self, membership: Membership, *, needs_all: bool) -> int | None:
+    def majority_version(self, membership: Membership, *, needs_all: bool) -> int | None:
         """Return the highest version that a majority of the voters can apply. None until a majority has
         reported, or all if `needs_all`."""
         voters = membership.voters | membership.voters_outgoing
@@ -71,7 +71,7 @@ class VoterVersions:
         return membership.quorum_index(self._versions)
 
 
-def too_new() -> ProposalDropped:
+def version_error() -> ProposalDropped:
     """Return the error for a learner's command that no majority of the voters can apply."""
     return ProposalDropped(
         "this member is a learner, and the command is too new for the voters, so it was not proposed. "

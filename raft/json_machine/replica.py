@@ -40,7 +40,7 @@ logger = logging.getLogger(__name__)
 COMMAND_OVERHEAD_BYTES: Final = 256
 """The fixed cost of a command in memory and replay time, expressed in bytes."""
 
-KEPT_BYTES_MAX: Final = 1024 * 1024
+REDO_BYTES_MAX: Final = 1024 * 1024
 """The limit for commands kept since the last image: at least 4,000 small ones. They are replayed at startup,
 and after a command fails. If the state is larger, the limit is twice the state's size, to amortize the cost
 of images."""
@@ -108,7 +108,7 @@ class Replica[S]:
         self.use(image)
         self.history, self.is_history_lost = history or DigestHistory(), history is None
         if rebuild is not None:
-            files.mark_discarded(rebuild)  # rebuild.json may be there without it
+            files.mark_discarded(rebuild)  # rebuild.json may exist without the marker `discarded`
         # If a new member has an image, it crashed just after receiving it.
         self.rebuild = rebuild if rebuild and (rebuild.applied_index or not image.applied_index) else None
         if not self.has_complete_vote:
@@ -137,9 +137,9 @@ class Replica[S]:
 
     def _set_image(self, image: Image) -> None:
         self._image = image
-        self._kept: list[bytes] = []
+        self._redo_log: list[bytes] = []
         """The commands since the image that were not rolled back."""
-        self._kept_bytes = self._retry_after_bytes = self._replayed_bytes = 0
+        self._redo_bytes = self._retry_after_bytes = self._replayed_bytes = 0
         self.save_error: str | None = None
         self._search_defaultdicts()
 
@@ -228,10 +228,10 @@ class Replica[S]:
         elif must_fail:
             self._roll_back(command.index)
             return Refused("the command failed when it was first applied, by a different program")
-        # Before the switch, refused commands are kept too. If one did change the state, a rollback must not
-        # undo that at only those members whose image is older.
-        self._kept.append(command.data)
-        self._kept_bytes += len(command.data) + COMMAND_OVERHEAD_BYTES
+        # Before SWITCH, a refused command keeps its changes, so it is logged for replay too. Otherwise a
+        # later rollback would undo those changes, but only at members whose image predates the command.
+        self._redo_log.append(command.data)
+        self._redo_bytes += len(command.data) + COMMAND_OVERHEAD_BYTES
         if type(result) in SCALARS or isinstance(result, Exception) or not command.is_awaited:
             return result
         try:
@@ -250,12 +250,12 @@ class Replica[S]:
         """Record that the command at `index` failed, and undo whatever it has changed."""
         self._failures.append(index)
         self.state = self._image.state.decode()
-        for data in self._kept:
+        for data in self._redo_log:
             with suppress(Refused):
                 self._function(self.state, decode_command(data))
         self._unflushed_rollbacks += 1
-        self._replayed_bytes += self._kept_bytes
-        if self._replayed_bytes > self.image_bytes and self._kept_bytes > self._retry_after_bytes:
+        self._replayed_bytes += self._redo_bytes
+        if self._replayed_bytes > self.image_bytes and self._redo_bytes > self._retry_after_bytes:
             self._renew_image(self.outcomes.followed_by(self._failures, index))  # for a faster next rollback
         else:
             self._search_defaultdicts()
@@ -283,7 +283,7 @@ class Replica[S]:
         except RuntimeError:
             logger.error("the state has changed outside of `apply`. Treat `state` as read-only")
             return ""
-        if self.state is state:  # a snapshot may have replaced it
+        if self.state is state:  # a snapshot may have replaced the state between steps
             self._digest, self.save_error = digest, None
         return digest
 
@@ -296,7 +296,7 @@ class Replica[S]:
 
     def flush_wanted(self) -> bool:
         bytes_max = max(self._flush_after_bytes, 2 * self.image_bytes, self._retry_after_bytes)
-        is_due = self._kept_bytes >= bytes_max or self._unflushed_rollbacks >= ROLLBACKS_PER_FLUSH_MAX
+        is_due = self._redo_bytes >= bytes_max or self._unflushed_rollbacks >= ROLLBACKS_PER_FLUSH_MAX
         return is_due and not self.suspect_index
 
     def flush(self) -> LogIndex:
@@ -309,7 +309,7 @@ class Replica[S]:
         if not image.applied_index:
             return 0  # the initial state must not take the place of an image that is missing or damaged
         # Flush early at first, to detect quickly if the state cannot be saved.
-        self._flush_after_bytes = min(4 * self._flush_after_bytes, KEPT_BYTES_MAX)
+        self._flush_after_bytes = min(4 * self._flush_after_bytes, REDO_BYTES_MAX)
         self.files.write_image(image)
         return image.applied_index
 
@@ -327,7 +327,7 @@ class Replica[S]:
             state = encode_state(self.state, self.defaultdicts)
             self._set_image(Image(outcomes, state, self.state_version, self.is_switched))
         except UnsupportedState as error:
-            self._retry_after_bytes = self._kept_bytes + max(self._kept_bytes // 4, self._flush_after_bytes)
+            self._retry_after_bytes = self._redo_bytes + max(self._redo_bytes // 4, self._flush_after_bytes)
             self._record_unsupported(error)
 
     def _record_unsupported(self, error: UnsupportedState) -> None:

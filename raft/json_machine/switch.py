@@ -51,7 +51,8 @@ class Switch:
         if silent and ticks <= max(since_ticks) + self._wait_ticks:
             return False
         if not silent or (self._is_founder and not silent & connected):
-            with suppress(ProposalDropped):  # the commands behind it are dropped for the same reason
+            # If the core drops the entry, it will drop the commands that follow for the same reason.
+            with suppress(ProposalDropped):
                 parts.core.propose([SWITCH])
                 if core.role is Role.LEADER:
                     self._appended_term = core.term

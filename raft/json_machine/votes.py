@@ -75,8 +75,9 @@ def follow_decisions(own: Vote, votes: Mapping[NodeId, Vote], membership: Member
         decided_index = other.decided_index
         if index := own.outcomes.compare(other.outcomes).different_index:
             records = {node_id: vote.outcomes for node_id, vote in votes.items()}
-            majority_index = membership.quorum_index(_support(other.outcomes, records))
-            # Decisions can conflict if voters were counted without a vote. Then only a majority overrules.
+            majority_index = membership.quorum_index(_agreement_indexes(other.outcomes, records))
+            # Two decisions can conflict if voters that cast no vote were counted as agreeing. In that case,
+            # give up our own decision only if a majority supports the other.
             decided_index = max(majority_index, decided_index if own.decided_index < index else 0)
             if decided_index >= index:
                 kept_index = min(own.decided_index, index - 1)
@@ -120,7 +121,7 @@ def count_votes(
 ) -> Vote:
     """Return `own` with its decided index advanced according to the voters' `saved` records. `assenting`
     voters run another kind of state machine and cast no votes, so they count as agreeing."""
-    support = _support(own.outcomes, saved) | dict.fromkeys(assenting, own.outcomes.last_index)
+    support = _agreement_indexes(own.outcomes, saved) | dict.fromkeys(assenting, own.outcomes.last_index)
     index = max(own.decided_index, membership.quorum_index(support))
     if breaks_ties and own.outcomes.has_failed(index + 1):
         undecided = (voter for voter in membership.members if support.get(voter, 0) <= index)
@@ -129,5 +130,5 @@ def count_votes(
     return Vote(own.outcomes, index)
 
 
-def _support(outcomes: Outcomes, records: Mapping[NodeId, Outcomes]) -> dict[NodeId, LogIndex]:
+def _agreement_indexes(outcomes: Outcomes, records: Mapping[NodeId, Outcomes]) -> dict[NodeId, LogIndex]:
     return {node_id: outcomes.compare(record).same_index for node_id, record in records.items()}

@@ -18,7 +18,7 @@ from raft.core.raft import Raft
 from raft.core.raw_node import RawNode
 from raft.core.types import HardState, LogIndex, Membership
 from raft.storage.disk import Disk
-from raft.storage.last_append import machine_s
+from raft.storage.last_append import uptime_s
 from raft.storage.log_store import LogOptions, LogStore
 from raft.storage.record import Identity
 from raft.storage.recovery import open_log
@@ -59,5 +59,5 @@ class NodeFactories:
     random_bits: RandomBits = secrets.randbits
     """The source of the run id, snapshot ids, and the seed of the core's own generator. No two processes may
     ever draw the same numbers."""
-    clock_s: Callable[[], float] = machine_s
+    clock_s: Callable[[], float] = uptime_s
     """The clock of QuietTime. With any other clock, a restarted process cannot tell how long it was down."""

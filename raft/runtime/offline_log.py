@@ -38,11 +38,11 @@ def logged_commands(found: Inspection, *, after: LogIndex = 0) -> Iterator[Logge
     Entries may be uncommitted; `found.hard_state` has the member's last known commit index. Raises OSError,
     and ValueError if the log cannot be scanned completely.
     """
-    for entry in _entries(found, after):
+    for entry in _read_entries(found, after):
         yield LoggedCommand(entry.index, entry.term, entry.command)
 
 
-def _entries(found: Inspection, after: LogIndex) -> Iterator[LogEntry]:
+def _read_entries(found: Inspection, after: LogIndex) -> Iterator[LogEntry]:
     if found.scan is None:
         raise ValueError(f"the log of {found.path} cannot be read as a whole")
     for facts, data in found.entries_with_data(after + 1):
@@ -50,7 +50,7 @@ def _entries(found: Inspection, after: LogIndex) -> Iterator[LogEntry]:
             yield LogEntry(facts.index, facts.term, facts.kind, data)
 
 
-def _commands(entries: list[LogEntry]) -> Iterator[Command]:
+def _decode_commands(entries: list[LogEntry]) -> Iterator[Command]:
     for entry in entries:
         if (data := entry.command) is not None:
             command, version = UnawaitedCommand(entry.index, entry.term, data), version_of(entry.data)
@@ -95,7 +95,8 @@ def replay_log(found: Inspection, machine: StateMachine, *, is_only_committed: b
     if found.verdict in (Verdict.DAMAGED, Verdict.UNKNOWN):
         raise StorageError(found.findings[-1].text)
     applied = machine.applied_index
-    terms = found.scan.terms if found.scan is not None else TermRuns()  # it was never started
+    # A member that was never started has no log to scan.
+    terms = found.scan.terms if found.scan is not None else TermRuns()
     if applied < terms.first_index - 1 or getattr(machine, "is_lost", False):
         raise StateLost(
             f"the state is lost, and the log in {found.path}, which begins at entry {terms.first_index}, "
@@ -107,13 +108,13 @@ def replay_log(found: Inspection, machine: StateMachine, *, is_only_committed: b
     last_index, committed = terms.last_index, max(_commit_index(found), applied)
     if is_only_committed:
         last_index = min(last_index, committed)
-    entries = takewhile(lambda entry: entry.index <= last_index, _entries(found, applied))
+    entries = takewhile(lambda entry: entry.index <= last_index, _read_entries(found, applied))
     if isinstance(machine, CheckedMachine):
         machine.follow_log()
-    for group in _groups(entries):
+    for group in _batch_entries(entries):
         if group[0].data == SWITCH and isinstance(machine, CheckedMachine):
             machine.apply_switch()
-        machine.apply(list(_commands(group)), group[-1].index)
+        machine.apply(list(_decode_commands(group)), group[-1].index)
         if machine.flush_wanted():
             finish_write(machine)
             machine.flush()
@@ -133,7 +134,7 @@ def _log_continues_state(found: Inspection, terms: TermRuns, applied: LogIndex) 
     return found.verdict is not Verdict.RECOVERING or applied <= _commit_index(found)
 
 
-def _groups(entries: Iterator[LogEntry]) -> Iterator[list[LogEntry]]:
+def _batch_entries(entries: Iterator[LogEntry]) -> Iterator[list[LogEntry]]:
     group: list[LogEntry] = []
     size = 0
     for entry in entries:

@@ -34,7 +34,7 @@ from raft.storage.descriptors import hold_spares
 from raft.storage.directory import DataDirectory
 from raft.storage.disk import OsDisk
 from raft.storage.errors import IncarnationMismatch, TooManyPeers
-from raft.storage.last_append import LAST_APPEND_NAME, LastAppend, machine_s
+from raft.storage.last_append import LAST_APPEND_NAME, LastAppend, uptime_s
 from raft.storage.log_store import LogStore
 from raft.storage.recovery import open_log
 from raft.transport.address import address_of
@@ -146,7 +146,8 @@ async def open_parts(
     config = startup.with_own_urls(config, directory, members)
     if transport is None:
         await reconsider_copy(config, directory, members)
-    startup.refuse_known_copy(directory)  # first: a copy that used up start ids could miss its rollback
+    # Refuse before taking a start id: a copy that kept using up ids could fail to detect its rollback.
+    startup.refuse_known_copy(directory)
     directory.begin_start(factories.random_bits(32))
     first_vote = FirstVote(config, core, directory)
     if transport is None:
@@ -223,7 +224,7 @@ async def _open_log(
 def _core_config(config: NodeConfig, run_id: int, machine: StateMachine) -> Config:
     core_config = config.core_config(run_id)
     if isinstance(machine, CheckedMachine):
-        # Its callers wait until other members have applied their commands.
+        # The callers of a CheckedMachine wait until other members have applied their commands.
         return replace(core_config, delays_commits=False, follower_commit=False)
     return core_config
 
@@ -254,7 +255,7 @@ def _quiet_time(
     directory: DataDirectory, log: LogStore, core: RaftView, factories: NodeFactories
 ) -> QuietTime:
     """Make the log record the time of its last append, and resume from the previously recorded time."""
-    log.last_append = _last_append(directory, log) if factories.clock_s is machine_s else None
+    log.last_append = _last_append(directory, log) if factories.clock_s is uptime_s else None
     last_append_s = None if log.last_append is None else log.last_append.time_s
     return QuietTime(factories.clock_s, core, last_append_s)
 
@@ -296,7 +297,7 @@ def _grpc_transport(
         listen,
         admits,
         starts=first_vote,
-        founding=startup.founding_mark(directory, core),
+        founding=startup.bootstrap_fingerprint(directory, core),
         copy_check=replace(
             startup.copy_check(config, directory, members),
             listed_here=partial(listed_here, config, directory, members),

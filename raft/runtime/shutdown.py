@@ -84,7 +84,7 @@ class Shutdown:
     async def _shut_down(self) -> None:
         try:
             await self._begin_drain()
-            await self._hand_over()  # it may have become the leader again
+            await self._hand_over()  # this member may have been re-elected since the drain
             self._driver.stop()
             await self._close()
         except Exception as error:

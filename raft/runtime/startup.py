@@ -123,17 +123,18 @@ def copy_check(config: NodeConfig, directory: DataDirectory, members: Members) -
     return CopyCheck(configured, has_moved or directory.starts.is_copied, record)
 
 
-def founding_mark(directory: DataDirectory, core: RaftView) -> Callable[[], int]:
-    """Return a getter for the cluster's founding mark (raft/transport/handshake.py). The mark is 0 until the
-    first entry is committed locally, or if that entry is in neither the log nor the stored term history."""
-    mark = 0
+def bootstrap_fingerprint(directory: DataDirectory, core: RaftView) -> Callable[[], int]:
+    """Return a getter for the cluster's bootstrap fingerprint (raft/transport/handshake.py). It returns 0
+    until the first entry is committed locally, or if that entry is in neither the log nor the stored term
+    history."""
+    fingerprint = 0
 
     def get() -> int:
-        nonlocal mark
-        if not mark and core.commit_index:
+        nonlocal fingerprint
+        if not fingerprint and core.commit_index:
             terms = directory.terms.noted.starts or NO_TERMS.through(1, core.log).starts
-            mark = terms[0].checksum if terms and terms[0].index == 1 else 0
-        return mark
+            fingerprint = terms[0].checksum if terms and terms[0].index == 1 else 0
+        return fingerprint
 
     return get
 

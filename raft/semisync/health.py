@@ -100,11 +100,11 @@ class AckMonitor:
             # A new leader counts a member as heard before it has answered.
             answered = {node_id for node_id in timely if view.members[node_id].persisted_index}
             return AckHealth(suffice(answered, view) or None, delays_s=delays_s)
-        needed = _needed(timely, view)
+        needed = _needed_members(timely, view)
         return AckHealth(False, needed - heard, needed & heard, delays_s)
 
 
-def _needed(timely: Set[NodeId], view: AckView) -> frozenset[NodeId]:
+def _needed_members(timely: Set[NodeId], view: AckView) -> frozenset[NodeId]:
     """Return the other members whose acknowledgement would count towards an unmet part of the policy."""
     required, write = view.settings.policy.requirement, next_write(timely, view)
     counted = counting(required, view.membership)

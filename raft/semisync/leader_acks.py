@@ -11,8 +11,8 @@ Truncation from the local log does not mean that a write is lost: another member
 the leader. As with proposals, only committed entries prove a loss. Terms never decrease along the log, so
 once an entry of a higher term is committed, an overwritten write from an older term can never return.
 
-The counters do not survive a crash, since acknowledgements are not recorded. `fate_of` can still determine a
-write's outcome from its term and index, on any member whose log reaches back that far.
+The counters do not survive a crash, since acknowledgements are not recorded. `write_fate` can still determine
+a write's outcome from its term and index, on any member whose log reaches back that far.
 """
 
 from __future__ import annotations
@@ -233,7 +233,7 @@ class LeaderAcks(Plugin):
         kept: deque[_Write] = deque()
         lost: list[_Write] = []
         for write in self._appended:
-            fate = fate_of(core, write.term, write.index)
+            fate = write_fate(core, write.term, write.index)
             if fate is WriteFate.PENDING:
                 kept.append(write)
                 continue
@@ -298,7 +298,7 @@ class LeaderAcks(Plugin):
                 write.future.set_exception(kind(text))
 
 
-def fate_of(core: RaftView, term: Term, index: LogIndex) -> WriteFate:
+def write_fate(core: RaftView, term: Term, index: LogIndex) -> WriteFate:
     """Return the fate of the entry of `term` at `index`, according to the local commit index. After a read
     barrier the result holds for the whole cluster."""
     commit_index = core.commit_index

@@ -68,14 +68,14 @@ class SemiSync(Plugin):
         self._update_activity()
 
     def on_applied(self, index: LogIndex) -> None:
-        self.waits.applied_here(index)
+        self.waits.record_applied(index)
 
     def end_turn(self) -> None:
         if self.waits.needs_judging:
             self.waits.judge()
 
     def on_restored(self, index: LogIndex) -> None:
-        self.waits.applied_here(index)
+        self.waits.record_applied(index)
 
     def after_tick(self, now_s: float) -> None:
         if self.waits.is_on:

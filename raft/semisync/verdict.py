@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Final
 
-from raft.core.acks.policy import AckView, acked_count, policy_index, strengthened, unmet_rules
+from raft.core.acks.policy import AckView, acked_count, combine_requirements, policy_index, unmet_rules
 from raft.core.acks.types import (
     AckPolicy,
     AckRequirement,
@@ -133,24 +133,24 @@ def rule(
                 stage=request.stage or AckStage.PERSISTED,
                 counts_learners=base.counts_learners,
             )
-            full = strengthened(base, own)
+            full = combine_requirements(base, own)
         elif request.wants_applied and not base.is_nothing:
             own = full = replace(base, stage=AckStage.APPLIED)
     known = view if view is not None and view.term == term else None
     if known is not None and full.stage is AckStage.APPLIED:
-        known = _with_applied(known, own_id, applied_index)
+        known = _with_applied_index(known, own_id, applied_index)
     if known is None:
         return Ruling(request, settings, term, None, full, 0, 0, None if own is None else 0, None)
     possible_index = None
     if not settings.policy.wait_no_replica and known.members:
-        possible_index = policy_index(full, _at_best(known))
+        possible_index = policy_index(full, _best_case_view(known))
     base_index = policy_index(base, known)
     own_index = None if own is None else policy_index(own, known)
     met_index = base_index if full is base else policy_index(full, known)
     return Ruling(request, settings, term, known, full, met_index, base_index, own_index, possible_index)
 
 
-def _at_best(view: AckView) -> AckView:
+def _best_case_view(view: AckView) -> AckView:
     """Return the best case: active members get everything, the others nothing more."""
     best = {
         node_id: member._replace(persisted_index=INDEX_MAX, applied_index=INDEX_MAX)
@@ -161,7 +161,7 @@ def _at_best(view: AckView) -> AckView:
     return view._replace(members=best)
 
 
-def _with_applied(view: AckView, own_id: NodeId, applied_index: LogIndex) -> AckView:
+def _with_applied_index(view: AckView, own_id: NodeId, applied_index: LogIndex) -> AckView:
     own = view.members.get(own_id)
     if own is None or own.applied_index >= applied_index:
         return view

@@ -61,13 +61,13 @@ class _GroupKey(NamedTuple):
 
 
 _BARRIER: Final = _GroupKey(AckRequest(), is_free=False, is_barrier=True)
-_SOME_TIMEOUT: Final = AckRequest(timeout_ms=1)
+_TIMEOUT_ONLY_REQUEST: Final = AckRequest(timeout_ms=1)
 
 
 def _group_key(request: AckRequest | None, *, is_free: bool) -> _GroupKey:
     if request is not None and request.timeout_ms is not None:
         asks = request.asks
-        request = AckRequest(request.replicas, request.stage, 1) if asks else _SOME_TIMEOUT
+        request = AckRequest(request.replicas, request.stage, 1) if asks else _TIMEOUT_ONLY_REQUEST
     return _GroupKey(request, is_free)
 
 
@@ -137,7 +137,7 @@ class AckWaits:
         self._clock = clock
         self._deadlines = deadlines
         self._want = want
-        self._want_ticks = self._want_in_ticks = want_ticks
+        self._want_ticks = self._ticks_until_renewal = want_ticks
         self.counters = AckCounters()
         self.settings: AckSettings = NO_ACKS
         """The committed policy and its state."""
@@ -312,10 +312,10 @@ class AckWaits:
         self.needs_judging = False
         for kind, waiters in list(self._groups.items()):
             ruling = self._rule(kind)
-            ended = _ended(ruling, waiters.values())
+            ended = _finished_prefix(ruling, waiters.values())
             if len(ended) < len(waiters) and ruling.possible_index is not None:
                 # The newest writes may be unable to meet the policy, so also scan from the end.
-                ended += reversed(_ended(ruling, reversed(waiters.values())))
+                ended += reversed(_finished_prefix(ruling, reversed(waiters.values())))
             if ended:
                 self._end_all(ruling, ended)
         # A write with a shorter timeout may be queued behind others that are still waiting.
@@ -326,7 +326,7 @@ class AckWaits:
             if waiter.sequence in self._waiters:
                 self._wait(waiter)
 
-    def applied_here(self, index: LogIndex) -> None:
+    def record_applied(self, index: LogIndex) -> None:
         """Record the local applied index, which matters only for the APPLIED stage."""
         self._applied_index = index
         if self._applied_request_count or self.settings.policy.requirement.stage is AckStage.APPLIED:
@@ -346,9 +346,9 @@ class AckWaits:
             self.counters.timefunc_failures += 1
         self._last_tick_s = now_s
         self.overdue(self._deadlines.pop_due(now_s))
-        self._want_in_ticks -= 1
-        if self._want_in_ticks <= 0:
-            self._want_in_ticks = self._want_ticks
+        self._ticks_until_renewal -= 1
+        if self._ticks_until_renewal <= 0:
+            self._ticks_until_renewal = self._want_ticks
             self.request_reports()
 
     def overdue(self, sequences: Sequence[int]) -> None:
@@ -364,7 +364,7 @@ class AckWaits:
                 continue
             waiter.is_overdue = True
             self._overdue[sequence] = waiter
-            self._timed_out(waiter)
+            self._record_timeout(waiter)
             self._judge_one(waiter)
 
     def expired(self, sequence: int) -> None:
@@ -373,7 +373,7 @@ class AckWaits:
         if waiter is None:
             return
         if not waiter.is_overdue:
-            self._timed_out(waiter)
+            self._record_timeout(waiter)
         ruling = self._rule(waiter.kind)
         verdict = ruling.of(waiter.index, waiter.term, is_overdue=True) or ruling.failure(waiter.term)
         self._end_all(ruling, [(waiter, verdict)])
@@ -386,7 +386,7 @@ class AckWaits:
 
     # Internals
 
-    def _timed_out(self, waiter: _Waiter) -> None:
+    def _record_timeout(self, waiter: _Waiter) -> None:
         self.counters.wait_timeouts += 1
         if waiter.kind.is_barrier:
             self._timed_out_barrier_index = waiter.index
@@ -456,7 +456,7 @@ class AckWaits:
         if verdict in (Verdict.UNMET, Verdict.UNKNOWN):
             counters.policy_failed_tx += 1
             if not future.done():
-                future.set_exception(_unmet(waiter, verdict, ruling, acked))
+                future.set_exception(_unmet_error(waiter, verdict, ruling, acked))
         elif not future.done():
             future.set_result(
                 waiter.result
@@ -485,7 +485,7 @@ class AckWaits:
             self.request_ended(waiter.request)
 
 
-def _ended(ruling: Ruling, waiters: Iterable[_Waiter]) -> list[tuple[_Waiter, Verdict]]:
+def _finished_prefix(ruling: Ruling, waiters: Iterable[_Waiter]) -> list[tuple[_Waiter, Verdict]]:
     """Return the finished writes up to the first that must still wait. Later writes started later, and cannot
     have more acknowledgements."""
     ended: list[tuple[_Waiter, Verdict]] = []
@@ -498,7 +498,7 @@ def _ended(ruling: Ruling, waiters: Iterable[_Waiter]) -> list[tuple[_Waiter, Ve
     return ended
 
 
-def _unmet(waiter: _Waiter, verdict: Verdict, ruling: Ruling, acked: int) -> RaftError:
+def _unmet_error(waiter: _Waiter, verdict: Verdict, ruling: Ruling, acked: int) -> RaftError:
     return PolicyUnmet(
         waiter.result,
         waiter.index,

@@ -267,16 +267,16 @@ class DataDirectory:
         fatal."""
         self._record_starts(self.starts.trust_copy)
 
-    def peer_remembers(self, start: int) -> bool:
+    def check_reported_start(self, start: int) -> bool:
         """Check `start`, the last start id of this member that a peer has seen. Return whether it is the
         first proof that this directory is a stale copy, which is then recorded. Raises StorageError:
         fatal."""
-        return self._record_starts(lambda: self.starts.peer_remembers(start))
+        return self._record_starts(lambda: self.starts.check_reported_start(start))
 
     def record_rollback(self) -> None:
         """Record that this directory is a stale copy made since the last start. Raises StorageError:
         fatal."""
-        self._record_starts(self.starts.lost_since_start)
+        self._record_starts(self.starts.record_rollback)
 
     def remember_start(self, node_id: NodeId, start: int) -> None:
         """Persist a peer's latest start id. Blocks if it is new. Raises StorageError: fatal."""
@@ -284,7 +284,7 @@ class DataDirectory:
 
     def record_recovered(self) -> None:
         """Record that this member has regained everything it acknowledged. Raises StorageError: fatal."""
-        self._record_starts(self.starts.caught_up)
+        self._record_starts(self.starts.record_recovered)
 
     def _record_starts[T](self, step: Callable[[], T]) -> T:
         try:

@@ -242,7 +242,7 @@ def inspect_directory(path: str, *, disk: Disk | None = None, holder: int | None
     attempts = SCANS_MAX if holder is not None else 1
     for step, where in ((_inspect_directory, path), (_check_log, f"{path}/log")):
         fault, is_settled = _scan_until_stable(
-            partial(_finding_of, partial(step, disk, inspection), where), attempts
+            partial(_run_check, partial(step, disk, inspection), where), attempts
         )
         if fault is not None:
             inspection.findings.append(fault)
@@ -282,7 +282,7 @@ def _scan_until_stable(scan_once: Callable[[], Finding | None], attempts: int) -
     return fault, fault is None or attempts == 1
 
 
-def _finding_of(step: Callable[[], None], where: str) -> Finding | None:
+def _run_check(step: Callable[[], None], where: str) -> Finding | None:
     try:
         step()
     except CorruptLog as error:
@@ -367,7 +367,7 @@ def _inspect_segments(disk: Disk, log: str, inspection: Inspection) -> None:
     try:
         generations = list_segments(disk, log)
     except OSError:
-        return  # already reported, if it matters
+        return  # if this error would stop a node, the log scan has reported it
     for generation in generations:
         info = SegmentInfo(segment_path(log, generation), generation)
         try:

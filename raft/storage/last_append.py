@@ -26,7 +26,7 @@ _BOOT_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """macOS has no CLOCK_BOOTTIME, but its CLOCK_MONOTONIC keeps running during sleep."""
 
 
-def machine_s() -> float:
+def uptime_s() -> float:
     """Return the time since the machine's boot. It includes time spent suspended."""
     return time.clock_gettime(_BOOT_CLOCK)
 
@@ -51,7 +51,7 @@ class LastAppend:
         self._file = disk.open(f"{directory}/{LAST_APPEND_NAME}", create=True)
         try:
             stored_s = self._read(starts, last_batch)
-            self.time_s = machine_s() if stored_s is None else stored_s
+            self.time_s = uptime_s() if stored_s is None else stored_s
             """All entries of the log had arrived by this time."""
             file, data, offset = self.stage(last_batch, has_entries=False)
             file.write_at(data, offset)  # this process may end before it writes a batch
@@ -70,7 +70,7 @@ class LastAppend:
     def stage(self, batch: int, *, has_entries: bool) -> FileWrite:
         """Return the write that must precede the write of `batch`."""
         if has_entries:
-            self.time_s = machine_s()
+            self.time_s = uptime_s()
         return self._file, _RECORD.pack(self._boot_id, self._start, batch, self.time_s), 0
 
     def close(self) -> None:

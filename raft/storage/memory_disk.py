@@ -287,7 +287,7 @@ class MemoryDisk:
 
     def has_unsynced(self) -> bool:
         """Return whether a power cut now could lose anything."""
-        return _unsynced(self._root)
+        return _has_unsynced_changes(self._root)
 
     def raise_injected(self, operation: Operation, path: str) -> None:
         """Raise the OSError that `fail_next` injected for this call, if any. Only for this module."""
@@ -384,12 +384,12 @@ class MemoryDisk:
         return piece[:at] + bytes([piece[at] ^ random.randrange(1, 256)]) + piece[at + 1 :]
 
 
-def _unsynced(directory: _Directory) -> bool:
+def _has_unsynced_changes(directory: _Directory) -> bool:
     if directory.pending:
         return True
     for node in directory.volatile.values():
         if isinstance(node, _Directory):
-            if _unsynced(node):
+            if _has_unsynced_changes(node):
                 return True
         elif node.pending:
             return True

@@ -26,7 +26,7 @@ from raft.storage.errors import CorruptIdentity
 from raft.storage.json_file import read_json, write_json
 
 STARTS_NAME = "starts.json"
-STARTS_KEPT_MAX = 1024
+START_HISTORY_MAX = 1024
 """Older start ids are forgotten, and ignored if a peer reports them."""
 
 _RANDOM_BITS = 32
@@ -51,9 +51,9 @@ class _StartsState(NamedTuple):
 
     def with_start(self, start: int) -> _StartsState:
         settled = self.settled
-        if len(self.starts) >= STARTS_KEPT_MAX:
+        if len(self.starts) >= START_HISTORY_MAX:
             settled = max(settled, self.starts[0] >> _RANDOM_BITS)
-        return self._replace(starts=(*self.starts, start)[-STARTS_KEPT_MAX:], settled=settled)
+        return self._replace(starts=(*self.starts, start)[-START_HISTORY_MAX:], settled=settled)
 
 
 class Starts:
@@ -112,7 +112,7 @@ class Starts:
         self._write(self._state._replace(inodes=self._inodes))
         self.is_copied = False
 
-    def peer_remembers(self, start: int) -> bool:
+    def check_reported_start(self, start: int) -> bool:
         """Check `start`, the last start id of this member that a peer has seen. Return whether it is the
         first proof that the directory was rolled back. If so, blocks to persist that. Raises OSError."""
         state = self._state
@@ -123,24 +123,24 @@ class Starts:
         self._write(state._replace(lost=number).with_start(above_lost))
         return not state.lost
 
-    def lost_since_start(self) -> None:
+    def record_rollback(self) -> None:
         """Record that data written since the current start was lost. Blocks. Raises OSError."""
         if not self._state.lost:
             self._write(self._state._replace(lost=self.own >> _RANDOM_BITS))
 
-    def caught_up(self) -> None:
+    def record_recovered(self) -> None:
         """Record that this member has caught up. Blocks. Raises OSError."""
         state = self._state
         if state.lost:
             self._write(state._replace(lost=0, settled=state.lost + LOST_STARTS_MAX))
 
-    def last_start_of(self, node_id: NodeId) -> int:
+    def last_known_start(self, node_id: NodeId) -> int:
         """Return the last known start of another member, or 0."""
         return dict(self._state.others).get(node_id, 0)
 
     def remember(self, node_id: NodeId, start: int) -> None:
         """Persist the current start id of a peer. Blocks if it is new. Raises OSError."""
-        if self.last_start_of(node_id) != start:
+        if self.last_known_start(node_id) != start:
             others = {**dict(self._state.others), node_id: start}
             self._write(self._state._replace(others=tuple(sorted(others.items()))))
 

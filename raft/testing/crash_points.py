@@ -52,7 +52,7 @@ class _Recorder:
             content = self._read()
             # Read twice, since one of the machine's background threads may have been writing.
             if content and content not in self.contents and content == self._read():
-                self.contents[content] = _line_of(frame)
+                self.contents[content] = _user_code_line(frame)
         except FileNotFoundError:
             return  # a background thread removed a file
 
@@ -69,7 +69,7 @@ class _Recorder:
         )
 
 
-def _line_of(frame: FrameType) -> str:
+def _user_code_line(frame: FrameType) -> str:
     """Return the innermost line of the stack that is outside the standard library."""
     while frame.f_back and frame.f_globals.get("__name__", "").partition(".")[0] in sys.stdlib_module_names:
         frame = frame.f_back

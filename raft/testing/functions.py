@@ -19,7 +19,7 @@ type Serialized = dict[str, Any]
 """The JSON-compatible form of an object."""
 
 MAIN: Final = "__main__"
-MAIN_ELSEWHERE: Final = "__mp_main__"
+MULTIPROCESSING_MAIN: Final = "__mp_main__"
 """The name under which `multiprocessing` imports the main module in a child process."""
 
 
@@ -82,7 +82,7 @@ def _serialize_code(function: FunctionType) -> Serialized:
     cells = [cell.cell_contents for cell in function.__closure__ or ()]
     return {
         "code": _location(code),
-        "columns": _columns(code),
+        "columns": _source_positions(code),
         "cells": [serialize(value) for value in cells],
         "defaults": [serialize(value) for value in function.__defaults__ or ()],
         "keywords": {key: serialize(value) for key, value in (function.__kwdefaults__ or {}).items()},
@@ -93,7 +93,7 @@ def _location(code: CodeType) -> list[object]:
     return [code.co_qualname, code.co_firstlineno]
 
 
-def _columns(code: CodeType) -> list[list[int | None]]:
+def _source_positions(code: CodeType) -> list[list[int | None]]:
     """Return the source positions, which distinguish functions that start on the same line."""
     return [list(position) for position in code.co_positions()]
 
@@ -130,9 +130,11 @@ def deserialize(serialized: Serialized) -> Any:
 def _find_code(serialized: Serialized, module: ModuleType) -> FunctionType:
     module_code = SourceFileLoader(*serialized["module"]).get_code(serialized["module"][0])
     codes = (
-        [code for code in _codes(module_code) if _location(code) == serialized["code"]] if module_code else []
+        [code for code in _walk_code(module_code) if _location(code) == serialized["code"]]
+        if module_code
+        else []
     )
-    exact = [code for code in codes if _columns(code) == serialized["columns"]]
+    exact = [code for code in codes if _source_positions(code) == serialized["columns"]]
     if not exact and len(codes) != 1:
         raise NotSerializable(f"{serialized['code'][0]} is not found in {module.__name__}")
     cells = tuple(CellType(deserialize(value)) for value in serialized["cells"])
@@ -142,12 +144,12 @@ def _find_code(serialized: Serialized, module: ModuleType) -> FunctionType:
     return function
 
 
-def _codes(code: CodeType) -> Iterator[CodeType]:
+def _walk_code(code: CodeType) -> Iterator[CodeType]:
     """Yield all functions of a module, including nested functions."""
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield constant
-            yield from _codes(constant)
+            yield from _walk_code(constant)
 
 
 def _attribute(module: ModuleType, path: str) -> object:
@@ -160,7 +162,7 @@ def _attribute(module: ModuleType, path: str) -> object:
 def _import(module: str, file: str) -> ModuleType:
     spec = None
     if module == MAIN:
-        module = MAIN_ELSEWHERE
+        module = MULTIPROCESSING_MAIN
     else:
         with suppress(ImportError, ValueError):
             spec = find_spec(module)

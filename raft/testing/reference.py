@@ -64,10 +64,10 @@ def state_of(machine: StateMachine, digest: Digest | None) -> object:
     return machine.digest() if isinstance(machine, JsonMachine) else None
 
 
-def copy_of(value: object) -> object:
+def deep_copy(value: object) -> object:
     """Return a deep copy of `value`, which may alias state that the next command changes."""
     if isinstance(value, BaseException):
-        return value  # some cannot be copied, and none is part of a state
+        return value  # some exceptions cannot be copied, and they are never part of a state
     try:
         return copy.deepcopy(value)
     except TypeError as error:

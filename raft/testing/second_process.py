@@ -29,7 +29,7 @@ TIMEOUT_S: Final = 600.0
 TEXT_CHARS_MAX: Final = 200
 """Longer descriptions are truncated, and end with a hash of the full text."""
 
-MODULES_WITH_TEXT: Final = frozenset({"builtins", "datetime", "decimal", "fractions", "uuid"})
+STABLE_REPR_MODULES: Final = frozenset({"builtins", "datetime", "decimal", "fractions", "uuid"})
 """Modules whose types give equal values the same repr in every process."""
 
 DAY_S: Final = 24 * 60 * 60
@@ -85,7 +85,7 @@ def _text(value: object) -> str:
         return f"{kind.__name__}{_text(value.args)}"
     if is_dataclass(value):
         return f"{kind.__name__}{_text({field.name: getattr(value, field.name) for field in fields(value)})}"
-    if kind.__module__ in MODULES_WITH_TEXT and kind.__repr__ is not object.__repr__:
+    if kind.__module__ in STABLE_REPR_MODULES and kind.__repr__ is not object.__repr__:
         return repr(value)
     return kind.__name__  # its repr may contain an address
 

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple, cast
 from raft.core.types import LogIndex
 from raft.runtime.state_machine import SnapshotMachine, SnapshotSink, can_snapshot, finish_write
 from raft.testing.checkers.invariants import Violation
-from raft.testing.reference import Digest, Factory, apply_entry, copy_of, is_same, make_machine, state_of
+from raft.testing.reference import Digest, Factory, apply_entry, deep_copy, is_same, make_machine, state_of
 from raft.testing.second_process import Applied
 
 ENTRIES_MAX: Final = 40
@@ -69,10 +69,10 @@ class _Installation:
                     self._resume(machine, kill)
 
     def _send(self, sender: SnapshotMachine) -> None:
-        self._states[0] = copy_of(state_of(sender, self._digest))
+        self._states[0] = deep_copy(state_of(sender, self._digest))
         for entry in self._log:
-            self._results[entry.index] = copy_of(_apply(sender, entry))
-            self._states[entry.index] = copy_of(state_of(sender, self._digest))
+            self._results[entry.index] = deep_copy(_apply(sender, entry))
+            self._states[entry.index] = deep_copy(state_of(sender, self._digest))
             if entry.index == self._snapshot_index:
                 with closing(sender.open_snapshot()) as source:
                     self._chunks = [bytes(chunk.data) for chunk in source.chunks(None) if chunk.data]

@@ -85,7 +85,7 @@ def is_address(address: str) -> bool:
     return True
 
 
-def target_of(address: str) -> str:
+def grpc_target(address: str) -> str:
     """Return the gRPC target for host:port. Without a scheme, gRPC could mistake the host for one: for
     "unix:2380" it would open a file."""
     return f"dns:///{address}"

@@ -2,13 +2,13 @@
 
 Both processes have the member's id and incarnation, and differ only in run id. The address decides: **the
 member is the process that answers at its address.** When a process with a new run id connects, the receiver
-probes the member's configured addresses, followed by those that the current process advertised. The first
-address in that order that responds decides.
+probes the member's configured addresses, followed by those that the current process advertised. The result
+comes from the first address in that order that responds.
 
-    the newcomer answers     it is admitted, and the streams of the previous process end
+    the newcomer answers     the newcomer is admitted, and the streams of the previous process end
     another one answers      the newcomer is a copy, and is refused
-    nobody answers           it has moved, and is admitted. But not while the previous process has a stream,
-                             since that may only be slow, and never if it was found to be a copy before
+    nobody answers           the member has moved, so the newcomer is admitted, unless it is a known copy or
+                             the previous process still has a stream, and so may only be slow
 
 A refusal alone does not stop a process, since the refusing member may have stale addresses. The refused
 process probes the member's addresses itself, and stops if another process answers (CopyOfMember). A process
@@ -31,7 +31,7 @@ from typing import Final, NamedTuple
 from raft.core.types import NodeId
 from raft.transport.interface import CopyOfMember
 
-COPIES_KEPT_MAX: Final = 16
+KNOWN_COPIES_MAX: Final = 16
 """Maximum run ids of known copies remembered per member."""
 
 type Identify = Callable[[NodeId, int, str], Awaitable[int]]
@@ -60,7 +60,7 @@ class Answer(NamedTuple):
 class _Member:
     run_id: int = 0
     advertised: tuple[str, ...] = ()
-    copies: deque[int] = field(default_factory=partial(deque, maxlen=COPIES_KEPT_MAX))
+    copies: deque[int] = field(default_factory=partial(deque, maxlen=KNOWN_COPIES_MAX))
 
 
 class PeerProcesses:
@@ -92,7 +92,7 @@ class PeerProcesses:
         answer = await first_answer(addresses, partial(self._identify, node_id, incarnation))
         member = self._members.get(node_id, _Member())
         if answer is None:
-            if member.run_id == run_id:  # another call of that process was admitted meanwhile
+            if member.run_id == run_id:  # the same process was admitted on another stream during the probe
                 return None
             if run_id in member.copies:
                 return Refusal.COPY

@@ -40,7 +40,7 @@ from raft.transport.interface import (
     MemberEmpty,
     NotQuorumlog,
 )
-from raft.transport.options import DESCRIBE_PATH, JOIN_PATH, LocalMember, TransportOptions, channel_to
+from raft.transport.options import DESCRIBE_PATH, JOIN_PATH, LocalMember, TransportOptions, open_channel
 
 _MEMBER_BYTES_MAX: Final = 32 + ADDRESSES_MAX * (4 * URL_CHARS_MAX + 4)
 DESCRIPTION_BYTES_MAX: Final = (
@@ -140,7 +140,7 @@ async def _call(
     limit = "grpc.max_receive_message_length"
     arguments: list[tuple[str, Any]] = [x for x in options.client_arguments() if x[0] != limit]
     arguments.append((limit, DESCRIPTION_BYTES_MAX))
-    async with channel_to(address, options, arguments) as channel:
+    async with open_channel(address, options, arguments) as channel:
         ask: Any = channel.unary_unary(path, None, None)
         try:
             data = await ask(request, timeout=timeout_s)

@@ -145,7 +145,7 @@ class DelayLine:
         self._waiting.append((due_s, size_bytes, item))
         self._waiting_bytes += size_bytes
         if self._timer is None:
-            self._timer = loop.call_at(due_s, self._on_time)
+            self._timer = loop.call_at(due_s, self._on_timer)
         return True
 
     def flush(self) -> None:
@@ -164,7 +164,7 @@ class DelayLine:
             self._timer = None
         return waiting
 
-    def _on_time(self) -> None:
+    def _on_timer(self) -> None:
         loop = asyncio.get_running_loop()
         # A timer may fire slightly early, because of the clock's resolution. Its item is still due.
         now_s = max(loop.time(), self._waiting[0][0])
@@ -173,7 +173,7 @@ class DelayLine:
             _, size_bytes, item = self._waiting.popleft()
             self._waiting_bytes -= size_bytes
             due.append(item)
-        self._timer = loop.call_at(self._waiting[0][0], self._on_time) if self._waiting else None
+        self._timer = loop.call_at(self._waiting[0][0], self._on_timer) if self._waiting else None
         self._deliver(due)
 
 
@@ -303,7 +303,7 @@ class FaultyTransport:
         if self.is_cut(node_id):
             raise PipeBroken(f"no pipe to {node_id:x}: {CUT}")
         async with self._inner.open_pipe(node_id) as inner:
-            with self.faulty(node_id, inner, gives_up_sends=True) as pipe:
+            with self.faulty(node_id, inner, may_cancel_sends=True) as pipe:
                 yield pipe
                 # Otherwise the inner pipe would end normally.
                 pipe.check()
@@ -331,7 +331,7 @@ class FaultyTransport:
         """Delay and count `item`. Return False if the link's delay line is full."""
         line = self._lines.get(link)
         if line is None:
-            deliver = self._depart if link.direction is Direction.OUT else partial(self._arrive, link.peer)
+            deliver = self._forward if link.direction is Direction.OUT else partial(self._arrive, link.peer)
             line = self._lines[link] = DelayLine(deliver)
         if line.put(item, rule.delay_ms / 1000):
             self.fault_stats.delayed += 1
@@ -344,7 +344,7 @@ class FaultyTransport:
         self._hidden_handshakes[node_id] = incarnation
 
     @contextmanager
-    def faulty(self, node_id: NodeId, inner: Pipe, *, gives_up_sends: bool) -> Iterator[FaultyPipe]:
+    def faulty(self, node_id: NodeId, inner: Pipe, *, may_cancel_sends: bool) -> Iterator[FaultyPipe]:
         """Apply the faults of the link to an open pipe. Raises PipeBroken if the link is cut."""
         pipe = FaultyPipe(
             node_id,
@@ -352,7 +352,7 @@ class FaultyTransport:
             partial(self.rule, Link(node_id, Direction.OUT)),
             partial(self.rule, Link(node_id, Direction.IN)),
             self._is_lost,
-            gives_up_sends=gives_up_sends,
+            may_cancel_sends=may_cancel_sends,
         )
         self._pipes.add(pipe)
         try:
@@ -367,7 +367,7 @@ class FaultyTransport:
     def _is_lost(self, rule: LinkRule) -> bool:
         return rule.loss_percent > 0 and self._source.random() * 100 < rule.loss_percent
 
-    def _depart(self, items: list[Message | None]) -> None:
+    def _forward(self, items: list[Message | None]) -> None:
         self._inner.send([item for item in items if item is not None])
 
     def _arrive(self, node_id: NodeId, items: list[Message | None]) -> None:
@@ -377,7 +377,8 @@ class FaultyTransport:
         messages = [item for item in items if item is not None]
         if messages:
             handler.on_messages(messages)
-        if items[-1] is None:  # otherwise the peer was started again meanwhile
+        # A message after the notice of a closed port means that the peer has restarted since.
+        if items[-1] is None:
             handler.on_refused(node_id)
 
     def _report_unsent(self, messages: Sequence[Message]) -> None:
@@ -442,7 +443,7 @@ class _InboundHandler:
         return self._handler.describe_cluster()
 
     async def serve_pipe(self, node_id: NodeId, pipe: Pipe) -> None:
-        with self._faults.faulty(node_id, pipe, gives_up_sends=False) as faulty:
+        with self._faults.faulty(node_id, pipe, may_cancel_sends=False) as faulty:
             await self._handler.serve_pipe(node_id, faulty)
             # Otherwise the inner pipe would end normally.
             faulty.check()
@@ -471,7 +472,7 @@ class FaultyPipe:
 
     When a fault breaks the pipe, frames that arrived but were not yet received are lost.
 
-    `outward` and `inward` return the current rules. `gives_up_sends` is whether a cut may cancel a send. It
+    `outward` and `inward` return the current rules. `may_cancel_sends` is whether a cut may cancel a send. It
     must be false on the server side, where gRPC would then send no status. A blocked send there ends with the
     connection.
     """
@@ -484,7 +485,7 @@ class FaultyPipe:
         inward: Callable[[], LinkRule],
         is_lost: Callable[[LinkRule], bool],
         *,
-        gives_up_sends: bool,
+        may_cancel_sends: bool,
     ) -> None:
         self.peer = peer
         self.is_broken = False
@@ -492,9 +493,9 @@ class FaultyPipe:
         self._outward = outward
         self._inward = inward
         self._is_lost = is_lost
-        self._gives_up_sends = gives_up_sends
+        self._may_cancel_sends = may_cancel_sends
         self._cause: str | None = None
-        self._late: bytes | None = None
+        self._delayed_frame: bytes | None = None
         """A frame that has arrived and is still delayed."""
         self._delayed_until_s = 0.0
         self._waits: set[asyncio.Timeout] = set()
@@ -504,10 +505,10 @@ class FaultyPipe:
         rule = self._outward()
         if self._is_lost(rule):
             self.break_(LOST)
-        async with self._breakable():
+        async with self._interrupt_on_break():
             await asyncio.sleep(rule.delay_ms / 1000)
-        if self._gives_up_sends:
-            async with self._breakable():
+        if self._may_cancel_sends:
+            async with self._interrupt_on_break():
                 await self._inner.send(frame)
         else:
             await self._inner.send(frame)
@@ -515,8 +516,8 @@ class FaultyPipe:
 
     async def receive(self) -> bytes | None:
         loop = asyncio.get_running_loop()
-        async with self._breakable():
-            if self._late is None:
+        async with self._interrupt_on_break():
+            if self._delayed_frame is None:
                 frame = await self._inner.receive()
                 if frame is None:
                     return None
@@ -524,10 +525,10 @@ class FaultyPipe:
                 if self._is_lost(rule):
                     self.break_(LOST)
                 self.check()
-                self._late, self._delayed_until_s = frame, loop.time() + rule.delay_ms / 1000
+                self._delayed_frame, self._delayed_until_s = frame, loop.time() + rule.delay_ms / 1000
             # If this is cancelled, the next call returns the frame.
             await asyncio.sleep(self._delayed_until_s - loop.time())
-        frame, self._late = self._late, None
+        frame, self._delayed_frame = self._delayed_frame, None
         self.check()
         return frame
 
@@ -544,7 +545,7 @@ class FaultyPipe:
             raise PipeBroken(self._cause)
 
     @asynccontextmanager
-    async def _breakable(self) -> AsyncIterator[None]:
+    async def _interrupt_on_break(self) -> AsyncIterator[None]:
         self.check()
         wait = asyncio.timeout(None)
         try:

@@ -29,7 +29,7 @@ from raft.core.types import NodeId
 from raft.transport import codec
 from raft.transport.handshake import Call, Context, Handshaker, StreamFailed, reason_of
 from raft.transport.interface import IdentityRefused, Peer, Pipe, PipeBroken, TransportHandler
-from raft.transport.options import PIPE_PATH, TransportOptions, channel_to
+from raft.transport.options import PIPE_PATH, TransportOptions, open_channel
 from raft.transport.pipe import CLOSED, PIPE_END_TIMEOUT_S, PIPES_PER_MEMBER_MAX, Inbox, check_frame
 
 logger = logging.getLogger(__name__)
@@ -92,7 +92,7 @@ class GrpcPipe:
         await asyncio.wait([self._reader])
 
     async def _write(self, data: bytes) -> None:
-        cancels = _cancels()
+        cancels = _cancel_count()
         try:
             await self._stream.write(data)
         except GRPC_ERRORS as error:
@@ -100,7 +100,7 @@ class GrpcPipe:
             raise PipeBroken(self.inbox.cause) from error
         except asyncio.CancelledError:
             self.inbox.break_("a send was cancelled halfway")
-            if _cancels() > cancels:
+            if _cancel_count() > cancels:
                 raise
             raise PipeBroken(self.inbox.cause) from None
         if self._abort_cause is not None:
@@ -128,7 +128,7 @@ class GrpcPipe:
                 self.inbox.break_(cause)
 
 
-class _Dialled:
+class _OutboundPipe:
     """An outgoing pipe, tracked from before its handshake."""
 
     def __init__(self, node_id: NodeId, channel: ngrpc.Channel) -> None:
@@ -155,19 +155,19 @@ class PipeDialler:
     def __init__(self, handshaker: Handshaker, options: TransportOptions) -> None:
         self._handshaker = handshaker
         self._options = options
-        self._address_turns: dict[NodeId, int] = {}
-        self._open: set[_Dialled] = set()
+        self._address_cursors: dict[NodeId, int] = {}
+        self._open: set[_OutboundPipe] = set()
         self._stopped = False
 
     @asynccontextmanager
     async def open(self, peer: Peer, handler: TransportHandler) -> AsyncIterator[Pipe]:
         if self._stopped:
             raise PipeBroken(f"no pipe to {peer}: {STOPPED}")
-        turn = self._address_turns.get(peer.node_id, 0)
-        self._address_turns[peer.node_id] = turn + 1
+        turn = self._address_cursors.get(peer.node_id, 0)
+        self._address_cursors[peer.node_id] = turn + 1
         address = peer.addresses[turn % len(peer.addresses)]
-        async with channel_to(address, self._options) as channel:
-            dialled = _Dialled(peer.node_id, channel)
+        async with open_channel(address, self._options) as channel:
+            dialled = _OutboundPipe(peer.node_id, channel)
             self._open.add(dialled)
             try:
                 await self._shake_hands(dialled, peer, address, handler)
@@ -183,7 +183,7 @@ class PipeDialler:
 
     def forget(self, node_id: NodeId, cause: str) -> None:
         """Break every pipe to `node_id`."""
-        self._address_turns.pop(node_id, None)
+        self._address_cursors.pop(node_id, None)
         for dialled in self._open:
             if dialled.node_id == node_id:
                 dialled.break_(cause)
@@ -200,9 +200,9 @@ class PipeDialler:
             await dialled.channel.close(None)
 
     async def _shake_hands(
-        self, dialled: _Dialled, peer: Peer, address: str, handler: TransportHandler
+        self, dialled: _OutboundPipe, peer: Peer, address: str, handler: TransportHandler
     ) -> None:
-        cancels = _cancels()
+        cancels = _cancel_count()
         shake_hands = self._handshaker.shake_hands(dialled.call, peer, address)
         dialled.handshake = asyncio.create_task(
             shake_hands, name=f"raft pipe handshake with {peer.node_id:x}"
@@ -210,7 +210,7 @@ class PipeDialler:
         try:
             reply = await dialled.handshake
         except (StreamFailed, IdentityRefused, MemberRemoved) as error:
-            # The last two are fatal, but the message stream also reports them.
+            # IdentityRefused and MemberRemoved are fatal, but the message stream reports them too.
             raise PipeBroken(f"no pipe to {peer}: {error}") from error
         except GRPC_ERRORS as error:
             raise PipeBroken(f"no pipe to {peer}: {address}: {reason_of(error)}") from error
@@ -218,7 +218,7 @@ class PipeDialler:
             handler.on_fatal(error)
             raise PipeBroken(f"no pipe to {peer}: {error}") from error
         except asyncio.CancelledError:
-            if _cancels() > cancels:
+            if _cancel_count() > cancels:
                 raise
             raise PipeBroken(f"no pipe to {peer}: {dialled.cause}") from None
         handler.on_greeted(peer.node_id, reply.incarnation)
@@ -277,7 +277,7 @@ class PipeServer:
             if not served:
                 self._open.pop(hello.sender, None)
 
-    def end_others(self, node_id: NodeId, run_id: int) -> None:
+    def end_other_runs(self, node_id: NodeId, run_id: int) -> None:
         """Break the pipes from all processes of `node_id` but `run_id`."""
         for served in self._open.get(node_id, ()):
             if served.run_id != run_id:
@@ -319,7 +319,7 @@ async def _serve(sender: NodeId, own: _InboundPipe, context: Context, handler: T
     await context.abort(status, cause[:_CAUSE_CHARS_MAX])
 
 
-def _cancels() -> int:
+def _cancel_count() -> int:
     """Return how often the current task was cancelled. gRPC raises the same error for a cancelled call."""
     task = asyncio.current_task()
     return 0 if task is None else task.cancelling()

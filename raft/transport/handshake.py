@@ -2,28 +2,30 @@
 
 Identity is checked once, when a stream opens, and holds for its lifetime. Refusals are checked in this order:
 
-    protocol version    The two speak different versions of the peer protocol. The sender keeps
-                        dialling, and logs this once.
-    cluster id          The peer's address belongs to another cluster. Likewise.
-    founding            The two clusters have the same id, but other founding marks. Likewise: nobody can
-                        tell which one has the real data. For the exception see unlisted_peers.py.
-    wrong receiver      The address belongs to another member of this cluster. Likewise. Fatal to a
-                        receiver that has bootstrapped the cluster again: see `check_founding`.
+    protocol version    The two sides speak different versions of the peer protocol.
+    cluster id          The peer's address belongs to another cluster.
+    fingerprint         The two clusters have the same id, but different bootstrap fingerprints. Nobody can
+                        tell which has the real data, so neither stops, except as in unlisted_peers.py.
+    wrong receiver      The address belongs to another member of this cluster. Fatal to a receiver that
+                        has bootstrapped the cluster again: see `check_second_cluster`.
     removed             The sender was a member, and its removal is committed. Fatal to the sender,
-                        whichever member it has meant to dial.
-    unknown sender      Not in the receiver's configuration, and not acceptable as an unlisted peer
-                        (unlisted_peers.py): it gives no address, or there are too many. It dials forever.
-    release             The sender's release is too far from the receiver's (raft/release.py). It dials
-                        forever. Its messages travel only on its own streams, so it can neither vote nor
-                        write.
+                        whichever member it meant to dial.
+    unknown sender      The sender is not in the receiver's configuration, and cannot be an unlisted peer
+                        (unlisted_peers.py), because it gives no address or all slots are taken.
+    release             The sender's release is too far from the receiver's (raft/release.py). The sender's
+                        messages travel only on its own streams, so it can neither vote nor write.
     incarnation         The sender's data directory is not the one that the receiver has seen under
                         this id: its disk was wiped or replaced, and its votes are lost. Fatal to the
                         sender, since it could vote twice in a term (known bug 11).
     copy                Another process is this member (copies.py).
 
+After any of the first four, the sender logs the refusal once and keeps dialling. An unknown sender, or one of
+an incompatible release, also keeps dialling.
+
 Cluster ids derive from the settings, so members that all start with empty disks bootstrap a new cluster with
-the old id. The *founding mark* distinguishes the two clusters. It is the checksum of the first log entry,
-which contains the first leader's random run id. Marks are compared only if both members know theirs.
+the old id. The *bootstrap fingerprint* (the field `founding`) distinguishes the two clusters. It is the
+checksum of the first log entry, which contains the first leader's random run id. Fingerprints are compared
+only if both members know theirs.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ from raft.release import OUTDATED, why_incompatible
 from raft.transport import codec
 from raft.transport.codec import HandshakeReply
 from raft.transport.interface import OtherDisk, Peer, SecondCluster, TransportStats
-from raft.transport.options import PIPE_PATH, LocalMember, TransportOptions, channel_to
+from raft.transport.options import PIPE_PATH, LocalMember, TransportOptions, open_channel
 from raft.transport.outsiders import OutsiderKind
 from raft.transport.unlisted_peers import UnlistedPeers
 
@@ -65,14 +67,14 @@ _OTHER_DISK_ADVICE: Final = (
     "start the member with the directory that they know; if that is lost, remove the member and add it again"
 )
 
-KEEP_BOTH: Final = (
+KEEP_BOTH_ADVICE: Final = (
     "Each may hold writes that the other lacks, so delete nothing. What to do: find out which cluster has "
     "the data that you need, and stop the members of the other one"
 )
 
 OTHER_FOUNDING: Final = (
     "it belongs to another cluster, which has the same id but was founded separately, as happens when "
-    f"members start without their volumes. {KEEP_BOTH}"
+    f"members start without their volumes. {KEEP_BOTH_ADVICE}"
 )
 
 UPGRADE_TOGETHER: Final = (
@@ -87,7 +89,7 @@ It is also called for unlisted peers, whose ids are untrusted. Records of non-me
 or limited separately, so that they cannot displace a member."""
 
 
-class StartMemory:
+class StartIdStore:
     """Stores the start ids that members exchange (raft/storage/starts.py). This base class stores nothing."""
 
     @property
@@ -95,11 +97,11 @@ class StartMemory:
         """The id of this member's current start."""
         return 0
 
-    def last_start_of(self, node_id: NodeId) -> int:
+    def last_known_start(self, node_id: NodeId) -> int:
         """Return the last known start of another member, or 0."""
         return 0
 
-    def peer_remembers(self, start: int) -> None:
+    def check_reported_start(self, start: int) -> None:
         """Handle `start`, the last start id of this member that a peer has seen, or 0 if it has seen none.
         Any resulting change of state is durable on return. Raises StorageError."""
 
@@ -116,7 +118,7 @@ class WrongIncarnation(StreamFailed):
     """The peer has a different data directory from the one known under its id."""
 
 
-class OtherFounding(StreamFailed):
+class FingerprintMismatch(StreamFailed):
     """The peer belongs to another cluster with the same id."""
 
 
@@ -137,7 +139,7 @@ class Handshaker:
         options: TransportOptions,
         stats: TransportStats,
         check_peer: CheckPeer,
-        starts: StartMemory,
+        starts: StartIdStore,
         founding: Callable[[], int] = lambda: 0,
     ) -> None:
         self._own = own
@@ -145,29 +147,29 @@ class Handshaker:
         self._stats = stats
         self._check_peer = check_peer
         self._starts = starts
-        self._founding = founding
+        self._get_fingerprint = founding
 
     async def shake_hands(self, call: Call, peer: Peer, address: str) -> HandshakeReply:
         """Perform the handshake on a new call to `peer`, and return the reply. Raises StreamFailed,
         IdentityRefused, MemberRemoved, and errors from gRPC or check_peer."""
         hello = replace(
-            self._hello(peer.node_id, address),
+            self._make_handshake(peer.node_id, address),
             start=self._starts.own,
-            receiver_start=self._starts.last_start_of(peer.node_id),
-            founding=self._founding(),
+            receiver_start=self._starts.last_known_start(peer.node_id),
+            founding=self._get_fingerprint(),
         )
         reply = await _exchange(call, hello, self._options.handshake_timeout_s)
         self._stats.refusals_received += bool(reply.refusal)
-        if reply.refusal == pb.REFUSAL_FOUNDING or _differ(hello.founding, reply.founding):
+        if reply.refusal == pb.REFUSAL_FOUNDING or _fingerprints_differ(hello.founding, reply.founding):
             self._stats.outsiders.record(OutsiderKind.OTHER_FOUNDING, peer.node_id, address)
-            raise OtherFounding(f"{address}: {OTHER_FOUNDING}")
+            raise FingerprintMismatch(f"{address}: {OTHER_FOUNDING}")
         if reply.refusal == pb.REFUSAL_CLUSTER_ID:
             self._stats.outsiders.record(OutsiderKind.OTHER_CLUSTER, peer.node_id, address)
         if reply.refusal:
-            raise _error_of(reply, peer, address)
+            raise _refusal_error(reply, peer, address)
         if not self._check_peer(peer.node_id, reply.incarnation):
             raise WrongIncarnation(f"{address}: {OTHER_DISK}")
-        self._starts.peer_remembers(reply.receiver_start)
+        self._starts.check_reported_start(reply.receiver_start)
         if reply.start:
             self._starts.remember(peer.node_id, reply.start)
         return reply
@@ -175,8 +177,8 @@ class Handshaker:
     async def identify(self, node_id: NodeId, incarnation: int, address: str) -> int:
         """Implements `Identify` (copies.py). The probe opens a pipe, because a pipe does not replace a
         stream."""
-        hello = replace(self._hello(node_id, address), is_probe=True)
-        async with channel_to(address, self._options) as channel:
+        hello = replace(self._make_handshake(node_id, address), is_probe=True)
+        async with open_channel(address, self._options) as channel:
             call: Call = channel.stream_stream(PIPE_PATH, None, None)(None)
             try:
                 reply = await _exchange(call, hello, PROBE_TIMEOUT_S)
@@ -186,7 +188,7 @@ class Handshaker:
                 call.cancel()
         return reply.run_id if not reply.refusal and reply.incarnation == incarnation else 0
 
-    def _hello(self, to: NodeId, address: str) -> codec.Handshake:
+    def _make_handshake(self, to: NodeId, address: str) -> codec.Handshake:
         own = self._own
         return codec.Handshake(
             protocol_version=codec.PROTOCOL_VERSION,
@@ -218,7 +220,7 @@ async def _exchange(call: Call, hello: codec.Handshake, timeout_s: float) -> Han
         raise StreamFailed(f"{address}: {error}") from error
 
 
-def _error_of(refusal: HandshakeReply, peer: Peer, address: str) -> Exception:
+def _refusal_error(refusal: HandshakeReply, peer: Peer, address: str) -> Exception:
     text = f"{address}: refused: {refusal.text}"
     match refusal.refusal:
         case pb.REFUSAL_INCARNATION:
@@ -235,7 +237,7 @@ def _error_of(refusal: HandshakeReply, peer: Peer, address: str) -> Exception:
     return StreamFailed(text)
 
 
-def _differ(founding: int, other: int) -> bool:
+def _fingerprints_differ(founding: int, other: int) -> bool:
     return bool(founding and other and founding != other)
 
 
@@ -273,7 +275,7 @@ class Admission:
         self._outdated = outdated
         self._unlisted = unlisted
         self._check_peer = check_peer
-        self._founding = founding
+        self._get_fingerprint = founding
         self.peers = {peer.node_id: peer for peer in peers}
         self.removed: frozenset[NodeId] = frozenset()
 
@@ -286,9 +288,9 @@ class Admission:
         if hello.cluster_id != own.cluster_id:
             text = f"this member belongs to cluster {own.cluster_id:x}, not {hello.cluster_id:x}"
             return HandshakeReply(pb.REFUSAL_CLUSTER_ID, text)
-        # An unlisted peer is dialled back, and the marks are compared then: see unlisted_peers.py.
+        # An unlisted peer is dialled back, and the fingerprints are compared then (unlisted_peers.py).
         is_known = hello.sender in self.peers or hello.sender in self.removed
-        if is_known and _differ(hello.founding, self._founding()):
+        if is_known and _fingerprints_differ(hello.founding, self._get_fingerprint()):
             return HandshakeReply(pb.REFUSAL_FOUNDING, OTHER_FOUNDING)
         # A removed sender must learn of its removal, even if every peer that it knows now has a new id.
         if hello.to != own.node_id and (hello.is_probe or hello.sender not in self.removed):
@@ -319,7 +321,7 @@ class Admission:
             return HandshakeReply(pb.REFUSAL_INCARNATION, _OTHER_DISK_ADVICE)
         return None
 
-    def check_founding(self, hello: codec.Handshake) -> None:
+    def check_second_cluster(self, hello: codec.Handshake) -> None:
         """Raise SecondCluster if `hello` shows that another cluster has the same id: an unknown sender
         expects a different unknown member at this address.
 
@@ -335,23 +337,23 @@ class Admission:
             raise SecondCluster(
                 f"member {hello.sender:x} of cluster {own.cluster_id:x} expects member {hello.to:x} at this "
                 "address. So there are two clusters with this id: most likely this member was replaced, and "
-                f"has founded the second one. {KEEP_BOTH}"
+                f"has founded the second one. {KEEP_BOTH_ADVICE}"
             )
 
 
 async def status_of(call: Call) -> str:
     """Return a human-readable description of how `call` ended."""
-    return _plain(await call.code(), await call.details())
+    return _concise_reason(await call.code(), await call.details())
 
 
 def reason_of(error: BaseException) -> str:
     """Return a human-readable description of a gRPC error."""
     if isinstance(error, ngrpc.AioRpcError):
-        return _SSL_SOURCE_LOCATION.sub("", _plain(error.code(), error.details()))
+        return _SSL_SOURCE_LOCATION.sub("", _concise_reason(error.code(), error.details()))
     return str(error) or type(error).__name__
 
 
-def _plain(code: ngrpc.StatusCode, details: str | None) -> str:
+def _concise_reason(code: ngrpc.StatusCode, details: str | None) -> str:
     """Return a concise reason. For a connection failure, this is gRPC's innermost cause ("Connection
     refused")."""
     if code is ngrpc.StatusCode.OK:

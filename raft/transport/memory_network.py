@@ -70,7 +70,7 @@ class MemoryNetwork:
         """Drop everything from `sender` to `to`, but not in the other direction, until `heal`. Pipes between
         them break."""
         self._cut.add((sender, to))
-        for link in self._links_of(sender):
+        for link in self._attached_links(sender):
             if to in link.ends:
                 link.break_("the link is cut")
 
@@ -95,9 +95,9 @@ class MemoryNetwork:
             for other in self._live.values():
                 # Partitioned members are not notified, as if the host were gone.
                 if not {(other.node_id, transport.node_id), (transport.node_id, other.node_id)} & self._cut:
-                    loop.call_soon(other._report_gone, transport.node_id)
+                    loop.call_soon(other._report_refused_connection, transport.node_id)
 
-    def _links_of(self, node_id: NodeId) -> list[MemoryLink]:
+    def _attached_links(self, node_id: NodeId) -> list[MemoryLink]:
         return [link for link in self._links if node_id in link.ends]
 
     def _connect(self, sender: NodeId, to: NodeId) -> MemoryLink:
@@ -110,11 +110,11 @@ class MemoryNetwork:
         if (sender, to) in self._cut or (to, sender) in self._cut:
             raise PipeBroken(f"no pipe to {to:x}: the link is cut")
         if sender in receiver._removed:
-            self._live[sender]._refused(to)
+            self._live[sender]._on_refused_as_removed(to)
             raise PipeBroken(f"no pipe to {to:x}: it says that this member was removed")
         if sum(link.ends == (sender, to) for link in self._links) >= PIPES_PER_MEMBER_MAX:
             raise PipeBroken(f"no pipe to {to:x}: {PIPES_PER_MEMBER_MAX} pipes are open already")
-        link = MemoryLink(sender, to, self._pipe_faulty)
+        link = MemoryLink(sender, to, self._should_break_pipe)
         self._links[link] = None
         link.serve(receiver._handler, self._disconnect)
         return link
@@ -122,13 +122,13 @@ class MemoryNetwork:
     def _disconnect(self, link: MemoryLink) -> None:
         self._links.pop(link, None)
 
-    def _pipe_faulty(self, sender: NodeId, to: NodeId, frame: bytes) -> bool:
+    def _should_break_pipe(self, sender: NodeId, to: NodeId, frame: bytes) -> bool:
         return self.pipe_fault is not None and self.pipe_fault(sender, to, frame)
 
-    def _reachable(self, sender: NodeId) -> frozenset[NodeId]:
+    def _reachable_members(self, sender: NodeId) -> frozenset[NodeId]:
         return frozenset(to for to in self._live if to != sender and (sender, to) not in self._cut)
 
-    def _carry(self, message: Message) -> bool:
+    def _route(self, message: Message) -> bool:
         """Send a message. Return False if it was definitely not sent."""
         receiver = self._live.get(message.to)
         if receiver is None:
@@ -141,10 +141,10 @@ class MemoryNetwork:
         if delay_s == 0.0:
             receiver._arrive(message)
         elif delay_s > 0.0:
-            asyncio.get_running_loop().call_later(delay_s, self._arrive_late, message)
+            asyncio.get_running_loop().call_later(delay_s, self._deliver_delayed, message)
         return True
 
-    def _arrive_late(self, message: Message) -> None:
+    def _deliver_delayed(self, message: Message) -> None:
         receiver = self._live.get(message.to)
         if receiver is not None and not self._is_refused(message):
             receiver._arrive(message)
@@ -156,7 +156,7 @@ class MemoryNetwork:
         if receiver is None or message.sender not in receiver._removed:
             return False
         if sender is not None and (message.to, message.sender) not in self._cut:
-            sender._refused(message.to)
+            sender._on_refused_as_removed(message.to)
         return True
 
     def _incarnation(self, node_id: NodeId) -> int:
@@ -194,7 +194,7 @@ class MemoryTransport:
         unsent: list[Message] = []
         lost: set[NodeId] = set()
         for message in messages:
-            if self._network._carry(message):
+            if self._network._route(message):
                 self._stats.messages_sent += 1
             else:
                 self._stats.dropped_no_stream += 1
@@ -211,12 +211,12 @@ class MemoryTransport:
             raise ValueError("a member is not a peer of itself")
         former_peers = (self._peers - ids) | frozenset(removed)
         self._peers, self._removed = ids, frozenset(removed)
-        for link in self._network._links_of(self.node_id):
+        for link in self._network._attached_links(self.node_id):
             if not former_peers.isdisjoint(link.ends):
                 link.break_("it is no longer a member of this cluster")
 
     def connected(self) -> frozenset[NodeId]:
-        return self._network._reachable(self.node_id)
+        return self._network._reachable_members(self.node_id)
 
     @asynccontextmanager
     async def open_pipe(self, node_id: NodeId) -> AsyncIterator[Pipe]:
@@ -231,7 +231,7 @@ class MemoryTransport:
         self._handler = None
         self._arrived = []
         self._network._leave(self)
-        for link in self._network._links_of(self.node_id):
+        for link in self._network._attached_links(self.node_id):
             link.break_("a member is stopping")
             await link.close()
 
@@ -254,7 +254,7 @@ class MemoryTransport:
             self._reported[sender] = incarnation
             handler.on_greeted(sender, incarnation)
 
-    def _refused(self, by: NodeId) -> None:
+    def _on_refused_as_removed(self, by: NodeId) -> None:
         """Report once, in a later loop iteration, that peer `by` refused this member as removed."""
         if not self._is_refused:
             self._is_refused = True
@@ -265,7 +265,7 @@ class MemoryTransport:
             error = MemberRemoved(f"this member was removed from the cluster, says {by:x}")
             self._handler.on_fatal(error)
 
-    def _report_gone(self, node_id: NodeId) -> None:
+    def _report_refused_connection(self, node_id: NodeId) -> None:
         if self._handler is not None:
             self._stats.refused_after_stream += 1
             self._handler.on_refused(node_id)

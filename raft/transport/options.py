@@ -10,7 +10,7 @@ from typing import Any, Final
 import ngrpc
 from ngrpc.tls.restrictions import UNRESTRICTED, Restrictions
 from raft.core.types import NodeId
-from raft.transport.address import target_of
+from raft.transport.address import grpc_target
 from raft.transport.codec import FRAME_BYTES_MAX
 from raft.transport.interface import PIPE_FRAME_BYTES_MAX
 from raft.transport.own_certificate import OwnCertificate, examine
@@ -136,7 +136,7 @@ class TransportOptions:
 
     def client_arguments(self) -> list[tuple[str, int]]:
         return [
-            *self._common(),
+            *self._common_arguments(),
             # Each attempt uses a new channel with its own connection, so that gRPC's hidden backoff does not
             # add to ours.
             ("grpc.use_local_subchannel_pool", 1),
@@ -146,7 +146,7 @@ class TransportOptions:
 
     def server_arguments(self) -> list[tuple[str, int]]:
         return [
-            *self._common(),
+            *self._common_arguments(),
             # With SO_REUSEPORT two processes could listen on one address, and would share its connections at
             # random. The second one should fail instead.
             ("grpc.so_reuseport", 0),
@@ -156,13 +156,13 @@ class TransportOptions:
             ("grpc.http2.max_ping_strikes", 0),
         ]
 
-    def _common(self) -> list[tuple[str, int]]:
+    def _common_arguments(self) -> list[tuple[str, int]]:
         return [
-            # A server has one limit for all its methods. Frames of messages have their own (codec.py).
+            # gRPC has one size limit for all methods. codec.py enforces the limit for message frames.
             ("grpc.max_receive_message_length", max(FRAME_BYTES_MAX, PIPE_FRAME_BYTES_MAX)),
             ("grpc.max_send_message_length", max(FRAME_BYTES_MAX, PIPE_FRAME_BYTES_MAX)),
-            # Both limit what is replicated in one iteration of the leader's loop. If its clients could send
-            # more in that time, a busy leader would fall further and further behind.
+            # These two settings cap what the leader replicates per event loop iteration. If clients could
+            # send more than that, replication at a busy leader would fall ever further behind.
             ("ngrpc.stream_window_bytes", STREAM_WINDOW_BYTES),
             ("ngrpc.max_flush_bytes", STREAM_WINDOW_BYTES // 2),
             ("grpc.keepalive_time_ms", int(self.keepalive_s * 1000)),
@@ -174,11 +174,11 @@ class TransportOptions:
         ]
 
 
-def channel_to(
+def open_channel(
     address: str, options: TransportOptions, arguments: Iterable[tuple[str, Any]] | None = None
 ) -> ngrpc.Channel:
     """Return a channel to the member at host:port. `arguments` replace those of `options`."""
     arguments = options.client_arguments() if arguments is None else arguments
     if options.tls is None:
-        return ngrpc.insecure_channel(target_of(address), options=arguments)
-    return ngrpc.secure_channel(target_of(address), options.tls.channel_credentials(), options=arguments)
+        return ngrpc.insecure_channel(grpc_target(address), options=arguments)
+    return ngrpc.secure_channel(grpc_target(address), options.tls.channel_credentials(), options=arguments)

@@ -19,7 +19,7 @@ from raft.core.membership_codec import MEMBERSHIP_BYTES_MAX, encode_membership
 from raft.core.term_history import TERMS_MAX, TermHistory, TermStart
 from raft.core.types import LogIndex, SnapshotMeta
 from raft.pb import peer_pb2 as pb
-from raft.transport.codec import TERM_MAX, CodecError, configuration_of
+from raft.transport.codec import TERM_MAX, CodecError, decode_configuration
 from raft.transport.interface import (
     PIPE_FRAME_BYTES_MAX,
     SNAPSHOT_CHUNK_BYTES_MAX,
@@ -198,7 +198,7 @@ def _decode_header(body: pb.SnapshotHeader) -> SnapshotHeader:
         raise CodecError(f"a snapshot at index {body.index}")
     if not 1 <= body.term <= TERM_MAX:
         raise CodecError(f"a snapshot of term {body.term}")
-    membership = configuration_of(body.membership)
+    membership = decode_configuration(body.membership)
     meta = SnapshotMeta(body.index, body.term, membership)
     return SnapshotHeader(body.snapshot_id, meta, _decode_terms(body.terms, meta))
 

@@ -23,8 +23,8 @@ reaches the peer port and knows the cluster's id can
 
 A refusal from an unlisted peer is not fatal, because anyone could send one. The exception is a member that
 knows no peers: it may be the wiped first member of a cluster that has since grown. Only unlisted peers can
-report that its incarnation or founding mark is wrong, so it stops. So does any initial member with
-`detects_second_cluster`, since all initial members may have lost their disks.
+report that its incarnation or bootstrap fingerprint is wrong, so it stops when they do. So does any initial
+member with `detects_second_cluster`, since all initial members may have lost their disks.
 """
 
 from __future__ import annotations

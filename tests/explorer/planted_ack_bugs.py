@@ -15,8 +15,8 @@ def _assuming(copies):
     """Return a tracker that, as a follower, also counts on `copies(core)`."""
 
     class Assumes(AckTracker):
-        def _unreported(self):
-            return super()._unreported() | copies(self._core)
+        def _implied_progress(self):
+            return super()._implied_progress() | copies(self._core)
 
     return Assumes
 

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ngrpc.rpc.metadata import from_headers, timeout_header, timeout_of, to_headers
-from ngrpc.status import CODES, StatusCode, code_of, message_header, message_of, number_of
+from ngrpc.rpc.metadata import from_headers, parse_timeout, timeout_header, to_headers
+from ngrpc.status import CODES, StatusCode, message_header, message_of, number_of, parse_status_header
 
 KEYS = st.from_regex(r"[a-z][0-9a-z_.]{0,8}", fullmatch=True)
 TEXTS = st.text(st.characters(min_codepoint=0x20, max_codepoint=0x7E))
@@ -66,7 +66,7 @@ def test_headers_of_others() -> None:
 def test_a_timeout_is_never_longer_and_hardly_shorter(timeout_s: float) -> None:
     header = timeout_header(timeout_s)
     assert len(header) <= 9
-    read_s = timeout_of(header)
+    read_s = parse_timeout(header)
     assert read_s <= timeout_s * (1 + 1e-12)
     assert read_s >= min(timeout_s * (1 - 1e-5), 99_999_999 * 3600.0) - 1e-9
 
@@ -91,7 +91,7 @@ def test_timeouts_as_headers(timeout_s: float, header: bytes) -> None:
 )
 def test_bad_timeouts(header: bytes) -> None:
     with pytest.raises(ValueError, match="bad grpc-timeout"):
-        timeout_of(header)
+        parse_timeout(header)
 
 
 @given(st.text())
@@ -116,12 +116,12 @@ def test_status_codes_are_those_of_grpcio() -> None:
     assert {code.name: code.value for code in StatusCode} == {
         code.name: code.value for code in grpc.StatusCode
     }
-    assert {code_of(b"%d" % number) for number in CODES} == set(StatusCode)
+    assert {parse_status_header(b"%d" % number) for number in CODES} == set(StatusCode)
 
 
 @pytest.mark.parametrize("header", [b"", b"17", b"-1", b"00", b"x", b"9" * 10_000])
 def test_a_status_that_nobody_knows(header: bytes) -> None:
-    assert code_of(header) is StatusCode.UNKNOWN
+    assert parse_status_header(header) is StatusCode.UNKNOWN
 
 
 @pytest.mark.parametrize(

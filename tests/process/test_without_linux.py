@@ -18,11 +18,11 @@ from tests.support.without_linux import WITHOUT_LINUX
 FALLBACKS = """
 import os, socket, sys
 import raft
-from raft.internal import machine_s
+from raft.internal import uptime_s
 from ngrpc.fallback.local_sockets import SocketFiles, local_sockets
 from quorumlog_server.faults.client import SOCKET_NAME, socket_path
 
-assert 0 < machine_s() <= machine_s()
+assert 0 < uptime_s() <= uptime_s()
 raft.sync_path(sys.argv[1])
 assert isinstance(local_sockets(), SocketFiles)
 with socket.socket(socket.AF_UNIX) as listener, socket_path(sys.argv[1]) as path:

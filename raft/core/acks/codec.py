@@ -95,7 +95,7 @@ def encode_settings(ack: AckSettings) -> bytes:
 
 def read_labels(data: bytes, offset: int) -> tuple[Labels, int]:
     """Return the labels at `offset`, and their end offset."""
-    count, offset = _byte(data, offset)
+    count, offset = _read_byte(data, offset)
     if count > LABELS_MAX:
         raise ValueError(f"{count} labels of one member, at most {LABELS_MAX}")
     pairs = []
@@ -110,8 +110,8 @@ def read_labels(data: bytes, offset: int) -> tuple[Labels, int]:
 
 def read_settings(data: bytes, offset: int) -> tuple[AckSettings, int]:
     """Return the settings at `offset`, and their end offset."""
-    number, offset = _byte(data, offset)
-    state = _one_of(_STATES, number)
+    number, offset = _read_byte(data, offset)
+    state = _decode_enum(_STATES, number)
     policy, offset = _read_policy(data, offset)
     ack = AckSettings(policy, state)
     check_settings(ack)
@@ -148,25 +148,25 @@ def _read_policy(data: bytes, offset: int) -> tuple[AckPolicy, int]:
     for _ in range(count):
         label, offset = _read_text(data, offset)
         value, offset = _read_text(data, offset)
-        rule_count, offset = _byte(data, offset)
+        rule_count, offset = _read_byte(data, offset)
         rules.append(LabelRule(label, value, rule_count))
     policy = AckPolicy(
         requirement=AckRequirement(
             replicas=replicas,
             rules=tuple(rules),
-            stage=_one_of(_STAGES, stage),
+            stage=_decode_enum(_STAGES, stage),
             counts_learners=bool(flags & _COUNTS_LEARNERS),
         ),
-        wait_point=_one_of(_WAIT_POINTS, wait_point),
+        wait_point=_decode_enum(_WAIT_POINTS, wait_point),
         wait_timeout_ms=timeout_ms,
-        on_timeout=_one_of(_ON_TIMEOUT, on_timeout),
+        on_timeout=_decode_enum(_ON_TIMEOUT, on_timeout),
         wait_no_replica=bool(flags & _WAIT_NO_REPLICA),
         recover_hold_ms=hold_ms,
     )
     return policy, offset
 
 
-def _one_of[Value](values: tuple[Value, ...], number: int) -> Value:
+def _decode_enum[Value](values: tuple[Value, ...], number: int) -> Value:
     if number >= len(values):
         raise ValueError(f"{type(values[0]).__name__} {number} is not known")
     return values[number]
@@ -177,14 +177,14 @@ def _text(text: str) -> bytes:
     return bytes([len(data)]) + data
 
 
-def _byte(data: bytes, offset: int) -> tuple[int, int]:
+def _read_byte(data: bytes, offset: int) -> tuple[int, int]:
     if offset >= len(data):
         raise ValueError("labels or an ack policy that are cut off")
     return data[offset], offset + 1
 
 
 def _read_text(data: bytes, offset: int) -> tuple[str, int]:
-    length, offset = _byte(data, offset)
+    length, offset = _read_byte(data, offset)
     end = offset + length
     if length > LABEL_CHARS_MAX or end > len(data):
         raise ValueError("a label that runs over its end")

@@ -17,9 +17,16 @@ from raft.core.errors import RaftError, Stopping
 from raft.core.types import NodeId
 from raft.core.view import RaftView
 from raft.runtime.membership import join_rules
-from raft.runtime.membership.join_rules import Answers, Decision, EmptyMember, Step, addresses_of, clusters_in
+from raft.runtime.membership.join_rules import (
+    Answers,
+    Decision,
+    EmptyMember,
+    Step,
+    addresses_of,
+    described_clusters,
+)
 from raft.runtime.membership.joining import NotYet, Place, catch_up, membership_barrier
-from raft.runtime.membership.members import check_peer_urls, infos_of
+from raft.runtime.membership.members import check_peer_urls, member_infos
 from raft.storage.directory import random_incarnation
 from raft.storage.record import Identity
 from raft.transport.interface import ClusterDescription, DescribeFailed, JoinRefused, JoinRequest
@@ -91,7 +98,7 @@ class Discovery:
         decision = join_rules.decide(self._own, answers)
         if isinstance(decision, Place) or not (self._own.auto_join or decision.step is Step.WAIT):
             return decision
-        for cluster in clusters_in(answers):
+        for cluster in described_clusters(answers):
             if not cluster.is_founding:
                 self._learn_members(cluster)
         if decision.step is Step.ASK_LEADER:
@@ -104,7 +111,7 @@ class Discovery:
     async def _ask_leader(self, described: Answers) -> Place | Decision:
         own = self._own
         self.incarnation = join_rules.usable_incarnation(self.incarnation, own.name, described)
-        running_cluster = next(each for each in clusters_in(described) if not each.is_founding)
+        running_cluster = next(each for each in described_clusters(described) if not each.is_founding)
         cluster_id, digest = (
             running_cluster.cluster_id,
             join_rules.token_digest(own.cluster_token, running_cluster),
@@ -112,7 +119,7 @@ class Discovery:
         request = JoinRequest(cluster_id, own.name, own.peer_urls, self.incarnation, own.labels, digest)
         failed = [address for address, answer in described.items() if isinstance(answer, DescribeFailed)]
         answers = await self._ask_all(lambda address: self._peers.join(address, request), failed)
-        for cluster in clusters_in(answers):
+        for cluster in described_clusters(answers):
             for member in cluster.members:
                 if member.incarnation == self.incarnation:
                     return Place(cluster, member.node_id)
@@ -190,7 +197,7 @@ class JoinRequests:
         join_rules.check_token(request, cluster, self._node.config.cluster_token)
         check_peer_urls(request.peer_urls)
         current = self._core.membership.effective
-        if any(member.incarnation == request.incarnation for member in infos_of(current).values()):
+        if any(member.incarnation == request.incarnation for member in member_infos(current).values()):
             return
         names = {**self._driver.group.members.initial_names, **self._policy.names()}
         dead_voters = self._driver.group.dead_voters

@@ -34,7 +34,7 @@ from raft.core.errors import (
 from raft.core.ready import ChangeAnswer, MembershipView, Proposed
 from raft.core.types import Entry, EntryKind, LogIndex, MembershipChange, NodeId, Term
 from raft.runtime.membership.joining import overlap
-from raft.runtime.membership.members import decode_details, infos_of
+from raft.runtime.membership.members import decode_details, member_infos
 
 CHANGES_WAITING_MAX: Final = 64
 
@@ -85,7 +85,7 @@ class MembershipChanges:
             raise Overloaded(f"{len(self.waiting)} membership changes are already pending on this node")
         waiter = _Waiter(change, loop.create_future(), due_s, self._view.committed.members)
         self.waiting.append(waiter)
-        self._try(waiter)
+        self._attempt(waiter)
         return waiter.future
 
     def tick(self, now_s: float) -> None:
@@ -94,9 +94,9 @@ class MembershipChanges:
             if waiter.future.done():
                 self.waiting.remove(waiter)
             elif now_s >= waiter.due_s:
-                self._fail(waiter, self._at_deadline(waiter))
+                self._fail(waiter, self._deadline_error(waiter))
             elif not waiter.request_id and not waiter.index:
-                self._try(waiter)
+                self._attempt(waiter)
 
     def answered(self, answer: ChangeAnswer) -> None:
         for waiter in self.waiting:
@@ -105,7 +105,7 @@ class MembershipChanges:
                 if answer.refusal is None:
                     waiter.term, waiter.index = answer.term, answer.index
                 else:
-                    self._refused(waiter, ChangeRefused(answer.refusal, answer.refused_id))
+                    self._handle_refusal(waiter, ChangeRefused(answer.refusal, answer.refused_id))
                 return
 
     def unsent(self, request_id: int) -> None:
@@ -124,7 +124,7 @@ class MembershipChanges:
                 else:
                     # Another leader's entry took its place, so the change is in no valid log.
                     waiter.term = waiter.index = 0
-                    self._try(waiter)
+                    self._attempt(waiter)
         self._resolve_completed()
 
     def membership_changed(self, view: MembershipView) -> None:
@@ -159,12 +159,12 @@ class MembershipChanges:
             else:
                 self._fail(waiter, Stopping.after(fault))
 
-    def _try(self, waiter: _Waiter) -> None:
+    def _attempt(self, waiter: _Waiter) -> None:
         try:
             self._check_urls(waiter)
             proposed = self._propose(waiter.change)
         except (ChangeRefused, NotLeader) as error:
-            self._refused(waiter, error)
+            self._handle_refusal(waiter, error)
         else:
             waiter.term, waiter.index, waiter.request_id = (
                 proposed.term,
@@ -177,18 +177,18 @@ class MembershipChanges:
         waited."""
         effective = self._view.effective
         for newcomer in sorted(effective.members - waiter.known):
-            taken = infos_of(effective)[newcomer].peer_urls
+            taken = member_infos(effective)[newcomer].peer_urls
             for node_id, details in waiter.change.details:
                 if node_id != newcomer and overlap(decode_details(details)[0], taken):
                     raise ChangeRefused(ChangeRefusal.ALREADY_MEMBER, newcomer)
 
-    def _refused(self, waiter: _Waiter, error: RaftError) -> None:
+    def _handle_refusal(self, waiter: _Waiter, error: RaftError) -> None:
         if isinstance(error, ChangeRefused) and error.refusal not in _RETRYABLE:
             self._fail(waiter, error)
         else:
             waiter.refused = error
 
-    def _at_deadline(self, waiter: _Waiter) -> RaftError:
+    def _deadline_error(self, waiter: _Waiter) -> RaftError:
         if waiter.request_id or waiter.index:
             return OutcomeUnknown("timed out waiting for the membership change; see the list of members")
         return waiter.refused or NotLeader()

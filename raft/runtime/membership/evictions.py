@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import Final
 
 from raft.core.types import Membership, MembershipChange, NodeId
-from raft.runtime.membership.members import infos_of
+from raft.runtime.membership.members import member_infos
 
 _INCARNATION_BITS: Final = 24
 _ID_BITS: Final = 64 - _INCARNATION_BITS
@@ -27,7 +27,7 @@ def marker(node_id: NodeId, incarnation: int) -> NodeId:
 
 def with_markers(change: MembershipChange, current: Membership) -> MembershipChange:
     """Return `change` with a marker for each member that it removes."""
-    members = infos_of(current)
+    members = member_infos(current)
     return replace(change, retires=frozenset(marker(i, members[i].incarnation) for i in change.removes))
 
 

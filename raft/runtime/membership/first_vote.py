@@ -25,7 +25,7 @@ from raft.core.ready import DiskRolledBack, HoldVotes
 from raft.core.types import NodeId
 from raft.runtime.config import NodeConfig
 from raft.storage.directory import DataDirectory
-from raft.transport.handshake import StartMemory
+from raft.transport.handshake import StartIdStore
 
 logger = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ WAIT_AFTER_COPY_S: Final = 15.0
 """How long a single voter waits, once, after its data directory was copied."""
 
 
-class FirstVote(StartMemory):
+class FirstVote(StartIdStore):
     """Withholds a member's votes after startup. Owned by the driver, and used only on the loop's thread."""
 
     def __init__(self, config: NodeConfig, core: RawNode, directory: DataDirectory) -> None:
@@ -87,21 +87,21 @@ class FirstVote(StartMemory):
                 ", ".join(self._logged_missing),
             )
 
-    # StartMemory interface
+    # StartIdStore interface
 
     @property
     def own(self) -> int:
         return self._directory.starts.own
 
-    def last_start_of(self, node_id: NodeId) -> int:
-        return self._directory.starts.last_start_of(node_id)
+    def last_known_start(self, node_id: NodeId) -> int:
+        return self._directory.starts.last_known_start(node_id)
 
     def remember(self, node_id: NodeId, start: int) -> None:
         if node_id in self._core.view.membership.effective.members:
             self._directory.remember_start(node_id, start)
 
-    def peer_remembers(self, start: int) -> None:
-        if start and self._directory.peer_remembers(start):
+    def check_reported_start(self, start: int) -> None:
+        if start and self._directory.check_reported_start(start):
             self._warn("another member remembers a start of this member that it has no record of")
             self._core.report(DiskRolledBack())
 

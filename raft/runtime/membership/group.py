@@ -16,7 +16,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from raft.core.errors import ChangeRefused, MemberRemoved, NotLeader, RaftError, Stopping, TransferFailed
-from raft.core.placement import PRIORITY_LABEL, LeaderReason, priority_of
+from raft.core.placement import PRIORITY_LABEL, LeaderReason, parse_priority
 from raft.core.raw_node import RawNode
 from raft.core.ready import MembershipView, Role, SoftState
 from raft.core.types import NO_NODE, MembershipChange, NodeId, Term
@@ -182,7 +182,7 @@ class Group:
             # Configurations also change for other reasons: labels, and the state of the ack policy.
             self._logged_members = members
             logger.info("the members are %s", members)
-        if priority_of(dict(view.effective.labels).get(self._core.view.node_id, ())) is None:
+        if parse_priority(dict(view.effective.labels).get(self._core.view.node_id, ())) is None:
             logger.warning("the label %s of this member is ignored: it is not a whole number", PRIORITY_LABEL)
         self._connect()
         self.changes.membership_changed(view)

@@ -48,8 +48,8 @@ from raft.core.changes import apply_change
 from raft.core.errors import ChangeRefused
 from raft.core.types import NO_NODE, Labels, Membership, MembershipChange, NodeId
 from raft.runtime.membership import evictions, spares
-from raft.runtime.membership.joining import NotYet, Place, overlap, place_of, started_ids
-from raft.runtime.membership.members import MemberInfo, encode_details, infos_of
+from raft.runtime.membership.joining import NotYet, Place, find_unstarted_member, overlap, started_ids
+from raft.runtime.membership.members import MemberInfo, encode_details, member_infos
 from raft.storage.directory import InitialMember
 from raft.storage.record import Identity
 from raft.transport.address import stored_address_of
@@ -116,13 +116,13 @@ class Liveness(NamedTuple):
 
 def decide(own: EmptyMember, answers: Answers) -> Place | Decision:
     """Decide the next step. `answers` has an entry for each address of every peer that is listed or known."""
-    clusters = clusters_in(answers)
+    clusters = described_clusters(answers)
     if own.auto_join and (reason := _reason_to_wait(own, answers)):
         return Decision(Step.WAIT, reason)
-    if place := _added_place(own, clusters):
+    if place := _find_added_place(own, clusters):
         if (own.auto_join or own.may_found) and not _is_confirmed(place, answers):
             reason = f"too few voters confirm that member {place.node_id:x} has never started"
-            return Decision(Step.WAIT, f"{reason}: {_failures(answers)}")
+            return Decision(Step.WAIT, f"{reason}: {_describe_failures(answers)}")
         return place
     if not own.auto_join:
         return _decide_by_settings(own, answers)
@@ -130,24 +130,25 @@ def decide(own: EmptyMember, answers: Answers) -> Place | Decision:
         return Decision(Step.ASK_LEADER)
     if not own.may_found:
         return Decision(
-            Step.WAIT, f"it is no founder, and no cluster has begun: {_failures(answers)}".rstrip(": ")
+            Step.WAIT,
+            f"it is no founder, and no cluster has begun: {_describe_failures(answers)}".rstrip(": "),
         )
-    if obstacles := _obstacles_to_founding(own, answers):
+    if obstacles := _bootstrap_obstacles(own, answers):
         return Decision(Step.WAIT, f"a new cluster needs all members to be empty: {'; '.join(obstacles)}")
     return Decision(Step.FOUND)
 
 
 def is_obsolete(identity: Identity, own: EmptyMember, answers: Answers) -> bool:
     """Whether the peers contradict the identity in a data directory that has never voted or held an entry."""
-    same = [each for each in clusters_in(answers) if each.cluster_id == identity.cluster_id]
-    others = [each for each in clusters_in(answers) if each not in same and not each.is_founding]
+    same = [each for each in described_clusters(answers) if each.cluster_id == identity.cluster_id]
+    others = [each for each in described_clusters(answers) if each not in same and not each.is_founding]
     known = {m.incarnation for each in same for m in each.members if m.node_id == identity.node_id}
     return (
         any(identity.node_id in each.removed for each in same)
         or not known <= {0, identity.incarnation}
         or (
             all(each.is_founding for each in same)
-            and bool(others if own.auto_join else _added_place(own, others))
+            and bool(others if own.auto_join else _find_added_place(own, others))
         )
     )
 
@@ -156,11 +157,11 @@ def usable_incarnation(incarnation: int, name: str, answers: Answers) -> int:
     """Return `incarnation`, or a new one if the member was added with it and evicted before learning so. The
     member's id derives from its incarnation, and removed ids are rejected."""
     ids = {_joined_id(name, incarnation, promotes=promotes) for promotes in (False, True)}
-    is_spent = any(not ids.isdisjoint(cluster.removed) for cluster in clusters_in(answers))
+    is_spent = any(not ids.isdisjoint(cluster.removed) for cluster in described_clusters(answers))
     return (_hash(f"{incarnation:x}") or 1) if is_spent else incarnation
 
 
-def clusters_in(answers: Answers) -> list[ClusterDescription]:
+def described_clusters(answers: Answers) -> list[ClusterDescription]:
     return [answer for answer in answers.values() if isinstance(answer, ClusterDescription)]
 
 
@@ -187,10 +188,12 @@ def _reason_to_wait(own: EmptyMember, answers: Answers) -> str | None:
     return None
 
 
-def _added_place(own: EmptyMember, clusters: Sequence[ClusterDescription]) -> Place | None:
+def _find_added_place(own: EmptyMember, clusters: Sequence[ClusterDescription]) -> Place | None:
     for cluster_id in sorted({each.cluster_id for each in clusters}):
         try:
-            return place_of(own.peer_urls, [each for each in clusters if each.cluster_id == cluster_id])
+            return find_unstarted_member(
+                own.peer_urls, [each for each in clusters if each.cluster_id == cluster_id]
+            )
         except NotYet:
             continue
     return None
@@ -210,7 +213,7 @@ def _is_confirmed(place: Place, answers: Answers) -> bool:
 
 
 def _decide_by_settings(own: EmptyMember, answers: Answers) -> Place | Decision:
-    clusters = clusters_in(answers)
+    clusters = described_clusters(answers)
     started = started_ids(clusters)
     removed = {node_id for cluster in clusters for node_id in cluster.removed}
     for cluster in clusters:
@@ -235,10 +238,10 @@ def _decide_by_settings(own: EmptyMember, answers: Answers) -> Place | Decision:
     if clusters:
         reason = f"no member of cluster {clusters[0].cluster_id:x} has the peer URLs of this one"
         return Decision(Step.REFUSE_NOT_ADDED, reason)
-    return Decision(Step.WAIT, _failures(answers))
+    return Decision(Step.WAIT, _describe_failures(answers))
 
 
-def _obstacles_to_founding(own: EmptyMember, answers: Answers) -> list[str]:
+def _bootstrap_obstacles(own: EmptyMember, answers: Answers) -> list[str]:
     ids = {address: i for i, member in own.listed.items() for address in addresses_of(member.peer_urls)}
     obstacles, agreed = [], {own.node_id}
     for address, answer in answers.items():
@@ -262,7 +265,7 @@ def _obstacles_to_founding(own: EmptyMember, answers: Answers) -> list[str]:
     ]
 
 
-def _failures(answers: Answers) -> str:
+def _describe_failures(answers: Answers) -> str:
     return "; ".join(str(answer) for answer in answers.values() if isinstance(answer, DescribeFailed))
 
 
@@ -277,7 +280,7 @@ def admission(
     `names` has the known names of current and former members. `silent` has the members that the leader has
     not heard from for SILENCE_ELECTION_TIMEOUTS.
     """
-    name, members = request.name, infos_of(current).values()
+    name, members = request.name, member_infos(current).values()
     old = next((each for each in members if overlap(each.peer_urls, request.peer_urls)), None)
     if old is None:
         if any(has_name(each.node_id, name, names) for each in members):
@@ -293,7 +296,7 @@ def admission(
             f"member {old.node_id:x} is replaced once it has been silent for {SILENCE_ELECTION_TIMEOUTS} "
             "election timeouts"
         )
-    return _addition(request, old, old.labels if old else ())
+    return _addition_change(request, old, old.labels if old else ())
 
 
 def admission_with_target(
@@ -305,34 +308,34 @@ def admission_with_target(
     liveness: Liveness,
 ) -> MembershipChange:
     """Like `admission`, for a cluster with a target number of voters."""
-    members, dead = infos_of(current), _dead(current, liveness)
+    members, dead = member_infos(current), _dead_members(current, liveness)
     named = {node_id for node_id in members if has_name(node_id, request.name, names)}
     located = {node_id for node_id, each in members.items() if overlap(each.peer_urls, request.peer_urls)}
     if len(named | located) > 1:
         raise NotYet("its name and its peer URLs belong to different members: remove one of them")
     for node_id in named | located:
-        old, status = members[node_id], spares.status_of(current, node_id)
+        old, status = members[node_id], spares.spare_status(current, node_id)
         if named and addresses_of(old.peer_urls) == addresses_of(request.peer_urls):
             return _with_status(admission(request, current, names, silent), status)
         if node_id not in dead:
             shared = "name" if named else "peer URL"
             raise NotYet(f"member {node_id:x} has the same {shared}, and is replaced only once it is dead")
-        # Another machine may be in another zone. Inherited labels could then fool the ack policy.
+        # The replacement may be in another zone, so inherited labels could mislead the ack policy.
         inherited = old.labels if named else ()
         labels = inherited if request.labels is None else request.labels
-        return _with_status(_addition(request, old, labels), status)
-    joining = {node_id for node_id, each in members.items() if _joined_by_itself(each)}
+        return _with_status(_addition_change(request, old, labels), status)
+    joining = {node_id for node_id, each in members.items() if _is_auto_joined(each)}
     dead_voters, labels = current.voters.intersection(dead), request.labels or ()
     is_needed = bool(dead_voters) or len(current.voters | joining.difference(dead)) < target_voters
-    is_elsewhere = not all(spares.is_in_zone_of(current, voter, labels) for voter in dead_voters)
-    change = _addition(request, None, labels)
+    is_elsewhere = not all(spares.shares_zones(current, voter, labels) for voter in dead_voters)
+    change = _addition_change(request, None, labels)
     change = replace(change, removes=frozenset(joining.intersection(dead)))
     namesakes = [node_id for node_id in current.removed if has_name(node_id, request.name, names)]
     if (namesakes and is_needed) or is_elsewhere or _displaces(change, current, namesakes, liveness):
         return _with_status(change, spares.SpareStatus(is_provisional=True))
     if namesakes:
         raise NotYet(f"{request.name} was removed from the cluster, and returns once that needs a voter")
-    if not is_needed and (suspected := liveness.suspected & _started(current) & current.voters):
+    if not is_needed and (suspected := liveness.suspected & _started_members(current) & current.voters):
         # If the new member became ready while a voter is about to be removed, the next replacement could
         # start too early.
         raise NotYet(f"member {min(suspected):x} does not answer: waiting until it returns, or is dead")
@@ -360,12 +363,12 @@ def removal(current: Membership, target_voters: int, liveness: Liveness) -> Memb
     provisional = sorted(spares.provisional(current) & current.voters)
     if current.is_joint or not (liveness.dead or provisional):
         return None
-    confirmed = (current.voters & _started(current)).difference(provisional)
+    confirmed = (current.voters & _started_members(current)).difference(provisional)
     if provisional and len(confirmed) < target_voters:
-        return _confirmation(current, provisional[0], spares.SpareStatus())
+        return _confirmation_change(current, provisional[0], spares.SpareStatus())
     if len(confirmed) + len(provisional) <= target_voters:
         return None
-    if dead := [node_id for node_id in _dead(current, liveness) if node_id in current.voters]:
+    if dead := [node_id for node_id in _dead_members(current, liveness) if node_id in current.voters]:
         if not current.has_quorum(liveness.answering):
             raise NotYet(f"the dead voter {dead[0]:x} stays, since no majority answers")
         return _dead_voter_removal(current, dead, provisional if len(confirmed) == target_voters else ())
@@ -373,7 +376,7 @@ def removal(current: Membership, target_voters: int, liveness: Liveness) -> Memb
         return None
     spare = provisional[0]
     if displaced := spares.displaced(current, spare, liveness.leader):
-        return _confirmation(current, spare, displaced.successor, displaced.node_id)
+        return _confirmation_change(current, spare, displaced.successor, displaced.node_id)
     return MembershipChange(removes=frozenset({spare}))
 
 
@@ -389,14 +392,14 @@ def _dead_voter_removal(
         if spare not in dead and voter not in provisional
     ]
     successions.sort(key=lambda each: each[1].stands_in_for is not None)
-    for change in (*changes, *(_confirmation(current, *each) for each in successions)):
+    for change in (*changes, *(_confirmation_change(current, *each) for each in successions)):
         with suppress(ChangeRefused):
             apply_change(current, change, len(current.learners))
             return change
     raise NotYet(f"the dead voter {dead[0]:x} stays, since the others could never meet the ack policy")
 
 
-def _confirmation(
+def _confirmation_change(
     current: Membership, spare: NodeId, status: spares.SpareStatus, *removes: NodeId
 ) -> MembershipChange:
     """Return the change after which `spare` is no longer provisional."""
@@ -409,20 +412,20 @@ def _with_status(change: MembershipChange, status: spares.SpareStatus) -> Member
     return replace(change, details=((node_id, spares.with_status(details, status)),))
 
 
-def _started(current: Membership) -> set[NodeId]:
-    return {node_id for node_id, member in infos_of(current).items() if member.incarnation}
+def _started_members(current: Membership) -> set[NodeId]:
+    return {node_id for node_id, member in member_infos(current).items() if member.incarnation}
 
 
-def _dead(current: Membership, liveness: Liveness) -> list[NodeId]:
+def _dead_members(current: Membership, liveness: Liveness) -> list[NodeId]:
     """Return the dead members. A member added by an operator cannot be dead before its first startup."""
-    started = _started(current)
+    started = _started_members(current)
     return [node_id for node_id in liveness.dead if node_id in started]
 
 
-def _addition(request: JoinRequest, old: MemberInfo | None, labels: Labels) -> MembershipChange:
+def _addition_change(request: JoinRequest, old: MemberInfo | None, labels: Labels) -> MembershipChange:
     """Return the change that adds the sender, either replacing `old` in the same role or as a learner."""
     is_learner = old is None or old.is_learner
-    node_id = _joined_id(request.name, request.incarnation, promotes=old is None or _joined_by_itself(old))
+    node_id = _joined_id(request.name, request.incarnation, promotes=old is None or _is_auto_joined(old))
     ids = frozenset({node_id})
     return MembershipChange(
         voters=frozenset() if is_learner else ids,
@@ -439,7 +442,7 @@ def promotes_itself(member: MemberInfo, name: str) -> bool:
     return member.is_learner and member.node_id == _joined_id(name, member.incarnation, promotes=True)
 
 
-def _joined_by_itself(member: MemberInfo) -> bool:
+def _is_auto_joined(member: MemberInfo) -> bool:
     """Like `promotes_itself`, but ignoring the member's name."""
     joined_id = _joined_id("", member.incarnation, promotes=True)
     return member.is_learner and member.node_id >> _NAME_BITS == joined_id >> _NAME_BITS

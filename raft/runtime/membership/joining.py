@@ -60,7 +60,7 @@ SEED_TIMEOUT_S: Final = 2.0
 ID_BYTES: Final = 6
 """The size of a generated id, small enough for JSON parsers that use floating point."""
 
-_RACES: Final = frozenset({ChangeRefusal.ALREADY_MEMBER, ChangeRefusal.NOTHING_TO_DO})
+_RACE_REFUSALS: Final = frozenset({ChangeRefusal.ALREADY_MEMBER, ChangeRefusal.NOTHING_TO_DO})
 """Refusals that mean that an earlier attempt has succeeded."""
 
 
@@ -77,7 +77,7 @@ class Place(NamedTuple):
     node_id: NodeId
 
 
-def urls_of(addresses: str | Iterable[str]) -> tuple[str, ...]:
+def to_urls(addresses: str | Iterable[str]) -> tuple[str, ...]:
     """Return one or more addresses, each host:port or a URL, as URLs."""
     listed = [addresses] if isinstance(addresses, str) else addresses
     return tuple(address if "://" in address else f"http://{address}" for address in listed)
@@ -99,7 +99,7 @@ async def admit(node: Node, urls: Sequence[str], *, is_learner: bool, due_s: flo
             # Concurrent calls derive the same id, so they cannot add one address twice.
             seed = json.dumps([node.cluster_id, sorted(map(address_of, urls)), node.removed_members])
             node_id = int.from_bytes(hashlib.sha256(seed.encode()).digest()[:ID_BYTES]) or 1
-            while node_id in node.members:  # it has moved to another address
+            while node_id in node.members:  # the id belongs to a member that has since changed its address
                 node_id += 1
             await _add_learner(node, node_id, urls, timeout_s)
         elif not member.is_learner or (is_learner and member.incarnation):
@@ -153,7 +153,7 @@ async def _find_place(config: NodeConfig, seeds: Sequence[str], timeout_s: float
     ids = {cluster.cluster_id for cluster in clusters}
     if len(ids) > 1 or config.cluster_id not in (0, *ids):
         raise ConfigError([f"not all of {', '.join(seeds)} belong to the cluster that is to be joined"])
-    place = place_of(config.peer_urls, clusters)
+    place = find_unstarted_member(config.peer_urls, clusters)
     if config.node_id not in (0, place.node_id):
         raise ConfigError([f"this member was added as {place.node_id:#x}, not as node_id {config.node_id}"])
     return place
@@ -199,9 +199,9 @@ async def check_cluster(
         seed, cluster = next(iter(other_clusters.items()))
         has_same_id = cluster.cluster_id == config.cluster_id
         other = "another one with the same id" if has_same_id else f"cluster {cluster.cluster_id:x}"
-        raise _wrong_cluster(directory, is_alone, f"{seed} belongs to {other}")
+        raise _wrong_cluster_error(directory, is_alone, f"{seed} belongs to {other}")
     if is_alone and answers and not await _seeds_include_self(list(answers), config, directory):
-        raise _wrong_cluster(directory, is_alone, f"Node.join was given {', '.join(answers)}")
+        raise _wrong_cluster_error(directory, is_alone, f"Node.join was given {', '.join(answers)}")
 
 
 def _is_same_cluster(cluster: ClusterDescription, directory: DataDirectory) -> bool:
@@ -211,7 +211,8 @@ def _is_same_cluster(cluster: ClusterDescription, directory: DataDirectory) -> b
     founders = {member.node_id for member in cluster.initial}
     if cluster.cluster_id != own.cluster_id or founders != directory.members.keys():
         return False
-    if cluster.is_founding:  # it may be an initial member that has lost its disk, and waits for the others
+    # The seed may be an initial member that has lost its disk, so its incarnation proves nothing.
+    if cluster.is_founding:
         return True
     known = {**directory.incarnations, own.node_id: own.incarnation}
     started = [member for member in cluster.members if member.incarnation and member.node_id in known]
@@ -220,13 +221,13 @@ def _is_same_cluster(cluster: ClusterDescription, directory: DataDirectory) -> b
 
 async def _seeds_include_self(seeds: Sequence[str], config: NodeConfig, directory: DataDirectory) -> bool:
     """Whether one of `seeds` leads to this running member, which is the only one of its cluster."""
-    if overlap(urls_of(seeds), config.own_peer_urls):
+    if overlap(to_urls(seeds), config.own_peer_urls):
         return True
     answers = (await ask_seeds(config, seeds, SEED_TIMEOUT_S)).values()
     return any(isinstance(each, ClusterDescription) and _is_same_cluster(each, directory) for each in answers)
 
 
-def _wrong_cluster(directory: DataDirectory, is_alone: bool, conflict: str) -> WrongIdentity:
+def _wrong_cluster_error(directory: DataDirectory, is_alone: bool, conflict: str) -> WrongIdentity:
     own = directory.identity
     origin = ", which it founded and which has never had another member" if is_alone else ""
     return WrongIdentity(
@@ -238,7 +239,7 @@ def _wrong_cluster(directory: DataDirectory, is_alone: bool, conflict: str) -> W
     )
 
 
-def place_of(urls: Sequence[str], clusters: Sequence[ClusterDescription]) -> Place:
+def find_unstarted_member(urls: Sequence[str], clusters: Sequence[ClusterDescription]) -> Place:
     """Find the added but never started member with these URLs, in possibly stale descriptions of one cluster.
     Raises NotYet with the reason if there is none."""
     removed = {node_id for cluster in clusters for node_id in cluster.removed}
@@ -287,7 +288,7 @@ async def _retry[T](attempt: Callable[[float], Awaitable[T]], due_s: float, fail
             # Give even the last attempt enough time to report the real reason.
             return await attempt(min(max(due_s - loop.time(), 1.0), ATTEMPT_S_MAX))
         except RaftError as error:
-            is_race = isinstance(error, ChangeRefused) and error.refusal in _RACES
+            is_race = isinstance(error, ChangeRefused) and error.refusal in _RACE_REFUSALS
             is_transient = error.retryable or is_race or isinstance(error, OutcomeUnknown)
             if not is_transient or isinstance(error, Stopping):
                 raise

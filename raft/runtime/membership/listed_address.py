@@ -10,13 +10,13 @@ from functools import partial
 
 from raft.core.types import NO_NODE
 from raft.runtime.config import NodeConfig
-from raft.runtime.membership.join_rules import clusters_in
+from raft.runtime.membership.join_rules import described_clusters
 from raft.runtime.membership.joining import ask_seeds, overlap
 from raft.runtime.membership.members import Members
 from raft.storage.directory import DataDirectory
 from raft.transport.address import address_of, stored_address_of
 from raft.transport.copies import first_answer
-from raft.transport.handshake import PROBE_TIMEOUT_S, Handshaker, StartMemory
+from raft.transport.handshake import PROBE_TIMEOUT_S, Handshaker, StartIdStore
 from raft.transport.interface import TransportStats
 from raft.transport.options import LocalMember
 from raft.transport.stopped_member import holding_address
@@ -29,7 +29,7 @@ async def listed_here(config: NodeConfig, directory: DataDirectory, members: Mem
     if this process advertises none of them."""
     identity = directory.identity
     peers = [address for peer in members.peers(NO_NODE)[0] for address in peer.addresses]
-    clusters = clusters_in(await ask_seeds(config, peers, PROBE_TIMEOUT_S))
+    clusters = described_clusters(await ask_seeds(config, peers, PROBE_TIMEOUT_S))
     own = members.effective.get(identity.node_id)
     lists = [(members.view.effective_index, own.peer_urls if own else ())]
     lists += [
@@ -64,7 +64,7 @@ async def reconsider_copy(config: NodeConfig, directory: DataDirectory, members:
             run_id=run_id,
             addresses=tuple(map(address_of, config.own_peer_urls)),
         )
-        prober = Handshaker(own, config.transport, TransportStats(), lambda *_: False, StartMemory())
+        prober = Handshaker(own, config.transport, TransportStats(), lambda *_: False, StartIdStore())
         answer = await first_answer(addresses, partial(prober.identify, node_id, incarnation))
     if answer is not None and answer.run_id == run_id:
         directory.record_copy(None)

@@ -102,7 +102,7 @@ def initial_membership(members: Mapping[NodeId, InitialMember]) -> Membership:
     )
 
 
-def infos_of(membership: Membership) -> dict[NodeId, MemberInfo]:
+def member_infos(membership: Membership) -> dict[NodeId, MemberInfo]:
     """Return every member of `membership`, in the order of ids."""
     details = dict(membership.details)
     labels = dict(membership.labels)
@@ -129,14 +129,14 @@ def logged_membership(found: Inspection) -> Membership:
 
 def logged_members(found: Inspection) -> dict[NodeId, MemberInfo]:
     """Return the members of the newest configuration in a data directory, committed or not."""
-    return infos_of(logged_membership(found))
+    return member_infos(logged_membership(found))
 
 
 def logged_owner(found: Inspection) -> MemberInfo | None:
     """Return the data directory's own member, from the newest logged configuration that lists it."""
     own_id = found.directory.identity.node_id if found.directory is not None else NO_NODE
     listing = [membership for _, membership in found.memberships() if own_id in membership.members]
-    return infos_of(listing[-1])[own_id] if listing else None
+    return member_infos(listing[-1])[own_id] if listing else None
 
 
 class Members:
@@ -153,7 +153,7 @@ class Members:
         self._own_id = own_id
         self._moved = moved or {}
         self.initial_names = {node_id: member.name for node_id, member in initial.items()}
-        self._initial = infos_of(initial_membership(initial))
+        self._initial = member_infos(initial_membership(initial))
         self._all: dict[NodeId, MemberInfo] = {}
         self._former: dict[NodeId, MemberInfo] = {}
         """The most recently removed members, one of which may still be the leader."""
@@ -162,12 +162,12 @@ class Members:
     def update(self, view: MembershipView) -> None:
         before = self._all
         self.view = view
-        self.committed: Mapping[NodeId, MemberInfo] = infos_of(view.committed)
+        self.committed: Mapping[NodeId, MemberInfo] = member_infos(view.committed)
         """The members in the last committed configuration, which cannot be rolled back."""
         if view.effective_index == view.committed_index:
             self.effective = self.committed
         else:
-            self.effective = infos_of(view.effective)
+            self.effective = member_infos(view.effective)
         self.is_learner = not view.effective.is_voter(self._own_id)
         """Whether this node has no vote. Also true before it learns that it is a member."""
         self._all = {**self.committed, **self.effective}
@@ -226,15 +226,15 @@ class Members:
         members = self.effective if len(self.view.committed.voters) == 1 else self.committed
         return ClusterDescription(
             cluster_id=cluster_id,
-            members=tuple(_described(info, seen.get(node_id, 0)) for node_id, info in members.items()),
-            initial=tuple(map(_described, self._initial.values())),
+            members=tuple(_describe_member(info, seen.get(node_id, 0)) for node_id, info in members.items()),
+            initial=tuple(map(_describe_member, self._initial.values())),
             removed=self.view.committed.removed,
             application=application,
             is_founding=not has_begun and self._own_id in self._initial,
         )
 
 
-def _described(info: MemberInfo, seen: int = 0) -> DescribedMember:
+def _describe_member(info: MemberInfo, seen: int = 0) -> DescribedMember:
     return DescribedMember(
         node_id=info.node_id,
         peer_urls=info.peer_urls,

@@ -26,7 +26,7 @@ from raft.runtime.membership.join_rules import (
     EmptyMember,
     Step,
     addresses_of,
-    clusters_in,
+    described_clusters,
     may_return,
 )
 from raft.runtime.membership.joining import Place, overlap, started_ids
@@ -77,8 +77,8 @@ class Rejoining(Discovery):
 
     async def step(self) -> Place | Decision:
         described = await self._ask_all(self._peers.describe)
-        answers = {address: self._checked(address, answer) for address, answer in described.items()}
-        clusters = clusters_in(answers)
+        answers = {address: self._validate_answer(address, answer) for address, answer in described.items()}
+        clusters = described_clusters(answers)
         for member in (member for cluster in clusters for member in cluster.members):
             super().learn(sorted(addresses_of(member.peer_urls)))
             # Once the old member is replaced, only the other members identify the cluster.
@@ -92,7 +92,9 @@ class Rejoining(Discovery):
             return Decision(Step.WAIT, f"no member of its cluster answers ({reasons})")
         if any(isinstance(answers.get(seed), ClusterDescription) for seed in self._seeds):
             self._may_be_copy = False
-        if decision := _without_place(self._old.node_id, self._own.peer_urls, clusters, self._is_removed):
+        if decision := _decide_if_unlisted(
+            self._old.node_id, self._own.peer_urls, clusters, self._is_removed
+        ):
             if self._may_be_copy or not _is_evicted(self._old.node_id, self._own.name, clusters):
                 return decision
             self.was_evicted = True
@@ -105,7 +107,7 @@ class Rejoining(Discovery):
             return Decision(Step.WAIT, "its peers belong to different clusters")
         return outcome
 
-    def _checked(
+    def _validate_answer(
         self, address: str, answer: ClusterDescription | DescribeFailed
     ) -> ClusterDescription | DescribeFailed:
         if isinstance(answer, DescribeFailed) or self._is_own(answer):
@@ -136,7 +138,7 @@ def _matches_incarnations(cluster: ClusterDescription, incarnations: Mapping[Nod
     return matches == {True} and not cluster.is_founding
 
 
-def _without_place(
+def _decide_if_unlisted(
     old_id: NodeId, peer_urls: Sequence[str], clusters: Sequence[ClusterDescription], is_removed: bool
 ) -> Decision | None:
     """Return None if the old member or a started successor is listed at `peer_urls`, and otherwise the next

@@ -34,7 +34,7 @@ class Displaced(NamedTuple):
     """The status of the member that takes its vote."""
 
 
-def status_of(current: Membership, node_id: NodeId) -> SpareStatus:
+def spare_status(current: Membership, node_id: NodeId) -> SpareStatus:
     try:
         content = json.loads(current.details_of(node_id))
         stored = content.get("stands_in_for")
@@ -55,10 +55,10 @@ def with_status(details: bytes, status: SpareStatus) -> bytes:
 
 def provisional(current: Membership) -> frozenset[NodeId]:
     """Return the members that joined provisionally and have not yet replaced a voter."""
-    return frozenset(node_id for node_id in current.members if status_of(current, node_id).is_provisional)
+    return frozenset(node_id for node_id in current.members if spare_status(current, node_id).is_provisional)
 
 
-def is_in_zone_of(current: Membership, voter: NodeId, labels: Labels) -> bool:
+def shares_zones(current: Membership, voter: NodeId, labels: Labels) -> bool:
     """Whether `labels` include each zone of `voter`, or of the member that it stands in for."""
     names = zone_label_names(current)
     return all((name, value) in labels for name, value in _wanted_labels(current, voter) if name in names)
@@ -67,7 +67,7 @@ def is_in_zone_of(current: Membership, voter: NodeId, labels: Labels) -> bool:
 def succession(current: Membership, spare: NodeId, voter: NodeId) -> SpareStatus:
     """Return the status with which `spare` takes the vote of `voter`."""
     wanted = _wanted_labels(current, voter)
-    return SpareStatus(stands_in_for=None if wanted == labels_of(current, spare) else wanted)
+    return SpareStatus(stands_in_for=None if wanted == member_labels(current, spare) else wanted)
 
 
 def displaced(current: Membership, spare: NodeId, leader: NodeId) -> Displaced | None:
@@ -79,24 +79,27 @@ def displaced(current: Membership, spare: NodeId, leader: NodeId) -> Displaced |
     joining = provisional(current) | {spare}
     voters = current.voters - joining
     lacking = Counter(_wanted_labels(current, i) for i in voters)
-    lacking.subtract(labels_of(current, i) for i in voters)
-    if lacking[labels_of(current, spare)] <= 0:
+    lacking.subtract(member_labels(current, i) for i in voters)
+    if lacking[member_labels(current, spare)] <= 0:
         return None
     before = replace(current, voters=voters, learners=current.learners - joining)
     required = current.ack.policy.requirement
     for voter in sorted(voters, key=lambda i: (i == leader, i)):
-        if status_of(current, voter).stands_in_for is not None and lacking[labels_of(current, voter)] < 0:
+        if (
+            spare_status(current, voter).stands_in_for is not None
+            and lacking[member_labels(current, voter)] < 0
+        ):
             after = replace(before, voters=voters - {voter} | {spare})
             if not unsatisfiable_reasons(required, after) and not survives_more(before, after):
                 return Displaced(voter, succession(current, spare, voter))
     return None
 
 
-def labels_of(current: Membership, node_id: NodeId) -> Labels:
+def member_labels(current: Membership, node_id: NodeId) -> Labels:
     return dict(current.labels).get(node_id, ())
 
 
 def _wanted_labels(current: Membership, voter: NodeId) -> Labels:
     """Return the labels for which `voter` stands in, or else its own."""
-    labels = status_of(current, voter).stands_in_for
-    return labels_of(current, voter) if labels is None else labels
+    labels = spare_status(current, voter).stands_in_for
+    return member_labels(current, voter) if labels is None else labels

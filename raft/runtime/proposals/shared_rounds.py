@@ -28,7 +28,7 @@ BATCH_DELAY_S_MAX: Final = 0.05
 """Upper limit on the delay that a sender may allow. Callers would notice a longer one."""
 HELD_MAX: Final = 64
 """Maximum forwarded batches to hold. This many justify a round by themselves."""
-FORGOTTEN_S: Final = 0.1
+IDLE_RESET_S: Final = 0.1
 """After this long without a round, the next round does not wait: rounds are too rare to be worth sharing."""
 
 
@@ -44,7 +44,7 @@ class SharedRounds:
         self._expected: set[NodeId] = set()
         self._last_round_s = -inf
         self._held: list[Propose] = []
-        self._ends_s = inf
+        self._deadline_s = inf
         """When the first maximum delay expires."""
         self._timer: asyncio.TimerHandle | None = None
         self._is_due = False
@@ -60,16 +60,16 @@ class SharedRounds:
         if not max_batch_delay_s or len(self._held) >= HELD_MAX:
             self._is_due = True
         ends_s = self._loop.time() + min(max_batch_delay_s, BATCH_DELAY_S_MAX)
-        if ends_s < self._ends_s and self.is_waiting:
+        if ends_s < self._deadline_s and self.is_waiting:
             self.cancel_timer()
-            self._timer, self._ends_s = self._loop.call_at(ends_s, self._end_delay), ends_s
+            self._timer, self._deadline_s = self._loop.call_at(ends_s, self._end_delay), ends_s
 
     @property
     def is_waiting(self) -> bool:
         """Whether the next round waits for a member."""
         if self._is_due or self._expected <= self.present:
             return False
-        return self._timer is not None or self._loop.time() < self._last_round_s + FORGOTTEN_S
+        return self._timer is not None or self._loop.time() < self._last_round_s + IDLE_RESET_S
 
     def begin(self) -> list[Propose]:
         """Begin the round. Return the batches that were held."""
@@ -82,7 +82,7 @@ class SharedRounds:
     def cancel_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._ends_s = None, inf
+        self._timer, self._deadline_s = None, inf
 
     def _end_delay(self) -> None:
         self._is_due = True

@@ -100,7 +100,7 @@ class LogCompaction(Plugin):
         if self._snapshots is None or self._snapshots.installer.is_busy or self._is_stopped:
             return
         core = self._parts.core.view
-        self._snapshots.sender.unpin_arrived()
+        self._snapshots.sender.unpin_delivered()
         self._writer.seal(index, min(core.applied_index, core.stable_index))
         self._compact_to_size(0)
         if self._applier.flushed_index < core.applied_index:

@@ -214,7 +214,7 @@ class Installer(Plugin):
             if replaces_log:
                 intents.terms.record(terms)
 
-        self._worker.submit(switch, self._switched)
+        self._worker.submit(switch, self._on_switched)
 
     def log_replaced(self) -> None:
         """Finish, now that the log durably starts after the snapshot, and the core knows."""
@@ -230,7 +230,7 @@ class Installer(Plugin):
         if self._outcome is not None:
             self._outcome.cancel()
 
-    def _switched(self, _: Any, error: BaseException | None) -> None:
+    def _on_switched(self, _: Any, error: BaseException | None) -> None:
         meta, sink = self._meta, self._sink
         assert meta is not None and sink is not None
         try:

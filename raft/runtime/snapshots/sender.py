@@ -168,7 +168,7 @@ class SnapshotSender:
         """Returns why the state must not be sent to a member now, or None."""
         self._tasks: dict[NodeId, asyncio.Task[None]] = {}
         self._held: dict[NodeId, _OutgoingSnapshot] = {}
-        self._arrived: dict[NodeId, tuple[Pin, asyncio.TimerHandle]] = {}
+        self._catching_up: dict[NodeId, tuple[Pin, asyncio.TimerHandle]] = {}
         """The pin and progress-check timer of each member that is catching up after a snapshot."""
         self.outpaced: set[NodeId] = set()
         """Members for which the log after their snapshot was dropped before they had read it."""
@@ -182,7 +182,7 @@ class SnapshotSender:
     @property
     def pin(self) -> Pin | None:
         """The log range to retain for outgoing and recently delivered snapshots, or None."""
-        pins = [*(held.pin for held in self._held.values()), *(pin for pin, _ in self._arrived.values())]
+        pins = [*(held.pin for held in self._held.values()), *(pin for pin, _ in self._catching_up.values())]
         return (
             Pin(min(pin.after_index for pin in pins), max(pin.sent_bytes for pin in pins)) if pins else None
         )
@@ -190,17 +190,17 @@ class SnapshotSender:
     def want(self, node_id: NodeId, index: LogIndex = 0) -> None:
         """Send a snapshot of at least `index` to `node_id`, unless one is already on its way."""
         if node_id not in self._tasks:
-            if node_id in self._arrived and not index:
+            if node_id in self._catching_up and not index:
                 self._record_outpaced(node_id)
             task = asyncio.get_running_loop().create_task(
                 self._send(node_id, index), name=f"raft snapshot to {node_id:x}"
             )
             self._tasks[node_id] = task
 
-    def unpin_arrived(self) -> None:
+    def unpin_delivered(self) -> None:
         """Stop keeping the log for the members whose snapshots have arrived."""
-        for node_id in list(self._arrived):
-            self._forget_arrived(node_id)
+        for node_id in list(self._catching_up):
+            self._unpin(node_id)
             self.outpaced.discard(node_id)
 
     async def stop(self) -> None:
@@ -211,13 +211,13 @@ class SnapshotSender:
         await asyncio.gather(*tasks, return_exceptions=True)
         for node_id in list(self._held):
             self._release(node_id)
-        self.unpin_arrived()
+        self.unpin_delivered()
 
     async def _send(self, node_id: NodeId, index: LogIndex) -> None:
         has_index: LogIndex = 0
         try:
             outcome, text = await self._attempt(node_id, index)
-            if outcome in _REFUSED and self._gets_checkpoint(node_id):
+            if outcome in _REFUSED and self._use_checkpoint(node_id):
                 logger.info("member %x gets a snapshot instead of a checkpoint: %s", node_id, text)
                 self._checkpoint_failed.add(node_id)
                 self._release(node_id)
@@ -244,7 +244,7 @@ class SnapshotSender:
             del self._tasks[node_id]
         self._ended(node_id, has_index)
 
-    def _gets_checkpoint(self, node_id: NodeId) -> bool:
+    def _use_checkpoint(self, node_id: NodeId) -> bool:
         return has_checkpoints(self._machine) and node_id not in self._checkpoint_failed
 
     async def _back_off(self, node_id: NodeId, backoff_s: float, *, until_connected: bool) -> None:
@@ -272,7 +272,7 @@ class SnapshotSender:
         if self.veto is not None and (reason := await self.veto(node_id)):
             return None, reason
         try:
-            # The pipe comes first, so that no state is held for a member that is down.
+            # Open the pipe before the snapshot, so that none is held for a member that is down.
             async with self._transport.open_pipe(node_id) as pipe:
                 held = self._hold(node_id, index)
                 if held is None:
@@ -306,7 +306,7 @@ class SnapshotSender:
         except Compacted, Unavailable:
             return None  # this node is installing a snapshot itself
         machine: Any = self._machine
-        source = machine.open_checkpoint() if self._gets_checkpoint(node_id) else machine.open_snapshot()
+        source = machine.open_checkpoint() if self._use_checkpoint(node_id) else machine.open_snapshot()
         meta = SnapshotMeta(source.index, term, self._membership_at(source.index))
         header = SnapshotHeader(self._random_bits(64) or 1, meta, self._terms_through(source.index).starts)
         held = _OutgoingSnapshot(source, header, now_s + self._config.snapshot_keep_s)
@@ -331,12 +331,12 @@ class SnapshotSender:
         try:
             if not await self._send_pieces(pipe, held, number, reply.position, answer):
                 # The receiver has answered early: it needs no more pieces.
-                return _result(await answer)
+                return _parse_result(await answer)
             async with asyncio.timeout(stall_s):
                 await pipe.send(encode(SnapshotEnd(len(held.sent) - 1, held.sent[-1][0])))
-            # The member makes the state durable now, and finishes what it was applying.
+            # Before it replies, the member must sync the snapshot and finish what it was applying.
             async with asyncio.timeout(max(self._config.snapshot_keep_s, stall_s)):
-                outcome, text = _result(await answer)
+                outcome, text = _parse_result(await answer)
         finally:
             answer.cancel()
             await asyncio.gather(answer, return_exceptions=True)
@@ -354,7 +354,7 @@ class SnapshotSender:
     ) -> bool:
         """Send the pieces after `number`. Return False if an answer came before the end."""
         clock = asyncio.get_running_loop().time
-        has_data = held.sent[number][0] > 0  # the pieces so far may all be heartbeats
+        has_data = held.sent[number][0] > 0  # false if only heartbeats were sent so far
         chunks = held.source.chunks(position if has_data else None)
         pacer = Pacer(self._config.snapshot_bytes_per_s_max)
         last_sent_s = clock()
@@ -413,9 +413,9 @@ class SnapshotSender:
 
     def _keep_log(self, node_id: NodeId, pin: Pin, has_index: LogIndex) -> None:
         """Keep the log for a member that has it up to `has_index`, and check its progress after a while."""
-        self._forget_arrived(node_id)
+        self._unpin(node_id)
         check = partial(self._check_progress, node_id, pin, has_index, self._log.last_index)
-        self._arrived[node_id] = (
+        self._catching_up[node_id] = (
             pin,
             asyncio.get_running_loop().call_later(self._config.snapshot_keep_s, check),
         )
@@ -427,21 +427,21 @@ class SnapshotSender:
         if had_index < has_index < goal_index:
             self._keep_log(node_id, pin, has_index)
             return
-        self._forget_arrived(node_id)
+        self._unpin(node_id)
         if node_id not in self._held:
             self.outpaced.discard(node_id)
 
     def _record_outpaced(self, node_id: NodeId) -> None:
         if self._match_index_of(node_id) >= self._log.first_index - 1:
             return
-        self._forget_arrived(node_id)
+        self._unpin(node_id)
         self.outpaced.add(node_id)
         logger.warning(
             "member %x needs another snapshot: the log after the last one has outgrown its limit", node_id
         )
 
-    def _forget_arrived(self, node_id: NodeId) -> None:
-        arrived = self._arrived.pop(node_id, None)
+    def _unpin(self, node_id: NodeId) -> None:
+        arrived = self._catching_up.pop(node_id, None)
         if arrived is not None:
             arrived[1].cancel()
 
@@ -462,7 +462,7 @@ async def _receive(pipe: Pipe) -> object:
     return decode(data)
 
 
-def _result(reply: object) -> tuple[Outcome, str]:
+def _parse_result(reply: object) -> tuple[Outcome, str]:
     if not isinstance(reply, SnapshotResult):
         raise CodecError("expected a result frame")
     return reply.outcome, reply.text

@@ -28,7 +28,7 @@ from raft.transport.interface import Transport
 
 logger = logging.getLogger(__name__)
 
-ASK_TICKS: Final = 20
+REQUEST_INTERVAL_TICKS: Final = 20
 """The interval between snapshot requests. A repeated request to a member that is already sending is
 harmless."""
 
@@ -70,13 +70,13 @@ class Snapshots:
             stats=stats,
             is_lost=lambda: self.is_lost,
             match_index_of=self._match_index_of,
-            ended=self._ended,
+            ended=self._on_transfer_ended,
         )
         self._others = others
         self.donors = others
         """Returns the members that may be asked for their state now."""
-        self._ask_turn = 0
-        self._ask_in_ticks = 0
+        self._request_count = 0
+        self._ticks_until_request = 0
 
     @property
     def is_lost(self) -> bool:
@@ -90,16 +90,16 @@ class Snapshots:
         """Request a snapshot periodically, while this member's state is lost and none is arriving."""
         if not self.is_lost or self.installer.is_busy or self.receiver.is_receiving:
             return
-        self._ask_in_ticks -= 1
-        if self._ask_in_ticks > 0:
+        self._ticks_until_request -= 1
+        if self._ticks_until_request > 0:
             return
         others = self.donors()
         if not others:
             return
-        self._ask_in_ticks = ASK_TICKS
+        self._ticks_until_request = REQUEST_INTERVAL_TICKS
         leader = self._core.view.leader
-        turn = self._ask_turn
-        self._ask_turn += 1
+        turn = self._request_count
+        self._request_count += 1
         donor = leader if turn % 2 == 0 and leader in others else others[turn // 2 % len(others)]
         if turn == 0:
             logger.warning("the state here is lost, or this member is new: asking the others for a snapshot")
@@ -122,6 +122,6 @@ class Snapshots:
         peers = self._core.view.status().peers
         return next((peer.match_index for peer in peers if peer.node_id == node_id), 0)
 
-    def _ended(self, node_id: NodeId, index: LogIndex) -> None:
+    def _on_transfer_ended(self, node_id: NodeId, index: LogIndex) -> None:
         self._core.report(SnapshotFinished(node_id, index))
         self._wake()

@@ -26,7 +26,7 @@ class Client:
         self._open: Operation | None = None
         self._last_values: dict[int, int] = {}
         """The last value seen for each key, which a compare-and-put expects."""
-        self._stays_with_node = self._random.random() < 0.5
+        self._is_sticky = self._random.random() < 0.5
         """Whether the client sticks to one node while that node responds, or picks a node for each call."""
         self._node_id = self._random.choice(sorted(world.nodes))
 
@@ -40,11 +40,11 @@ class Client:
         world = self._world
         if self._open is not None or self._stopped:
             return
-        if not self._stays_with_node:
-            self._move()
+        if not self._is_sticky:
+            self._switch_node()
         node = world.nodes.get(self._node_id)
         if node is None or not node.up or self._node_id in world.still_broken:
-            self._move()
+            self._switch_node()
             self.think()
             return
         self._calls += 1
@@ -79,7 +79,7 @@ class Client:
         command = encode_write(write, bytes(random.randrange(profile.padding_bytes_max + 1)))
         return world.answers.invoke(number, key, write, world.clock.now), command, description
 
-    def _move(self) -> None:
+    def _switch_node(self) -> None:
         self._node_id = self._random.choice(sorted(self._world.nodes))
 
     # Responses
@@ -96,7 +96,7 @@ class Client:
         else:
             self._last_values[operation.key] = operation.number
         world.note(self._node_id, "answers call {}: {}", operation.number, result)
-        self._done()
+        self._finish_call()
 
     def read_returned(self, operation: Operation, value: int) -> None:
         if operation is not self._open:
@@ -106,16 +106,16 @@ class Client:
         world.answers.read_returned(operation, value)
         world.counts["reads_served"] += 1
         self._last_values[operation.key] = value
-        self._done()
+        self._finish_call()
 
     def refused(self, operation: Operation) -> None:
         """Handle a refusal, which guarantees that the call had no effect."""
         if operation is self._open:
-            self._lost(operation, certain=True)
+            self._record_loss(operation, certain=True)
 
     def connection_lost(self, operation: Operation) -> None:
         if operation is self._open:
-            self._lost(operation, certain=False)
+            self._record_loss(operation, certain=False)
 
     def _give_up(self, operation: Operation, life: int) -> None:
         if operation is not self._open:
@@ -123,9 +123,11 @@ class Client:
         node = self._world.nodes.get(self._node_id)
         # A node that is not running cannot report the call's outcome.
         is_responsive = node is not None and node.life == life and not node.paused
-        self._lost(operation, certain=is_responsive and node is not None and node.calls.give_up(operation))
+        self._record_loss(
+            operation, certain=is_responsive and node is not None and node.calls.give_up(operation)
+        )
 
-    def _lost(self, operation: Operation, *, certain: bool) -> None:
+    def _record_loss(self, operation: Operation, *, certain: bool) -> None:
         world = self._world
         if operation.write is None:
             world.answers.read_failed(operation)
@@ -137,10 +139,10 @@ class Client:
             world.answers.write_unknown(operation)
             world.counts["writes_unknown"] += 1
         world.note(self._node_id, "gives no answer to call {}: {}", operation.number, operation.outcome.value)
-        self._move()
-        self._done()
+        self._switch_node()
+        self._finish_call()
 
-    def _done(self) -> None:
+    def _finish_call(self) -> None:
         self._open = None
         self.think()
 
@@ -174,7 +176,7 @@ class Probe(Client):
     def _timeout_ticks(self) -> float:
         return PROBE_ELECTIONS * self._world.profile.core.election_timeout_ticks
 
-    def _move(self) -> None:
+    def _switch_node(self) -> None:
         """Stay with the member."""
 
     def _draw_call(self, number: int) -> tuple[Operation, bytes, str]:

@@ -43,7 +43,7 @@ class PendingRequests:
             node,
             count,
             lambda: node.node._running().change_membership(change, self.timeout_s()),
-            partial(self._changed, node, change, is_fulfilled),
+            partial(self._check_change_committed, node, change, is_fulfilled),
         )
 
     def begin(
@@ -57,13 +57,13 @@ class PendingRequests:
         try:
             future = call()
         except EXPECTED_ERRORS as error:
-            self._refused(count, node, error)
+            self._record_refusal(count, node, error)
         else:
             if self._random.random() < 0.1:
                 node.loop.call_later(self._random.random() * self.timeout_s(), future.cancel)
-            future.add_done_callback(partial(self._answered, node, count, done))
+            future.add_done_callback(partial(self._on_answer, node, count, done))
 
-    def _answered(
+    def _on_answer(
         self, node: SimNode, count: str, done: Callable[[], None], future: asyncio.Future[Any]
     ) -> None:
         if future.cancelled() or node.loop.is_dead:
@@ -72,15 +72,15 @@ class PendingRequests:
         if error is None:
             done()
         elif isinstance(error, EXPECTED_ERRORS):
-            self._refused(count, node, error)
+            self._record_refusal(count, node, error)
         else:
             raise error
 
-    def _refused(self, count: str, node: SimNode, error: Exception) -> None:
+    def _record_refusal(self, count: str, node: SimNode, error: Exception) -> None:
         self._world.counts[count] += 1
         self._world.note(node.node_id, "refuses: {}", error)
 
-    def _changed(
+    def _check_change_committed(
         self, node: SimNode, change: MembershipChange, is_fulfilled: Callable[[Membership], bool]
     ) -> None:
         """Check that a committed configuration includes a change that the node reported as done."""

@@ -31,7 +31,7 @@ class AckChecker:
         cluster, answers = self._world.cluster, self._world.answers
         index = answers.positions.get(number)
         if index is None:
-            return  # AnswerChecker reports this.
+            return  # AnswerChecker reports a write that is missing from the log
         entry = cluster.committed[index]
         counts = self._world.counts
         if isinstance(answer, PolicyUnmet):
@@ -48,7 +48,7 @@ class AckChecker:
 
     def _holders(self, entry: Entry) -> frozenset[NodeId]:
         cluster = self._world.cluster
-        return frozenset(member for member in cluster.nodes if cluster.has_durably(member, entry))
+        return frozenset(member for member in cluster.nodes if cluster.is_durable_on(member, entry))
 
     def _possible_leaders(self, entry: Entry) -> set[NodeId]:
         """Return the leaders whose reports may have been used to evaluate the entry."""

@@ -338,7 +338,7 @@ class Cluster:
         self._run(snapshot_has_its_configuration, self, record, meta)
         record.offered_index = meta.index
 
-    def compaction_asked(self, node_id: NodeId, through: LogIndex) -> None:
+    def compaction_requested(self, node_id: NodeId, through: LogIndex) -> None:
         """Record that a log is about to drop some or all entries up to `through`."""
         self.nodes[node_id].compacting_through = through
 
@@ -350,7 +350,7 @@ class Cluster:
         self._run(dropped_is_committed, self, record, first_index, record.durable[first_index - 1].term)
         self._run(dropped_is_flushed, record)
 
-    def append_asked(self, node_id: NodeId, append: StorageAppend, still_leads: Term) -> None:
+    def append_requested(self, node_id: NodeId, append: StorageAppend, still_leads: Term) -> None:
         """Record an append from a Ready. `still_leads` is the term that the node now leads, or 0."""
         record = self.nodes[node_id]
         record.pending.append(append)
@@ -399,7 +399,7 @@ class Cluster:
         self._extend_durable_match(record)
         self._run(majority_keeps_committed, self)
 
-    def message_left(self, message: Message) -> None:
+    def message_sent(self, message: Message) -> None:
         """Check a message that a node sent."""
         if isinstance(message, RequestVoteReply):
             if message.granted:
@@ -509,11 +509,11 @@ class Cluster:
         for entry in self.configurations.extend(self.committed[old_length:]):
             membership, before = self.configurations.at(entry.index), self.configurations.at(entry.index - 1)
             if (membership.voters, membership.voters_outgoing) == (before.voters, before.voters_outgoing):
-                # It changes no quorum, so a later configuration may follow it immediately and commit it.
+                # The voters are unchanged, so a later configuration may have committed this entry.
                 candidates = [membership, *record.configurations.since(entry.index)]
                 self._run(commit_by_configuration, self, record, entry.index, candidates)
                 continue
-            # It took effect when it was appended, and no other can follow until it is committed.
+            # A change of voters commits under its own quorum, since no other may follow until then.
             self.outgoing_index = entry.index
             self._run(commit_by_configuration, self, record, entry.index, [membership])
         if still_leads and record.commit_index != record.offered_index:
@@ -522,7 +522,7 @@ class Cluster:
             if record.configurations.newest_index == self.configurations.newest_index:
                 self.outgoing_index = record.commit_index
 
-    def has_durably(self, node_id: NodeId, entry: Entry) -> bool:
+    def is_durable_on(self, node_id: NodeId, entry: Entry) -> bool:
         """Return whether `entry` is durable on a node. A recovering node counts as having the entries that it
         lost, but not those received since."""
         record = self.nodes.get(node_id)
@@ -531,7 +531,7 @@ class Cluster:
         log = record.promised if record.is_recovering else record.durable
         return entry.index < len(log) and log[entry.index] == entry
 
-    def durable_match_of(self, node_id: NodeId) -> LogIndex:
+    def durable_match_index(self, node_id: NodeId) -> LogIndex:
         """Return the index up to which a node has the committed log durably: 0 if it was never started. A
         recovering node counts as having what it lost, and nothing more."""
         record = self.nodes.get(node_id)

@@ -152,7 +152,7 @@ def majority_keeps_committed(cluster: Cluster) -> None:
     Stopped nodes count with the contents of their disks.
     """
     membership, last = cluster.configurations.newest, len(cluster.committed) - 1
-    match = cluster.durable_match_of
+    match = cluster.durable_match_index
     needed = {membership.voters: last, membership.voters_outgoing: min(cluster.outgoing_index, last)}
     for voters, index in needed.items():
         if voters and majority_value(voters, match) < index:
@@ -171,7 +171,7 @@ def commit_by_configuration(
 
     A leader processes several inputs per step, so any configuration in `counting` may have been the newest.
     """
-    match = cluster.durable_match_of
+    match = cluster.durable_match_index
     if all(quorum_value(membership, match) < index for membership in candidates):
         matches = {node_id: match(node_id) for node_id in sorted(candidates[-1].members)}
         raise Violation(
@@ -205,7 +205,7 @@ def policy_is_met(cluster: Cluster, record: NodeRecord, index: LogIndex) -> None
     eligible = membership.voters
     if required.counts_learners:
         eligible |= membership.learners | membership.learners_next
-    holders = {member for member in sorted(eligible) if cluster.has_durably(member, entry)}
+    holders = {member for member in sorted(eligible) if cluster.is_durable_on(member, entry)}
     labels = [pair for member, pairs in membership.labels if member in holders for pair in pairs]
     rules_met = [
         labels.count((rule.label, rule.value)) >= rule.count
@@ -238,7 +238,7 @@ def acks_are_of_this_leader(cluster: Cluster, record: NodeRecord, view: AckView)
         if cluster.nodes[acks.node_id].term > view.term:
             # The leader was deposed, and its successor may have put another entry there.
             continue
-        if index > leader.last_index or not cluster.has_durably(acks.node_id, leader.log[index]):
+        if index > leader.last_index or not cluster.is_durable_on(acks.node_id, leader.log[index]):
             raise Violation(
                 "acks_are_of_this_leader",
                 f"node {record.node_id} takes {acks.node_id} to have {index} of leader {view.leader} in term"

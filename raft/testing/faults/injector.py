@@ -11,7 +11,7 @@ from random import Random
 
 from raft.core.types import NodeId
 from raft.testing.faults.environment import STALL_TICKS_MIN
-from raft.testing.faults.partitions import PLANS, SHAPES, Link, Plan, both_ways
+from raft.testing.faults.partitions import PLANS, SHAPES, Link, Plan, isolating_links
 from raft.testing.nodes.node import SimNode
 from raft.testing.world.clock import TICK, Time
 from raft.testing.world.interface import World
@@ -69,7 +69,7 @@ class FaultInjector:
 
     def _crash(self) -> None:
         world, random = self._world, self._random
-        running = [node for node in self._all() if node.up]
+        running = [node for node in self._all_nodes() if node.up]
         if not running:
             return
         if random.random() < world.profile.crash_all:
@@ -98,13 +98,13 @@ class FaultInjector:
         self._world.restart_later(node)
 
     def _stop(self) -> None:
-        self._random.choice(self._all()).stop()
+        self._random.choice(self._all_nodes()).stop()
 
     def at_vote(self, node: SimNode) -> None:
         """Maybe crash a node shortly after it grants a vote."""
         world = self._world
         if not world.faults_stopped and self._random.random() < world.profile.crash_at_moment:
-            world.clock.call_later(self._soon(), self._end_if_same_life, node, node.life)
+            world.clock.call_later(self._draw_short_delay(), self._end_if_same_life, node, node.life)
 
     def at_critical_moment(self, node: SimNode) -> None:
         """Maybe crash or isolate a node shortly after it is elected or is the first to commit an entry."""
@@ -112,11 +112,11 @@ class FaultInjector:
         if world.faults_stopped:
             return
         if random.random() < world.profile.crash_at_moment:
-            world.clock.call_later(self._soon(), self._end_if_same_life, node, node.life)
+            world.clock.call_later(self._draw_short_delay(), self._end_if_same_life, node, node.life)
         elif random.random() < world.profile.cut_at_moment:
-            world.clock.call_later(self._soon(), self._cut_off, node)
+            world.clock.call_later(self._draw_short_delay(), self._cut_off, node)
 
-    def _soon(self) -> Time:
+    def _draw_short_delay(self) -> Time:
         return self._random.randrange(self._random.choice((1, TICK // 20, TICK // 4, 2 * TICK)))
 
     # Partitions
@@ -125,11 +125,11 @@ class FaultInjector:
         ids = sorted(self._world.nodes)
         if len(ids) > 1:
             shapes = (
-                ("halves", self._halves),
+                ("halves", self._split_in_two),
                 ("isolated", self._isolate),
                 ("isolated", self._isolate),
-                ("one_way", self._one_way),
-                ("any_links", self._any_links),
+                ("one_way", self._cut_one_way),
+                ("any_links", self._cut_random_links),
             )
             name, shape = self._random.choice(shapes)
             self._replace_partition(name, shape(ids))
@@ -150,14 +150,14 @@ class FaultInjector:
         if self._world.faults_stopped or len(ids) < 2 or node.node_id not in ids:
             return
         if not self._world.profile.membership.is_fixed and self._random.random() < 0.6:
-            # With membership changes, it matters which quorums overlap.
-            links = self._by_newest_entry(node, ids)
-            self._replace_partition("by_knowledge" if links else "halves", links or self._halves(ids))
+            # Membership bugs depend on which quorums overlap, so split the nodes by what their logs hold.
+            links = self._split_by_newest_entry(node, ids)
+            self._replace_partition("by_knowledge" if links else "halves", links or self._split_in_two(ids))
             return
         if self._random.random() < 0.8:
-            self._replace_partition("isolated", both_ways(node.node_id, ids))
+            self._replace_partition("isolated", isolating_links(node.node_id, ids))
         else:
-            self._replace_partition("one_way", self._one_way_of(node.node_id, ids))
+            self._replace_partition("one_way", self._one_way_links(node.node_id, ids))
 
     def _replace_partition(self, name: str, links: list[Link]) -> None:
         """Heal the current partition, cut `links`, and heal them after a while."""
@@ -195,14 +195,14 @@ class FaultInjector:
         if self._world.profile.snapshots.unasked_ticks:
             self._send_to_stale_nodes()
 
-    def _halves(self, ids: list[NodeId]) -> list[Link]:
+    def _split_in_two(self, ids: list[NodeId]) -> list[Link]:
         """Split the nodes into two disconnected groups. Sometimes one node bridges them."""
         random = self._random
         group = set(random.sample(ids, random.randrange(1, len(ids))))
         bridge = random.choice(ids) if random.random() < 0.3 else 0
         return [(a, b) for a in ids for b in ids if (a in group) != (b in group) and bridge not in (a, b)]
 
-    def _by_newest_entry(self, node: SimNode, ids: list[NodeId]) -> list[Link]:
+    def _split_by_newest_entry(self, node: SimNode, ids: list[NodeId]) -> list[Link]:
         """Separate the nodes that have `node`'s newest entry from any that do not."""
         nodes = self._world.cluster.nodes
         newest = nodes[node.node_id].log[-1]
@@ -211,18 +211,18 @@ class FaultInjector:
 
     def _isolate(self, ids: list[NodeId]) -> list[Link]:
         """Isolate one node: the leader, or any other."""
-        return both_ways(self._victim().node_id, ids)
+        return isolating_links(self._victim().node_id, ids)
 
-    def _one_way(self, ids: list[NodeId]) -> list[Link]:
+    def _cut_one_way(self, ids: list[NodeId]) -> list[Link]:
         """Cut one node's links in one direction."""
-        return self._one_way_of(self._victim().node_id, ids)
+        return self._one_way_links(self._victim().node_id, ids)
 
-    def _one_way_of(self, node_id: NodeId, ids: list[NodeId]) -> list[Link]:
+    def _one_way_links(self, node_id: NodeId, ids: list[NodeId]) -> list[Link]:
         if self._random.random() < 0.5:
             return [(node_id, other) for other in ids if other != node_id]
         return [(other, node_id) for other in ids if other != node_id]
 
-    def _any_links(self, ids: list[NodeId]) -> list[Link]:
+    def _cut_random_links(self, ids: list[NodeId]) -> list[Link]:
         """Cut each direction of each link at random."""
         share = self._random.uniform(0.1, 0.8)
         return [(a, b) for a in ids for b in ids if a != b and self._random.random() < share]
@@ -246,36 +246,36 @@ class FaultInjector:
             node.resume()
 
     def _slow_disk(self) -> None:
-        node = self._random.choice(self._all())
+        node = self._random.choice(self._all_nodes())
         node.slow_disk_factor = self._random.choice((1, 10, 50))
         self._world.counts["slow_disks"] += node.slow_disk_factor > 1
 
     def _fail_disk(self) -> None:
-        self._random.choice(self._all()).fail_disk()
+        self._random.choice(self._all_nodes()).fail_disk()
 
     def _campaign_one(self) -> None:
-        self._random.choice(self._all()).campaign()
+        self._random.choice(self._all_nodes()).campaign()
 
     def _send_snapshot(self) -> None:
-        sender, receiver = self._random.choice(self._all()), self._random.choice(self._all())
+        sender, receiver = self._random.choice(self._all_nodes()), self._random.choice(self._all_nodes())
         if sender is not receiver and sender.up and not sender.paused:
             sender.send_snapshot(receiver.node_id)
 
     def _send_to_stale_nodes(self) -> None:
         """Send snapshots to nodes that have not yet discovered that their logs diverged."""
-        nodes = [node for node in self._all() if node.up and not node.paused]
+        nodes = [node for node in self._all_nodes() if node.up and not node.paused]
         term = max((node.core.term for node in nodes), default=0)
         newest = [node for node in nodes if node.core.term == term]
         for node in nodes:
             if node not in newest:
                 self._random.choice(newest).send_snapshot(node.node_id)
 
-    def _all(self) -> list[SimNode]:
+    def _all_nodes(self) -> list[SimNode]:
         return [self._world.nodes[node_id] for node_id in sorted(self._world.nodes)]
 
     def _victim(self, nodes: Sequence[SimNode] = ()) -> SimNode:
         """Draw a node: half the time a leader, if there is one, because follower faults seldom matter."""
-        nodes = nodes or self._all()
+        nodes = nodes or self._all_nodes()
         leaders = [n for n in nodes if self._world.cluster.nodes[n.node_id].leader_in]
         return self._random.choice(leaders if leaders and self._random.random() < 0.5 else nodes)
 
@@ -297,7 +297,7 @@ class NodeSlowdowns:
     def start(self, repeat: Callable[[float, Callable[[], None]], None]) -> None:
         environment = self._world.profile.environment
         repeat(environment.stall_ticks, self._stall)
-        repeat(environment.slow_node_ticks, self._slow)
+        repeat(environment.slow_node_ticks, self._toggle_slowdown)
         if environment.speeds > 1:
             self._world.counts["clocks_off"] += len(self._world.nodes)
 
@@ -310,7 +310,7 @@ class NodeSlowdowns:
         world.counts["disk_stalls"] += 1
         world.note(node.node_id, "has a disk that hangs for {:.1f} ticks", ticks)
 
-    def _slow(self) -> None:
+    def _toggle_slowdown(self) -> None:
         world, node = self._world, self._victim()
         node.input_delay_max = (
             0 if node.input_delay_max else int(TICK * self._random.choice(INPUT_DELAY_TICKS))

@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 from random import Random
 
 from raft.core.types import NodeId
-from raft.testing.faults.partitions import Link, both_ways
+from raft.testing.faults.partitions import Link, isolating_links
 from raft.testing.nodes.node import SimNode
 from raft.testing.world.clock import TICK
 from raft.testing.world.interface import World
@@ -84,7 +84,7 @@ def _links(
     """Return the links that are cut forever because `node_id` has a fault of this kind."""
     others = [other for other in ids if other != node_id]
     if kind == "cut_off":
-        return both_ways(node_id, ids)
+        return isolating_links(node_id, ids)
     if kind == "mute":
         return [(node_id, other) for other in others]
     if kind == "deaf":
@@ -93,7 +93,7 @@ def _links(
         # The node and its remaining neighbours fall short of a majority.
         healthy = [other for other in others if other not in broken]
         kept = random.sample(healthy, random.randrange(len(ids) // 2))
-        return [link for link in both_ways(node_id, ids) if not set(link) & set(kept)]
+        return [link for link in isolating_links(node_id, ids) if not set(link) & set(kept)]
     return []
 
 

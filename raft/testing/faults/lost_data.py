@@ -27,7 +27,7 @@ from raft.storage.segment import list_segments, segment_path
 if TYPE_CHECKING:
     from raft.testing.nodes.node import SimNode
 
-BATCHES_LOST = (0, 0, 1, 3, 10)
+LOST_BATCH_COUNTS = (0, 0, 1, 3, 10)
 """The number of batches to drop, counted back from the high-water mark. 0 flips a bit in the marked batch."""
 
 
@@ -43,7 +43,7 @@ def maybe_lose_data(node: SimNode, directory: str, identity: Identity) -> None:
     is_used = node.disk.exists(f"{directory}/{HIGH_WATER_NAME}")
     if not is_used or not world.cluster.may_lose_data(node.node_id):
         return
-    if _damage(node.disk, directory, identity, random.choice(BATCHES_LOST)):
+    if _damage(node.disk, directory, identity, random.choice(LOST_BATCH_COUNTS)):
         world.counts["data_lost"] += 1
         world.note(node.node_id, "has lost the end of its log")
         world.cluster.data_lost(node.node_id)
@@ -59,14 +59,14 @@ def _damage(disk: MemoryDisk, directory: str, identity: Identity, batches: int) 
     paths = [segment_path(directory, generation) for generation in list_segments(disk, directory)]
     originals = {path: disk.content(path) for path in paths}
     with contextlib.suppress(StorageError):
-        if _lose(disk, directory, identity, batches, mark, high_water.path):
+        if _destroy_tail(disk, directory, identity, batches, mark, high_water.path):
             return True
     for path in paths:
         disk.replace_content(path, originals[path])
     return False
 
 
-def _lose(
+def _destroy_tail(
     disk: MemoryDisk, directory: str, identity: Identity, batches: int, mark: Mark, high_water_path: str
 ) -> bool:
     """Return whether a start will find a loss. Raises StorageError if the log would refuse to open."""

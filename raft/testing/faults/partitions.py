@@ -25,12 +25,12 @@ type Plan = list[tuple[float, list[Link]]]
 """A sequence of phases: the share of the plan's duration, and the links to cut."""
 
 
-def both_ways(one: NodeId, ids: Sequence[NodeId]) -> list[Link]:
+def isolating_links(one: NodeId, ids: Sequence[NodeId]) -> list[Link]:
     """Return the links that isolate one member."""
     return [link for other in ids if other != one for link in ((one, other), (other, one))]
 
 
-def all_but(kept: set[frozenset[NodeId]], ids: Sequence[NodeId]) -> list[Link]:
+def links_except(kept: set[frozenset[NodeId]], ids: Sequence[NodeId]) -> list[Link]:
     """Return every link except those between the pairs in `kept`."""
     return [(a, b) for a in ids for b in ids if a != b and frozenset((a, b)) not in kept]
 
@@ -38,13 +38,13 @@ def all_but(kept: set[frozenset[NodeId]], ids: Sequence[NodeId]) -> list[Link]:
 def chain(ids: Sequence[NodeId], random: Random) -> list[Link]:
     """Link each member only to its two neighbours, in random order (known bug 25 b)."""
     order = random.sample(ids, len(ids))
-    return all_but({frozenset(pair) for pair in pairwise(order)}, ids)
+    return links_except({frozenset(pair) for pair in pairwise(order)}, ids)
 
 
 def ring(ids: Sequence[NodeId], random: Random) -> list[Link]:
     """Link the members in a ring, in random order."""
     order = random.sample(ids, len(ids))
-    return all_but({frozenset(pair) for pair in zip(order, order[1:] + order[:1], strict=True)}, ids)
+    return links_except({frozenset(pair) for pair in zip(order, order[1:] + order[:1], strict=True)}, ids)
 
 
 def bridge(ids: Sequence[NodeId], random: Random) -> list[Link]:
@@ -64,7 +64,7 @@ def partial(ids: Sequence[NodeId], random: Random) -> list[Link]:
     for number, other in enumerate(order[len(majority) :]):
         # Use a different majority member each time, while there are enough.
         kept.add(frozenset((other, majority[-1 - number % len(majority)])))
-    return all_but(kept, ids)
+    return links_except(kept, ids)
 
 
 def asymmetric(ids: Sequence[NodeId], random: Random) -> list[Link]:
@@ -90,7 +90,7 @@ def flapping(ids: Sequence[NodeId], random: Random) -> Plan:
     shape = random.choice(sorted(SHAPES))
     links = SHAPES[shape](ids, random)
     if random.random() < 0.5:
-        links = both_ways(random.choice(ids), ids)
+        links = isolating_links(random.choice(ids), ids)
     flaps = random.randrange(2, FLAPS_MAX)
     return [(random.random() / flaps, links if turn % 2 == 0 else []) for turn in range(2 * flaps)]
 
@@ -110,7 +110,7 @@ def swizzle(ids: Sequence[NodeId], random: Random) -> Plan:
 
 
 def _clog(members: Sequence[NodeId], ids: Sequence[NodeId]) -> list[Link]:
-    return sorted({link for member in members for link in both_ways(member, ids)})
+    return sorted({link for member in members for link in isolating_links(member, ids)})
 
 
 PLANS: dict[str, Callable[[Sequence[NodeId], Random], Plan]] = {"flapping": flapping, "swizzle": swizzle}

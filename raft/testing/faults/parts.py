@@ -14,11 +14,11 @@ from typing import Any
 from raft.testing.faults.profile import AckFaults, MembershipSettings, Profile
 
 
-def _fields(**values: Any) -> Callable[[Profile], Profile]:
+def _set_fields(**values: Any) -> Callable[[Profile], Profile]:
     return lambda profile: replace(profile, **values)
 
 
-def _within(name: str, **values: Any) -> Callable[[Profile], Profile]:
+def _set_nested_fields(name: str, **values: Any) -> Callable[[Profile], Profile]:
     """Return a function that sets `values` in the profile's nested settings `name`."""
     return lambda profile: replace(profile, **{name: replace(getattr(profile, name), **values)})
 
@@ -37,42 +37,42 @@ def _without_lost_states(profile: Profile) -> Profile:
 
 
 PARTS: dict[str, Callable[[Profile], Profile]] = {
-    "changes": _fields(membership=MembershipSettings()),
-    "transfers": _within("membership", transfer_ticks=0.0),
+    "changes": _set_fields(membership=MembershipSettings()),
+    "transfers": _set_nested_fields("membership", transfer_ticks=0.0),
     "crashes": _without_crashes,
-    "stops": _fields(stop_ticks=0.0),
-    "partitions": _fields(partition_ticks=0.0),
-    "cuts-at-moments": _fields(cut_at_moment=0.0),
-    "shapes": _within("environment", shape_ticks=0.0),
-    "pauses": _fields(pause_ticks=0.0),
-    "stalls": _within("environment", stall_ticks=0.0),
-    "garbled-writes": _within("environment", garble=0.0),
-    "slow-nodes": _within("environment", slow_node_ticks=0.0),
+    "stops": _set_fields(stop_ticks=0.0),
+    "partitions": _set_fields(partition_ticks=0.0),
+    "cuts-at-moments": _set_fields(cut_at_moment=0.0),
+    "shapes": _set_nested_fields("environment", shape_ticks=0.0),
+    "pauses": _set_fields(pause_ticks=0.0),
+    "stalls": _set_nested_fields("environment", stall_ticks=0.0),
+    "garbled-writes": _set_nested_fields("environment", garble=0.0),
+    "slow-nodes": _set_nested_fields("environment", slow_node_ticks=0.0),
     "wrong-clocks": _without_wrong_clocks,
-    "slow-disks": _fields(slow_disk_ticks=0.0),
-    "disk-errors": _fields(disk_error_ticks=0.0),
-    "refusals": _fields(refusals=False),
-    "nudges": _fields(campaign_ticks=0.0),
-    "compaction": _within("snapshots", compacts=False),
+    "slow-disks": _set_fields(slow_disk_ticks=0.0),
+    "disk-errors": _set_fields(disk_error_ticks=0.0),
+    "refusals": _set_fields(refusals=False),
+    "nudges": _set_fields(campaign_ticks=0.0),
+    "compaction": _set_nested_fields("snapshots", compacts=False),
     "lost-states": _without_lost_states,
-    "lost-data": _fields(lose_data=0.0),
-    "older-disks": _fields(older_disks=0.0),
-    "acks": _fields(acks=AckFaults()),
-    "priorities": _fields(priority_ticks=0.0),
-    "thin-links": _within("network", bytes_per_tick=0),
-    "unasked-snapshots": _within("snapshots", unasked_ticks=0.0),
-    "broken-pipes": _within("snapshots", break_piece=0.0, piece_delay_max=0),
-    "drops": _within("network", drop=0.0),
-    "duplicates": _within("network", duplicate=0.0),
-    "late-messages": _within("network", slow=0.0),
-    "reordering": _within("network", in_order=True),
-    "batching": _fields(batching=0.0),
-    "small-appends": _within("core", append_bytes_max=1 << 20, inflight_messages_max=64),
-    "padding": _fields(padding_bytes_max=0),
-    "compares": _fields(compare_share=0.0),
-    "reads": _fields(read_share=0.0),
-    "clients": _fields(clients=1),
-    "lasting-faults": _within("environment", lasting=()),
+    "lost-data": _set_fields(lose_data=0.0),
+    "older-disks": _set_fields(older_disks=0.0),
+    "acks": _set_fields(acks=AckFaults()),
+    "priorities": _set_fields(priority_ticks=0.0),
+    "thin-links": _set_nested_fields("network", bytes_per_tick=0),
+    "unasked-snapshots": _set_nested_fields("snapshots", unasked_ticks=0.0),
+    "broken-pipes": _set_nested_fields("snapshots", break_piece=0.0, piece_delay_max=0),
+    "drops": _set_nested_fields("network", drop=0.0),
+    "duplicates": _set_nested_fields("network", duplicate=0.0),
+    "late-messages": _set_nested_fields("network", slow=0.0),
+    "reordering": _set_nested_fields("network", in_order=True),
+    "batching": _set_fields(batching=0.0),
+    "small-appends": _set_nested_fields("core", append_bytes_max=1 << 20, inflight_messages_max=64),
+    "padding": _set_fields(padding_bytes_max=0),
+    "compares": _set_fields(compare_share=0.0),
+    "reads": _set_fields(read_share=0.0),
+    "clients": _set_fields(clients=1),
+    "lasting-faults": _set_nested_fields("environment", lasting=()),
 }
 """Functions that disable each part, by name, in order of decreasing impact."""
 

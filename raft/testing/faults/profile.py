@@ -263,18 +263,18 @@ def draw_profile(random: Random) -> Profile:
     )
     kind = random.random()
     if kind < 0.18:
-        profile = leaders_die_young(profile, random)
+        profile = with_short_lived_leaders(profile, random)
     elif kind < 0.36:
-        profile = _old_leaders_linger(profile, random)
+        profile = _with_stale_leaders(profile, random)
     elif kind < 0.46:
-        profile = _voters_restart(profile, random)
+        profile = _with_voter_restarts(profile, random)
     profile = replace(profile, snapshots=_draw_snapshots(random))
     if kind >= 0.80:
         profile = draw_short_logs(profile, random)
     elif kind >= 0.75:
-        profile = logs_grow_apart(profile, random)
+        profile = with_diverging_logs(profile, random)
     elif kind >= 0.71:
-        profile = _states_are_lost(profile, random)
+        profile = _with_lost_states(profile, random)
     return _draw_optional_faults(profile, random)
 
 
@@ -284,25 +284,25 @@ def _draw_optional_faults(profile: Profile, random: Random) -> Profile:
         profile = replace(profile, membership=_draw_membership(random))
         kind = random.random()
         if kind < 0.25:
-            profile = concurrent_changes(profile, random)
+            profile = with_concurrent_changes(profile, random)
         elif kind < 0.75:
-            profile = _changes_succeed(profile, random)
+            profile = _with_successful_changes(profile, random)
     if random.random() < ENVIRONMENT_SHARE:
         profile = replace(profile, environment=draw_environment(random))
     if random.random() < LASTING_SHARE:
         profile = replace(profile, environment=replace(profile.environment, lasting=draw_lasting(random)))
     if profile.membership.is_fixed and random.random() < LOST_DATA_SHARE:
-        profile = disks_lose_data(profile, random)
+        profile = with_data_loss(profile, random)
     acks = draw_acks(random) if random.random() < ACKS_SHARE else AckFaults()
     profile = _draw_older_disks(replace(profile, acks=acks), random)
     if random.random() < THIN_LINKS_SHARE:
-        profile = links_are_thin(profile, random)
+        profile = with_thin_links(profile, random)
     if random.random() < PRIORITIES_SHARE:
         profile = replace(profile, priority_ticks=random.choice((5.0, 30.0)))
     if random.random() < RESUMED_SHARE:
-        profile = _snapshots_are_resumed(profile, random)
+        profile = _with_resumed_snapshots(profile, random)
     if profile.older_disks and random.random() < GROWN_SHARE:
-        profile = grows_from_one(profile, random)
+        profile = with_growth_from_one(profile, random)
     profile = replace(
         profile,
         follower_commit=random.random() < FOLLOWER_COMMIT_SHARE,
@@ -310,7 +310,9 @@ def _draw_optional_faults(profile: Profile, random: Random) -> Profile:
         notices_cuts=random.choice((0.0, 0.5, 0.5, 0.5)),
     )
     if profile.membership.is_fixed and random.random() < OVERLOAD_SHARE:
-        profile = random.choice((_disks_are_overloaded, _links_are_overloaded))(_with_stable_leaders(profile))
+        profile = random.choice((_with_overloaded_disks, _with_overloaded_links))(
+            _with_stable_leaders(profile)
+        )
     return profile
 
 
@@ -335,12 +337,12 @@ def _with_stable_leaders(profile: Profile) -> Profile:
     )
 
 
-def _disks_are_overloaded(profile: Profile) -> Profile:
+def _with_overloaded_disks(profile: Profile) -> Profile:
     """Slow the disks down, so that leaders transfer leadership."""
     return replace(profile, slow_disk_ticks=20.0, clients=3)
 
 
-def _links_are_overloaded(profile: Profile) -> Profile:
+def _with_overloaded_links(profile: Profile) -> Profile:
     """Provoke load shedding: many clients write over thin links."""
     network = replace(profile.network, bytes_per_tick=100)
     return replace(
@@ -348,13 +350,13 @@ def _links_are_overloaded(profile: Profile) -> Profile:
     )
 
 
-def links_are_thin(profile: Profile, random: Random) -> Profile:
+def with_thin_links(profile: Profile, random: Random) -> Profile:
     """Let large writes queue up on low-bandwidth links."""
     network = replace(profile.network, bytes_per_tick=random.choice((30, 100, 500)))
     return replace(profile, network=network, padding_bytes_max=400)
 
 
-def _snapshots_are_resumed(profile: Profile, random: Random) -> Profile:
+def _with_resumed_snapshots(profile: Profile, random: Random) -> Profile:
     """Provoke resumed snapshots: many chunks, frequent interruptions, and long-lived partial transfers."""
     snapshots = replace(
         profile.snapshots, chunk_bytes=8, break_piece=random.choice((0.03, 0.1)), keep_ticks_max=40.0
@@ -369,7 +371,7 @@ def draw_acks(random: Random) -> AckFaults:
     )
 
 
-def disks_lose_data(profile: Profile, random: Random) -> Profile:
+def with_data_loss(profile: Profile, random: Random) -> Profile:
     """Let disks lose synced data. The loss surfaces when other nodes are down, cut off, or rejoining."""
     lose_data, crash_ticks = random.choice((0.2, 0.5, 0.9)), random.choice((15.0, 40.0))
     # Losing a log's tail may invalidate the state. If logs were compacted past each in-flight snapshot, a
@@ -383,26 +385,24 @@ def disks_lose_data(profile: Profile, random: Random) -> Profile:
 def _draw_older_disks(profile: Profile, random: Random) -> Profile:
     is_eligible = profile.membership.is_fixed and not profile.lose_data
     return (
-        disks_are_rolled_back(profile, random)
+        with_disk_rollbacks(profile, random)
         if is_eligible and random.random() < OLDER_DISKS_SHARE
         else profile
     )
 
 
-def disks_are_rolled_back(profile: Profile, random: Random) -> Profile:
+def with_disk_rollbacks(profile: Profile, random: Random) -> Profile:
     """Replace disks with older copies. A rollback also surfaces when other nodes are down."""
-    return replace(
-        disks_lose_data(profile, random), lose_data=0.0, older_disks=random.choice((0.2, 0.5, 0.9))
-    )
+    return replace(with_data_loss(profile, random), lose_data=0.0, older_disks=random.choice((0.2, 0.5, 0.9)))
 
 
-def grows_from_one(profile: Profile, random: Random) -> Profile:
+def with_growth_from_one(profile: Profile, random: Random) -> Profile:
     """Grow a cluster from one member, then replace that member's disk with an empty disk or a copy from when
     it was alone. A node that starts from either disk bootstraps the same cluster again.
 
     The cluster grows quickly, and its clients fail over quickly.
     """
-    profile = disks_are_rolled_back(profile, random)
+    profile = with_disk_rollbacks(profile, random)
     # A lone member could never recover a lost state.
     snapshots = replace(profile.snapshots, lose_state=0.0)
     return replace(
@@ -430,7 +430,7 @@ def grows_from_one(profile: Profile, random: Random) -> Profile:
     )
 
 
-def leaders_die_young(profile: Profile, random: Random) -> Profile:
+def with_short_lived_leaders(profile: Profile, random: Random) -> Profile:
     """Provoke the paper's Figure 8: leaders fail right after an election or a commit, and entries are
     replicated one by one, so that log tails from many terms conflict."""
     core = replace(
@@ -458,7 +458,7 @@ def leaders_die_young(profile: Profile, random: Random) -> Profile:
     )
 
 
-def _old_leaders_linger(profile: Profile, random: Random) -> Profile:
+def _with_stale_leaders(profile: Profile, random: Random) -> Profile:
     """Provoke stale reads: leaders are cut off for a long time without noticing, and clients stay with
     them."""
     core = replace(profile.core, check_quorum=random.random() < 0.2, election_timeout_ticks=6)
@@ -479,7 +479,7 @@ def _old_leaders_linger(profile: Profile, random: Random) -> Profile:
     )
 
 
-def _voters_restart(profile: Profile, random: Random) -> Profile:
+def _with_voter_restarts(profile: Profile, random: Random) -> Profile:
     """Provoke double votes: many candidates in one term, and voters that crash after the vote and restart
     before the election ends."""
     core = replace(profile.core, pre_vote=False, check_quorum=False, election_timeout_ticks=10)
@@ -545,7 +545,7 @@ def draw_short_logs(profile: Profile, random: Random) -> Profile:
     )
 
 
-def logs_grow_apart(profile: Profile, random: Random) -> Profile:
+def with_diverging_logs(profile: Profile, random: Random) -> Profile:
     """Provoke log conflicts: an isolated leader keeps appending, and first learns of its successor from
     a snapshot that ends in the middle of its log."""
     core = replace(profile.core, election_timeout_ticks=6, check_quorum=False)
@@ -576,7 +576,7 @@ def logs_grow_apart(profile: Profile, random: Random) -> Profile:
     )
 
 
-def _states_are_lost(profile: Profile, random: Random) -> Profile:
+def _with_lost_states(profile: Profile, random: Random) -> Profile:
     """Provoke lost states: disks are so slow that a state arrives before the log entries that it covers are
     durable."""
     profile = draw_short_logs(profile, random)
@@ -591,7 +591,7 @@ def _states_are_lost(profile: Profile, random: Random) -> Profile:
     return replace(profile, crash_ticks=20.0, write_delay_max=2 * TICK, snapshots=snapshots)
 
 
-def concurrent_changes(profile: Profile, random: Random) -> Profile:
+def with_concurrent_changes(profile: Profile, random: Random) -> Profile:
     """Provoke the errata on membership changes (known bug 41): with an even number of voters, a leader that
     has just appended a change is cut off, and the next leader receives a different change."""
     core = replace(profile.core, election_timeout_ticks=6, heartbeat_ticks=1)
@@ -627,7 +627,7 @@ def concurrent_changes(profile: Profile, random: Random) -> Profile:
     )
 
 
-def _changes_succeed(profile: Profile, random: Random) -> Profile:
+def _with_successful_changes(profile: Profile, random: Random) -> Profile:
     """Let membership changes succeed: clients leave time for them, and joining members get their snapshots
     quickly."""
     snapshots = replace(

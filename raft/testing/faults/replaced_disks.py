@@ -7,9 +7,9 @@ not mounted; then the original disk is restored. Members that first start in bet
 disk for the original.
 
 As with lost data (lost_data.py), only one member at a time has a replaced disk, and only while the membership
-is fixed. In a cluster that grew from one member (grows_from_one in profile.py), the first member is affected,
-and the copies date from when it was alone. With such a copy or an empty disk, it may elect itself and start a
-second history (second_history.py). When that history ends, the original disk is restored.
+is fixed. In a cluster that grew from one member (with_growth_from_one in profile.py), the first member is
+affected, and the copies date from when it was alone. With such a copy or an empty disk, it may elect itself
+and start a second history (second_history.py). When that history ends, the original disk is restored.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raft.core.types import NodeId
 from raft.storage.memory_disk import MemoryDisk
 from raft.testing.checkers.cluster import NodeRecord
 from raft.testing.checkers.key_value_state import KeyValueApplication
-from raft.testing.faults.partitions import both_ways
+from raft.testing.faults.partitions import isolating_links
 from raft.testing.faults.second_history import SecondHistory, carry_over
 from raft.testing.nodes.state_machine import DurableState
 from raft.testing.world.clock import TICK
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from raft.testing.nodes.node import SimNode
     from raft.testing.world.interface import World
 
-COPIES_KEPT_MAX = 3
+DISK_COPIES_MAX = 3
 
 EARLY_CUT_TICKS = 100
 """The time to isolate the members that can recognize an emptied disk, if others have not started yet."""
@@ -55,7 +55,7 @@ def cut_off(world: World, node_id: NodeId, ticks: float) -> None:
         if not world.faults_stopped:
             world.network.heal()
 
-    world.network.cut(both_ways(node_id, sorted(world.nodes)))
+    world.network.cut(isolating_links(node_id, sorted(world.nodes)))
     world.clock.call_later(int(ticks * TICK), heal)
 
 
@@ -109,13 +109,15 @@ class ReplacedDisks:
             return
         if node.random.random() >= share or not self.may_change():
             if not world.profile.membership.only_grows or self._is_alone():
-                self._copies = [*self._copies, (node.last_start, deepcopy(self._image()))][-COPIES_KEPT_MAX:]
+                self._copies = [*self._copies, (node.last_start, deepcopy(self._disk_image()))][
+                    -DISK_COPIES_MAX:
+                ]
         elif (older := self._older_copies()) and node.is_remembered() and node.random.random() < 0.5:
-            self._change("disks_rolled_back", deepcopy(node.random.choice(older)))
+            self._replace_disk("disks_rolled_back", deepcopy(node.random.choice(older)))
             if world.profile.membership.is_fixed:
                 self._copies.clear()
         else:
-            self._change("disks_emptied", _DiskImage(MemoryDisk(), DurableState()))
+            self._replace_disk("disks_emptied", _DiskImage(MemoryDisk(), DurableState()))
             self.is_empty = True
             if world.profile.membership.only_grows:
                 self._begin_history(1)
@@ -146,7 +148,7 @@ class ReplacedDisks:
         has_commits = len(world.cluster.committed) > 1
         return has_commits and is_settled and world.cluster.may_lose_data(node.node_id) and is_remembered
 
-    def _image(self) -> _DiskImage:
+    def _disk_image(self) -> _DiskImage:
         application = self._world.application
         assert isinstance(application, KeyValueApplication)
         node_id = self._node.node_id
@@ -159,9 +161,9 @@ class ReplacedDisks:
         self._node.disk.become(data.disk)
         application.put_durable_state(self._node.node_id, data.durable_state)
 
-    def _change(self, counter: str, data: _DiskImage) -> None:
+    def _replace_disk(self, counter: str, data: _DiskImage) -> None:
         node, world = self._node, self._world
-        self._original = _Original(deepcopy(self._image()), copy(world.cluster.nodes[node.node_id]))
+        self._original = _Original(deepcopy(self._disk_image()), copy(world.cluster.nodes[node.node_id]))
         self._install(data)
         self.place += 1
         world.counts[counter] += 1
@@ -194,7 +196,7 @@ class ReplacedDisks:
         record = cluster.nodes[node.node_id]
         if self.is_empty and self.history is None and core.last_index and core.role is Role.FOLLOWER:
             # The node follows a leader that started later, and would ack entries that its own disk lacks.
-            node.end_now(power_cut=False)
+            node.kill_now(power_cut=False)
         is_alone = core.membership.effective.voters == {node.node_id}
         if self.history is None and record.has_older_disk and core.role is Role.LEADER and is_alone:
             carry_over(record, self._begin_history(record.commit_index + 1).cluster)
@@ -207,7 +209,7 @@ class ReplacedDisks:
             self._should_restore = True
         return self._should_restore
 
-    def ends_by(self, error: RaftError) -> bool:
+    def is_expected_exit(self, error: RaftError) -> bool:
         """Return whether `error` is the expected exit of a process that runs with a replaced disk."""
         is_refused = self.is_empty and isinstance(error, IdentityRefused)
         has_diverged = self.history is not None and isinstance(error, LogsDiverged)
@@ -215,12 +217,12 @@ class ReplacedDisks:
             self._end_history()
         return is_refused or has_diverged
 
-    def takes_state(self) -> None:
+    def on_snapshot(self) -> None:
         """Handle a snapshot from another member. A node with no writes in its second history may accept it
         and rejoin, which the checkers model as a restart with its original disk."""
         if self.history is not None and not self.history.has_writes:
             self._end_history()
-            self._node.end_now(power_cut=False)
+            self._node.kill_now(power_cut=False)
 
     def _end_history(self) -> None:
         self._world.note(self._node.node_id, "ends its own history")

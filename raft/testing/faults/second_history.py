@@ -30,7 +30,7 @@ class SecondHistory:
     def __init__(self, world: World, node_id: NodeId, committed: Sequence[Entry]) -> None:
         assert isinstance(world.application, KeyValueApplication)
         self.application = world.application.unchecked()
-        self.cluster = _cluster_of(world.cluster, node_id, committed)
+        self.cluster = _fork_cluster(world.cluster, node_id, committed)
         self._world = world
         self._first_index = len(committed)
         self._has_led = False
@@ -42,7 +42,7 @@ class SecondHistory:
         return cast("World", self)
 
     def send(self, message: Message) -> None:
-        self.cluster.message_left(message)
+        self.cluster.message_sent(message)
         self._world.network.send(message)
 
     def stepped(
@@ -66,7 +66,7 @@ class SecondHistory:
         return self._has_led and not record.leader_in and not self.has_writes
 
 
-def _cluster_of(main: Cluster, node_id: NodeId, committed: Sequence[Entry]) -> Cluster:
+def _fork_cluster(main: Cluster, node_id: NodeId, committed: Sequence[Entry]) -> Cluster:
     """Return checkers for a single node that continues from its position in `main`."""
     cluster = Cluster({node_id}, main.ignored)
     cluster.initial = main.initial

@@ -91,18 +91,18 @@ class ClientCalls:
                     )
                 call.operation.origin = Origin(node.core.run_id, node.driver.proposals._sequence)
         except RaftError as error:
-            self._failed(call, error)
+            self._on_error(call, error)
         else:
-            call.future.add_done_callback(partial(self._answered, call))
+            call.future.add_done_callback(partial(self._on_answer, call))
 
-    def _answered(self, call: _Call, future: asyncio.Future[Any]) -> None:
+    def _on_answer(self, call: _Call, future: asyncio.Future[Any]) -> None:
         if future.cancelled() or self._node.loop.is_dead:
             return
         error = future.exception()
         if self._open.get(call.operation.number) is not call:
             return
         if isinstance(error, RaftError) and not isinstance(error, PolicyUnmet):
-            self._failed(call, error)
+            self._on_error(call, error)
             return
         if error is not None and not isinstance(error, PolicyUnmet):
             raise error
@@ -123,7 +123,7 @@ class ClientCalls:
             world.counts["reads_served_by_followers"] += 1
         call.client.read_returned(call.operation, world.application.read(node.machine, call.operation.key))
 
-    def _failed(self, call: _Call, error: RaftError) -> None:
+    def _on_error(self, call: _Call, error: RaftError) -> None:
         del self._open[call.operation.number]
         self._node.world.counts["writes_refused_for_acks"] += isinstance(error, AcksMissing)
         if isinstance(error, AcksMissing | NotLeader | Overloaded | ProposalTooLarge | Stopping):

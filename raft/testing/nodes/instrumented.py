@@ -69,7 +69,7 @@ def watched(make: type[RawNode], node: SimNode) -> type[RawNode]:
             node.world.counts["snapshots_refused_as_stale"] += not is_wanted
             node.world.note(node.node_id, "is offered the snapshot at {}: {}", meta.index, is_wanted)
             if is_wanted:
-                node.maybe_end("offer")
+                node.maybe_kill("offer")
             return is_wanted
 
     return Watched
@@ -97,7 +97,7 @@ class _ReadyObserver:
         leads = core.role is Role.LEADER
         world.stepped(node, core.term, leads, core.commit_index, core.last_index)
         if node.replaced_disks.must_restart():
-            node.end_now(power_cut=False)
+            node.kill_now(power_cut=False)
 
     def _report_append(self, append: StorageAppend) -> None:
         node = self._node
@@ -109,7 +109,7 @@ class _ReadyObserver:
             world.note(node.node_id, "replaces its log from {} on", append.entries[0].index)
             is_replaced = append.entries[0].index <= record.configurations.newest_index
             world.counts["changes_rolled_back"] += is_replaced
-        world.cluster.append_asked(node.node_id, append, leads)
+        world.cluster.append_requested(node.node_id, append, leads)
 
     def _report_members(self, view: MembershipView) -> None:
         node, world = self._node, self._node.world
@@ -151,7 +151,7 @@ class WatchedLog(LogStore):
             super().write(appends)
         self._report_durable(appends)
         if has_mark:
-            node.maybe_end("mark")
+            node.maybe_kill("mark")
 
     def stage(self, appends: Sequence[StorageAppend]) -> StagedBatch | None:
         self._staged = appends
@@ -166,7 +166,7 @@ class WatchedLog(LogStore):
         node = self.node
         node.world.counts["group_commits"] += 1
         node.world.counts["group_commits_of_many"] += len(appends) > 1
-        node.check(self._written_as_asked, appends)
+        node.check(self._check_write_order, appends)
         node.check(node.world.cluster.append_durable, node.node_id, appends)
 
     def publish(self, append: StorageAppend) -> None:
@@ -176,18 +176,18 @@ class WatchedLog(LogStore):
             counts, cluster = self.node.world.counts, self.node.world.cluster
             counts["snapshots_installed"] += 1
             counts["snapshots_with_other_members"] += append.snapshot.membership != cluster.initial
-            self.node.maybe_end("publish")
+            self.node.maybe_kill("publish")
 
     def compact(self, index: LogIndex) -> LogIndex:
         node, cluster = self.node, self.node.world.cluster
-        node.check(cluster.compaction_asked, node.node_id, index)
+        node.check(cluster.compaction_requested, node.node_id, index)
         node.maybe_cut_power()
         with node.doing("compaction"):
             first_index = super().compact(index)
         node.check(cluster.compaction_durable, node.node_id, first_index)
         node.world.counts["compactions"] += 1
         node.world.note(node.node_id, "drops its log before {}", first_index)
-        node.maybe_end("compaction")
+        node.maybe_kill("compaction")
         return first_index
 
     def reset(self, index: LogIndex, term: Term, membership: Membership) -> None:
@@ -196,11 +196,11 @@ class WatchedLog(LogStore):
         newer = HardState(term, 0, index) if term > self.hard_state.term else None
         meta = SnapshotMeta(index, term, membership)
         mark = StorageAppend((), newer, True, (), StorageAppendDone(0, 0, 0), meta)
-        node.check(node.world.cluster.append_asked, node.node_id, mark, 0)
+        node.check(node.world.cluster.append_requested, node.node_id, mark, 0)
         super().reset(index, term, membership)
-        node.maybe_end("reset")
+        node.maybe_kill("reset")
 
-    def _written_as_asked(self, appends: Sequence[StorageAppend]) -> None:
+    def _check_write_order(self, appends: Sequence[StorageAppend]) -> None:
         """Check that the writer neither skips nor reorders appends."""
         pending = self.node.world.cluster.nodes[self.node.node_id].pending
         for append, queued in zip(appends, pending, strict=False):
@@ -305,11 +305,11 @@ class _WatchedMachine:
             noted = node.directory.installing()
             is_noted = noted is not None and noted[0] == index
             node.check(cluster.state_flushed, node.node_id, index, is_noted=is_noted)
-        node.maybe_end("flush")
+        node.maybe_kill("flush")
         return index
 
     def close(self) -> None:
-        if self._node.has_machine:  # a start may fail before that
+        if self._node.has_machine:  # startup may fail before the machine is opened
             self._node.check(self._node.machine.close)
 
     def _check_input(self, commands: Sequence[Command], applied_index: LogIndex) -> Sequence[Entry]:
@@ -356,7 +356,7 @@ class _WatchedSnapshotMachine(_WatchedMachine):
 
     def restore(self, sink: _WatchedSink, index: LogIndex) -> None:
         self._node.check(self._restore, sink.inner, index)
-        self._node.maybe_end("restore")
+        self._node.maybe_kill("restore")
 
     def _restore(self, sink: SnapshotSink, index: LogIndex) -> None:
         node_id, world = self._node.node_id, self._node.world
@@ -395,25 +395,25 @@ class _WatchedSink:
     def write(self, data: bytes) -> None:
         self._node.maybe_fail()
         self._node.check(self.inner.write, data)
-        self._node.maybe_end("receive")
+        self._node.maybe_kill("receive")
 
     def finish(self) -> None:
         self._node.maybe_fail()
-        self._node.replaced_disks.takes_state()
+        self._node.replaced_disks.on_snapshot()
         self._node.check(self.inner.finish)
-        self._node.maybe_end("finish")
+        self._node.maybe_kill("finish")
 
     def commit(self) -> None:
         node, cluster = self._node, self._node.world.cluster
         noted = node.directory.installing()
         if noted is not None:
-            node.maybe_end("note")
+            node.maybe_kill("note")
         was_lost = cluster.nodes[node.node_id].is_state_lost
         node.check(self.inner.commit)
         node.world.counts["states_mended"] += was_lost
         index = cluster.nodes[node.node_id].offered_index
         node.check(cluster.state_flushed, node.node_id, index, is_noted=noted is not None)
-        node.maybe_end("commit")
+        node.maybe_kill("commit")
 
     def discard(self) -> None:
         self._node.check(self.inner.discard)

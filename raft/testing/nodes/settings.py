@@ -48,7 +48,7 @@ def draw_node_config(
         tick_interval_s=tick_s,
         heartbeat_ticks=profile.core.heartbeat_ticks,
         election_timeout_ticks=profile.core.election_timeout_ticks,
-        command_bytes_max=16 * MIB,  # for users of `check` who have raised the limit
+        command_bytes_max=16 * MIB,  # users of `check` may propose commands above the default limit
         proposals_waiting_max=random.choice((2, 1000, 1000)),
         proposal_batch_max=random.choice((1, 2, 4096)),
         proposal_window_bytes_min=1 if profile.network.bytes_per_tick else MIB,

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from raft.storage.directory import DataDirectory
     from raft.testing.faults.replaced_disks import ReplacedDisks
 
-REPORTED = 0.5
+REPORTED_LOSS_SHARE = 0.5
 """Share of losses that are reported to the sender after the fact."""
 
 
@@ -85,7 +85,9 @@ class VirtualTransport:
         self.handler = handler
 
     def connected(self) -> frozenset[NodeId]:
-        reached = [to for to in sorted(self._peers) if self._reaches(to) and not self._refuses_other_disk(to)]
+        reached = [
+            to for to in sorted(self._peers) if self._can_reach(to) and not self._refuses_other_disk(to)
+        ]
         for to in reached:
             self._greet(to)
         return frozenset(reached)
@@ -101,7 +103,9 @@ class VirtualTransport:
         lost: dict[NodeId, None] = {}
         for message in messages:
             to = message.to
-            if self._is_dialled(to) and (self._reaches(to) or process.random.random() >= notice_probability):
+            if self._is_dialled(to) and (
+                self._can_reach(to) or process.random.random() >= notice_probability
+            ):
                 self._stats.messages_sent += 1
                 process.world.send(message)
                 continue
@@ -120,19 +124,19 @@ class VirtualTransport:
         if self._refuses_other_disk(message.sender):
             return
         if not self.waiting:
-            self.process.loop.post(self._take)
+            self.process.loop.post(self._deliver_waiting)
         self.waiting.append(message)
 
     def lost(self, node_id: NodeId) -> None:
         """Record that a message did not reach `node_id`. The sender may or may not be notified."""
-        if self.process.random.random() < REPORTED:
+        if self.process.random.random() < REPORTED_LOSS_SHARE:
             self.process.loop.post(self._report, [], [node_id])
 
     def missed(self, node_id: NodeId) -> None:
         """Report that `node_id` refused a connection, after any messages already received from it."""
-        self.process.loop.post(self._report_missed, node_id)
+        self.process.loop.post(self._report_refused_connection, node_id)
 
-    def _report_missed(self, node_id: NodeId) -> None:
+    def _report_refused_connection(self, node_id: NodeId) -> None:
         if self.handler is not None:
             self._stats.refused_after_stream += 1
             self.handler.on_refused(node_id)
@@ -143,14 +147,14 @@ class VirtualTransport:
         other = self.find(to)
         return to in self._peers or (other is not None and self.process.node_id in other._peers)
 
-    def _reaches(self, to: NodeId) -> bool:
+    def _can_reach(self, to: NodeId) -> bool:
         network = self.process.world.network
         own_id = self.process.node_id
         is_connected = not (network.is_cut(own_id, to) or network.is_cut(to, own_id))
         other = self.find(to)
         return is_connected and other is not None and other.handler is not None
 
-    def _take(self) -> None:
+    def _deliver_waiting(self) -> None:
         arrived, self.waiting = self.waiting, []
         if self.handler is None:
             return
@@ -176,11 +180,11 @@ class VirtualTransport:
         for subject, observer in ((self, other), (other, self)):
             recorded = observer.process.directory.incarnations.get(subject.process.node_id)
             if recorded not in (None, subject.process.incarnation):
-                subject.process.loop.post(subject._end_refused, observer.process.node_id)
+                subject.process.loop.post(subject._fail_as_wiped, observer.process.node_id)
                 return True
         return False
 
-    def _end_refused(self, by: NodeId) -> None:
+    def _fail_as_wiped(self, by: NodeId) -> None:
         if self.handler is not None:
             self.handler.on_fatal(IdentityRefused(f"{by:x} refuses this member: its disk was wiped"))
 
@@ -198,8 +202,11 @@ class VirtualTransport:
             self.process.directory.remember_incarnation(remote_id, other.process.incarnation)
             if self._peer_starts.get(remote_id) != remote.own:
                 self._peer_starts[remote_id] = remote.own
-                local.peer_remembers(remote.last_start_of(local_id))
-            if other._peer_starts.get(local_id) == local.own and local.last_start_of(remote_id) != remote.own:
+                local.check_reported_start(remote.last_known_start(local_id))
+            if (
+                other._peer_starts.get(local_id) == local.own
+                and local.last_known_start(remote_id) != remote.own
+            ):
                 local.remember(remote_id, remote.own)
         except StorageError as error:
             self.handler.on_fatal(error)
@@ -303,7 +310,7 @@ class VirtualPipe:
         frame = await self.inbox.get()
         if frame is not None:
             self._unread -= 1
-            self._link.carry(self, self.other.give_room, 1)
+            self._link.carry(self, self.other.grow_window, 1)
         return frame
 
     def end(self) -> None:
@@ -311,19 +318,19 @@ class VirtualPipe:
         self.has_ended = True
         self.inbox.discard()
         self._changed.set()
-        self._link.carry(self, self.other.give_room, self._unread)
+        self._link.carry(self, self.other.grow_window, self._unread)
         self._link.carry(self, self.other.ended)
 
     # Events from the other end
 
     def arrive(self, frame: bytes) -> None:
         if self.has_ended:
-            self._link.carry(self, self.other.give_room, 1)
+            self._link.carry(self, self.other.grow_window, 1)
         else:
             self._unread += 1
             self.inbox.put(frame)
 
-    def give_room(self, count: int) -> None:
+    def grow_window(self, count: int) -> None:
         self._window += count
         self._changed.set()
 
@@ -447,12 +454,12 @@ class Dial:
     async def __aenter__(self) -> Pipe:
         process = self._transport.process
         answer: asyncio.Future[VirtualLink] = process.loop.create_future()
-        process.world.clock.call_later(process.world.network.hop_delay(), self._reach, answer)
+        process.world.clock.call_later(process.world.network.hop_delay(), self._on_dial_arrived, answer)
         self._link = await answer
         self._transport._greet(self._node_id)
         return self._link.near
 
-    def _reach(self, answer: asyncio.Future[VirtualLink]) -> None:
+    def _on_dial_arrived(self, answer: asyncio.Future[VirtualLink]) -> None:
         """Accept or refuse the pipe at the remote end."""
         near, to = self._transport, self._node_id
         world = near.process.world
@@ -460,7 +467,7 @@ class Dial:
         far = near.find(to)
         if to not in near._peers:
             cause = "no such member is known"
-        elif far is None or far.handler is None or not near._reaches(to):
+        elif far is None or far.handler is None or not near._can_reach(to):
             cause = "it is not running"
         elif near.process.node_id in far.removed:
             cause = "it says that this member was removed"

@@ -73,8 +73,8 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._died = died
         self._now_s = 0.0
         self._speed = 1.0
-        self._set_at: Time = 0
-        self._set_at_s = 0.0
+        self._epoch: Time = 0
+        self._epoch_s = 0.0
         self._ready: deque[asyncio.Handle] = deque()
         self._is_round_due = False
         self._is_held = False
@@ -88,11 +88,11 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def set_speed(self, speed: float) -> None:
         """Run the process's clock at `speed` times virtual time from now on."""
         if speed != self._speed:
-            self._set_at_s = self._clock_s()
-            self._set_at, self._speed = self._clock.now, speed
+            self._epoch_s = self._clock_s()
+            self._epoch, self._speed = self._clock.now, speed
 
     def _clock_s(self) -> float:
-        return self._set_at_s + (self._clock.now - self._set_at) * self._speed * TICK_S / TICK
+        return self._epoch_s + (self._clock.now - self._epoch) * self._speed * TICK_S / TICK
 
     # The process
 
@@ -116,9 +116,9 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         for action in held:
             if not self.is_dead:
                 action()
-        self._plan_round()
+        self._schedule_round()
 
-    def unless_held(self, action: Callable[[], None]) -> None:
+    def run_or_defer(self, action: Callable[[], None]) -> None:
         """Run `action` now, or on resume if the process is held. Drop it if the process is dead."""
         if self.is_dead:
             return
@@ -169,7 +169,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         handle = asyncio.Handle(callback, args, self, context)
         if not self.is_dead:
             self._ready.append(handle)
-            self._plan_round()
+            self._schedule_round()
         return handle
 
     def call_soon_threadsafe(  # type: ignore[override]
@@ -191,12 +191,12 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     ) -> asyncio.TimerHandle:
         handle = asyncio.TimerHandle(when, callback, args, self, context)
         if not self.is_dead:
-            self._clock.call_later(self._until(when), self._due, handle)
+            self._clock.call_later(self._delay_until(when), self._fire_timer, handle)
         return handle
 
-    def _until(self, when: float) -> Time:
-        offset = ceil((when - self._set_at_s) * TICK / TICK_S / self._speed)
-        return max(self._set_at + offset - self._clock.now, 0)
+    def _delay_until(self, when: float) -> Time:
+        offset = ceil((when - self._epoch_s) * TICK / TICK_S / self._speed)
+        return max(self._epoch + offset - self._clock.now, 0)
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
         """Do nothing: a cancelled timer is skipped when it expires."""
@@ -239,25 +239,25 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def _forget(self, task: asyncio.Task[Any]) -> None:
         self._tasks.pop(task, None)
 
-    def _due(self, handle: asyncio.TimerHandle) -> None:
+    def _fire_timer(self, handle: asyncio.TimerHandle) -> None:
         if self.is_dead or handle.cancelled():
             return
-        if self._until(handle.when()):
+        if self._delay_until(handle.when()):
             # The clock was slowed down in the meantime.
-            self._clock.call_later(self._until(handle.when()), self._due, handle)
+            self._clock.call_later(self._delay_until(handle.when()), self._fire_timer, handle)
         else:
             self._ready.append(handle)
-            self._plan_round()
+            self._schedule_round()
 
-    def _is_at_end(self) -> bool:
+    def _must_stop(self) -> bool:
         return self.is_dead or self._finding is not None
 
-    def _plan_round(self) -> None:
+    def _schedule_round(self) -> None:
         if self._ready and not (self._is_round_due or self._is_held or self.is_dead):
             self._is_round_due = True
-            self._clock.call_later(self._round_delay(), self._round)
+            self._clock.call_later(self._round_delay(), self._run_round)
 
-    def _round(self) -> None:
+    def _run_round(self) -> None:
         self._is_round_due = False
         if self._is_held or self.is_dead:
             return
@@ -268,12 +268,12 @@ class VirtualLoop(asyncio.AbstractEventLoop):
                 handle = self._ready.popleft()
                 if not handle.cancelled():
                     handle._run()
-                if self._is_at_end():
+                if self._must_stop():
                     break
         finally:
             events._set_running_loop(running)
         self.finish_callback()
-        self._plan_round()
+        self._schedule_round()
 
 
 class VirtualWorker:
@@ -305,7 +305,7 @@ class VirtualWorker:
         if not self._is_busy and self._jobs:
             self._is_busy = True
             before, after = self._delays()
-            self._clock.call_later(before, self._loop.unless_held, lambda: self._work(after))
+            self._clock.call_later(before, self._loop.run_or_defer, lambda: self._work(after))
 
     def _work(self, after: Time) -> None:
         job, done = self._jobs.popleft()

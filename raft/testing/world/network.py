@@ -70,15 +70,15 @@ class VirtualNetwork:
         if faults.drop and random.random() < faults.drop:
             counts["messages_dropped"] += 1
             return
-        if not isinstance(message, _HEARTBEATS) and self._queued(message) > QUEUED_TICKS_MAX * TICK:
+        if not isinstance(message, _HEARTBEATS) and self._queueing_delay(message) > QUEUED_TICKS_MAX * TICK:
             counts["messages_dropped"] += 1
             return
         if self._codec is not None:
             message = self._codec(message)
-        self._clock.call_later(self._delay(message), self._arrive, message)
+        self._clock.call_later(self._draw_delay(message), self._arrive, message)
         if faults.duplicate and random.random() < faults.duplicate:
             counts["messages_duplicated"] += 1
-            self._clock.call_later(self._delay(message), self._arrive, message)
+            self._clock.call_later(self._draw_delay(message), self._arrive, message)
 
     @property
     def drained_at(self) -> Time:
@@ -89,11 +89,11 @@ class VirtualNetwork:
         """Draw the delay for non-message traffic, which uses a separate stream."""
         return self._random.randrange(self.faults.delay_min, self.faults.delay_max + 1)
 
-    def _queued(self, message: Message) -> Time:
+    def _queueing_delay(self, message: Message) -> Time:
         """Return how long `message`'s link stays busy with earlier data."""
         return max(self._busy_until.get((message.sender, message.to), 0) - self._clock.now, 0)
 
-    def _delay(self, message: Message) -> Time:
+    def _draw_delay(self, message: Message) -> Time:
         faults, random = self.faults, self._random
         delay = faults.delay_min + int(random.random() * (faults.delay_max - faults.delay_min))
         if faults.slow and random.random() < faults.slow:
@@ -101,9 +101,9 @@ class VirtualNetwork:
         link = (message.sender, message.to)
         if faults.bytes_per_tick:
             if isinstance(message, _HEARTBEATS):  # as in raft/transport/heartbeats.py
-                self._counts["heartbeats_overtaking"] += self._queued(message) > 0
+                self._counts["heartbeats_overtaking"] += self._queueing_delay(message) > 0
                 return delay
-            queued = self._queued(message) + _data_bytes(message) * TICK // faults.bytes_per_tick
+            queued = self._queueing_delay(message) + _data_bytes(message) * TICK // faults.bytes_per_tick
             self._busy_until[link] = self._clock.now + queued
             delay += queued
         arrival = self._clock.now + delay

@@ -44,7 +44,7 @@ KEPT_IN_SETS = (
     "ngrpc.http_server.connection.Connection",
     "ngrpc.rpc.link.Link",
     "ngrpc.rpc.server.ProtocolDetector",
-    "raft.transport.grpc_pipe._Dialled",
+    "raft.transport.grpc_pipe._OutboundPipe",
 )
 """The order of such a set would depend on addresses in memory."""
 

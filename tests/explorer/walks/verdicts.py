@@ -65,7 +65,7 @@ class MemberWithCallers(CheckedMember):
         for entry in entries if self.waits.is_needed else ():
             if entry.kind == EntryKind.COMMAND:
                 self.waits.begin(entry.index, self.answers, entry, entry, _request_of(entry), 0, 0)
-        self.waits.applied_here(entries[-1].index)
+        self.waits.record_applied(entries[-1].index)
         return entries
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raft.core.duplicates import REQUESTS_KEPT_MAX, SeenRequests
+from raft.core.duplicates import TRACKED_REQUESTS_MAX, SeenRequests
 from raft.core.errors import DropReason, Overloaded
 from raft.core.messages import (
     AppendEntriesReply,
@@ -55,11 +55,11 @@ def test_a_refused_batch_is_not_appended_when_its_copy_comes() -> None:
 
 def test_few_request_ids_are_remembered_and_forgotten_ones_count_as_seen() -> None:
     seen = SeenRequests()
-    for request_id in range(2, 3 * REQUESTS_KEPT_MAX):
+    for request_id in range(2, 3 * TRACKED_REQUESTS_MAX):
         assert seen.add(request_id)
-        assert len(seen._above) <= REQUESTS_KEPT_MAX
+        assert len(seen._above) <= TRACKED_REQUESTS_MAX
     assert not seen.add(1)
-    assert not seen.add(3 * REQUESTS_KEPT_MAX - 1)
+    assert not seen.add(3 * TRACKED_REQUESTS_MAX - 1)
 
 
 def test_a_former_leader_does_not_refuse_a_copy_of_an_appended_batch() -> None:

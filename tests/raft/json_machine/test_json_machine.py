@@ -16,7 +16,7 @@ from uuid import UUID
 import pytest
 
 from raft import Command, JsonMachine, Refused, StateMachineError
-from raft.json_machine.replica import KEPT_BYTES_MAX, ROLLBACKS_PER_FLUSH_MAX
+from raft.json_machine.replica import REDO_BYTES_MAX, ROLLBACKS_PER_FLUSH_MAX
 from raft.runtime.json_commands import COMMAND_DEPTH_MAX, encode_command
 from raft.storage.errors import FormatTooNew
 from raft.testing import check
@@ -306,7 +306,7 @@ def test_flushes_become_rare(tmp_path: Path) -> None:
             machine.flush()
             flushes += 1
     assert 8 < flushes < 16
-    assert 10_000 * len(json.dumps(["pay", "a", "b", 1])) < KEPT_BYTES_MAX
+    assert 10_000 * len(json.dumps(["pay", "a", "b", 1])) < REDO_BYTES_MAX
 
 
 def test_commands_become_bytes() -> None:

@@ -8,8 +8,8 @@ import pytest
 
 from raft import Command, JsonMachine, Membership
 from raft.json_machine.encoding import encode_state
-from raft.json_machine.files import DIVERGED_KEPT_MAX, Files, Image
-from raft.json_machine.outcomes import FAILURES_DROPPED_AT_ONCE, FAILURES_KEPT_MAX, Match, Outcomes
+from raft.json_machine.files import BACKUPS_MAX, Files, Image
+from raft.json_machine.outcomes import FAILURES_PER_TRIM, LISTED_FAILURES_MAX, Match, Outcomes
 from raft.json_machine.votes import Electorate, Vote, count_votes, follow_decisions
 
 
@@ -32,9 +32,9 @@ def test_the_first_difference_counts() -> None:
 
 
 def test_old_failures_are_compared_by_their_number() -> None:
-    many = range(10, 10 + FAILURES_KEPT_MAX + FAILURES_DROPPED_AT_ONCE)
+    many = range(10, 10 + LISTED_FAILURES_MAX + FAILURES_PER_TRIM)
     whole = record(many[-1], *many)
-    assert len(whole.failures) == FAILURES_KEPT_MAX
+    assert len(whole.failures) == LISTED_FAILURES_MAX
     assert whole.compare(record(many[-6], *many[:-5])) == Match(many[-6])
     assert whole.compare(record(10, 10)) == Match(0), "nothing is known"
     assert whole.compare(record(many[-1], 1, *many)) == Match(0, whole.listed_after)
@@ -91,7 +91,7 @@ def test_new_voters_do_not_decide_again_what_the_former_ones_may_have_decided() 
 
 
 def test_a_replay_is_not_saved_before_it_can_be_compared_with_the_vote(tmp_path: Path) -> None:
-    many = range(2, 2 + FAILURES_KEPT_MAX + FAILURES_DROPPED_AT_ONCE)
+    many = range(2, 2 + LISTED_FAILURES_MAX + FAILURES_PER_TRIM)
     Files(str(tmp_path)).write_vote(Vote(record(many[-1], *many)), syncs=False)
     machine = JsonMachine(lambda state, command: state[0], [])
     machine.use_directory(str(tmp_path))
@@ -114,6 +114,6 @@ def test_a_vote_is_saved_and_a_stale_index_is_not_believed(tmp_path: Path) -> No
 
 def test_the_number_of_states_that_are_set_aside_is_limited(tmp_path: Path) -> None:
     files = Files(str(tmp_path))
-    for index in range(1, DIVERGED_KEPT_MAX + 3):
+    for index in range(1, BACKUPS_MAX + 3):
         files.back_up(Image(record(index), encode_state([index])))
-    assert len(list(tmp_path.iterdir())) == DIVERGED_KEPT_MAX
+    assert len(list(tmp_path.iterdir())) == BACKUPS_MAX

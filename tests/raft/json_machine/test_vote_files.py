@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from raft.json_machine.outcomes import FAILURES_KEPT_MAX, Outcomes
+from raft.json_machine.outcomes import LISTED_FAILURES_MAX, Outcomes
 from raft.json_machine.vote_files import SECTOR_BYTES, VoteFiles
 from raft.json_machine.votes import Vote
 from raft.storage.disk import OsDisk
@@ -27,7 +27,7 @@ def fail(files, outcomes, gap=1):
     return outcomes
 
 
-@pytest.mark.parametrize("earlier", [0, 2 * FAILURES_KEPT_MAX])
+@pytest.mark.parametrize("earlier", [0, 2 * LISTED_FAILURES_MAX])
 def test_a_failure_costs_the_same_after_many_others(files, monkeypatch, earlier):
     outcomes, written, pwrite = Outcomes().followed_by(range(1, earlier), earlier), [], os.pwrite
     monkeypatch.setattr(os, "pwrite", lambda *call: written.append(len(call[1])) or pwrite(*call))

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raft import CopyOfMember, Node, NodeConfig, OutsiderKind, members_at
-from raft.runtime.startup import founding_mark
+from raft.runtime.startup import bootstrap_fingerprint
 from tests.support.ports import free_port
 from tests.support.raft.cluster import ELECTION_TICKS, TICK_S, until
 from tests.support.raft.machines import Shelf, ShelfMachine
@@ -53,7 +53,7 @@ def addresses(count: int):
 
 
 def mark_of(node: Node) -> int:
-    return founding_mark(node._parts.directory, node._core)()
+    return bootstrap_fingerprint(node._parts.directory, node._core)()
 
 
 async def test_a_copy_stays_stopped_until_the_operator_makes_it_the_member(site: Site) -> None:

@@ -24,7 +24,7 @@ from raft.runtime.membership.join_rules import (
     usable_incarnation,
 )
 from raft.runtime.membership.joining import NotYet, Place
-from raft.runtime.membership.members import encode_details, infos_of, initial_membership
+from raft.runtime.membership.members import encode_details, initial_membership, member_infos
 from raft.storage.record import Identity
 from raft.transport.codec import Handshake
 from raft.transport.handshake import Admission
@@ -137,7 +137,7 @@ def test_a_learner_that_an_operator_added_stays_one_when_it_is_replaced(by_opera
         before, admission(request("n4", incarnation=6), before, {4: "n4"}, before.learners), 1
     )
     [new_id] = after.learners - before.learners
-    assert promotes_itself(infos_of(after)[new_id], "n4") != by_operator
+    assert promotes_itself(member_infos(after)[new_id], "n4") != by_operator
 
 
 def test_a_member_that_was_removed_before_it_learned_its_id_asks_for_another() -> None:
@@ -197,4 +197,4 @@ def test_which_handshake_stops_a_founder(is_founder, peers, changes, stops) -> N
     admission = Admission(own, [Peer(i, "", ("n2:1",)) for i in peers], None, None)
     admission.removed = frozenset({3})
     with pytest.raises(SecondCluster) if stops else nullcontext():
-        admission.check_founding(replace(Handshake(1, 7, 8, 9, 5, 5, "", to_address="n1:1"), **changes))
+        admission.check_second_cluster(replace(Handshake(1, 7, 8, 9, 5, 5, "", to_address="n1:1"), **changes))

@@ -107,7 +107,7 @@ def hour_s(monkeypatch: pytest.MonkeyPatch) -> float:
     """A batching delay that never expires."""
     monkeypatch.setattr(node_module, "BATCH_DELAY_S_MAX", 3600.0)
     monkeypatch.setattr(shared_rounds, "BATCH_DELAY_S_MAX", 3600.0)
-    monkeypatch.setattr(shared_rounds, "FORGOTTEN_S", 3600.0)
+    monkeypatch.setattr(shared_rounds, "IDLE_RESET_S", 3600.0)
     return 3600.0
 
 

@@ -28,7 +28,7 @@ from raft.semisync.leader_acks import (
     LeaderAcks,
     UnreplicatedLimits,
     WriteFate,
-    fate_of,
+    write_fate,
 )
 from raft.semisync.stats import AckCounters
 
@@ -205,20 +205,20 @@ async def test_exactly_what_was_acknowledged_and_is_lost_is_counted(caplog: pyte
     assert t.counters.leader_ack_lost == 80 and t.acks.count == t.acks.unreplicated_bytes == 0
     [record] = [r for r in caplog.records if "lost" in r.message]
     assert "80 writes" in record.message and "entries 22 to 101" in record.message
-    assert fate_of(t.core, 3, 21) is WriteFate.COMMITTED
-    assert fate_of(t.core, 3, 22) is WriteFate.LOST
-    assert fate_of(t.core, 3, 101) is WriteFate.LOST, "no entry of term 3 comes after one of term 4"
+    assert write_fate(t.core, 3, 21) is WriteFate.COMMITTED
+    assert write_fate(t.core, 3, 22) is WriteFate.LOST
+    assert write_fate(t.core, 3, 101) is WriteFate.LOST, "no entry of term 3 comes after one of term 4"
 
 
 async def test_the_fate_of_a_write_is_told_as_far_as_the_log_reaches() -> None:
     core = Core()
     core.terms, core.commit_index, core.base_index = [1, 1, 2, 2, 3], 4, 1
-    assert fate_of(core, 1, 1) is WriteFate.UNKNOWN
-    assert fate_of(core, 1, 2) is WriteFate.COMMITTED
-    assert fate_of(core, 1, 3) is WriteFate.LOST
-    assert fate_of(core, 2, 5) is WriteFate.PENDING, "of the term that commits now"
-    assert fate_of(core, 1, 9) is WriteFate.LOST
-    assert fate_of(core, 3, 5) is WriteFate.PENDING
+    assert write_fate(core, 1, 1) is WriteFate.UNKNOWN
+    assert write_fate(core, 1, 2) is WriteFate.COMMITTED
+    assert write_fate(core, 1, 3) is WriteFate.LOST
+    assert write_fate(core, 2, 5) is WriteFate.PENDING, "of the term that commits now"
+    assert write_fate(core, 1, 9) is WriteFate.LOST
+    assert write_fate(core, 3, 5) is WriteFate.PENDING
 
 
 async def test_a_write_beyond_the_reach_of_the_log_is_not_called_lost() -> None:
@@ -277,7 +277,7 @@ async def test_however_leaders_change_only_what_is_lost_is_counted(seed: int) ->
     lost = [ack for ack in acked if core.term_at(ack.index) != ack.term]
     assert t.counters.leader_ack_lost == len(lost) and t.counters.leader_acked_tx == len(acked)
     assert t.acks.count == t.acks.unreplicated_bytes == 0
-    assert all((fate_of(core, a.term, a.index) is WriteFate.LOST) == (a in lost) for a in acked)
+    assert all((write_fate(core, a.term, a.index) is WriteFate.LOST) == (a in lost) for a in acked)
 
 
 async def test_a_write_that_the_log_was_never_given_is_certainly_not_applied() -> None:

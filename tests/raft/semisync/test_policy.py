@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 
 from raft.core.acks.policy import (
     AckView,
+    combine_requirements,
     indexes,
     judge,
     policy_index,
-    strengthened,
     unmet_rules,
 )
 from raft.core.acks.types import AckRequirement, AckStage, LabelRule
@@ -119,13 +119,13 @@ def test_more_acknowledgements_never_lower_the_index(
 def test_a_strengthened_requirement_is_met_only_if_both_are(
     base: AckRequirement, by: AckRequirement, view: AckView
 ) -> None:
-    both = strengthened(base, by)
+    both = combine_requirements(base, by)
     index = policy_index(both, view)
     for one in (base, by):
         if not one.is_nothing:
             assert index <= policy_index(one, view)
-    assert strengthened(base, base) == base
-    assert strengthened(both, by) == both
+    assert combine_requirements(base, base) == base
+    assert combine_requirements(both, by) == both
 
 
 @given(requirements(), labelled_memberships())

@@ -83,7 +83,7 @@ class Table:
         command = Command(index, term, b"")
         self.waits.begin(self.sequence, future, command, f"result {index}", request, 10, self.due_s)
         self.applied_index = max(self.applied_index, index)
-        self.waits.applied_here(self.applied_index)
+        self.waits.record_applied(self.applied_index)
         self.judge()
         return future
 

@@ -10,7 +10,7 @@ from raft.core.ready import StorageAppend, StorageAppendDone
 from raft.core.types import Entry, HardState, Membership
 from raft.storage import disk, last_append
 from raft.storage.disk import OsDisk
-from raft.storage.last_append import LAST_APPEND_NAME, LastAppend, machine_s
+from raft.storage.last_append import LAST_APPEND_NAME, LastAppend, uptime_s
 from raft.storage.log_store import LogOptions, LogStore
 from raft.storage.record import Identity
 from raft.storage.recovery import open_log
@@ -23,7 +23,7 @@ APPENDED_S, NOW_S = 8.25, 100.0
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock(7.0)
-    monkeypatch.setattr(last_append, "machine_s", clock)
+    monkeypatch.setattr(last_append, "uptime_s", clock)
     return clock
 
 
@@ -138,4 +138,4 @@ def test_a_damaged_file_says_nothing(written: Path) -> None:
 
 
 def test_the_clock_goes_on() -> None:
-    assert 0 < machine_s() <= machine_s()
+    assert 0 < uptime_s() <= uptime_s()

@@ -9,7 +9,7 @@ import pytest
 from raft.storage.directory import DataDirectory, InitialMember
 from raft.storage.errors import CorruptIdentity
 from raft.storage.memory_disk import MemoryDisk
-from raft.storage.starts import STARTS_KEPT_MAX, Starts
+from raft.storage.starts import START_HISTORY_MAX, Starts
 
 MEMBERS = {i: InitialMember(f"n{i}", (f"http://n{i}:2380",)) for i in (1, 2)}
 
@@ -28,7 +28,7 @@ def test_what_others_remember_is_known_after_any_number_of_starts(disk):
     starts = [started(disk, bits).starts.own for bits in (5, 5, 0, 2**32 - 1)]
     assert len(set(starts)) == 4 and starts == sorted(starts)
     directory = opened(disk)
-    assert not any(directory.peer_remembers(start) for start in starts)
+    assert not any(directory.check_reported_start(start) for start in starts)
     assert not directory.starts.is_rolled_back
 
 
@@ -39,7 +39,7 @@ def test_an_older_copy_is_recognized_and_stays_so_until_it_has_caught_up(disk):
     # The number is used again, so only the whole id proves it.
     directory = started(copy, 3)
     assert directory.starts.own >> 32 == forgotten >> 32
-    assert directory.peer_remembers(forgotten) and not directory.peer_remembers(forgotten)
+    assert directory.check_reported_start(forgotten) and not directory.check_reported_start(forgotten)
     assert started(copy).starts.is_rolled_back
     directory = started(copy)
     directory.record_recovered()
@@ -51,13 +51,13 @@ def test_who_was_away_while_it_caught_up_is_no_news_later(disk):
     copy = deepcopy(disk)
     forgotten = [started(disk, 2).starts.own for _ in range(5)]
     directory = started(copy, 3)
-    assert directory.peer_remembers(forgotten[0])
+    assert directory.check_reported_start(forgotten[0])
     directory.record_recovered()
-    assert not any(directory.peer_remembers(start) for start in forgotten)
+    assert not any(directory.check_reported_start(start) for start in forgotten)
     # A second loss is detected again.
     copy_again = deepcopy(copy)
     lost = started(copy, 4).starts.own
-    assert started(copy_again, 5).peer_remembers(lost)
+    assert started(copy_again, 5).check_reported_start(lost)
 
 
 def test_a_member_notices_each_copy_that_has_stood_in_for_it(disk):
@@ -66,25 +66,25 @@ def test_a_member_notices_each_copy_that_has_stood_in_for_it(disk):
     member = started(disk, 2)
     for bits, copy in enumerate(copies, 3):
         stand_in = started(copy, bits)
-        assert stand_in.peer_remembers(member.starts.own)
+        assert stand_in.check_reported_start(member.starts.own)
         stand_in.record_recovered()
         member = started(disk, 2)
-        assert member.peer_remembers(stand_in.starts.own)
+        assert member.check_reported_start(stand_in.starts.own)
         member.record_recovered()
 
 
 def test_an_impossible_start_proves_nothing():
-    assert not started(MemoryDisk()).peer_remembers(2**64 - 1)
+    assert not started(MemoryDisk()).check_reported_start(2**64 - 1)
 
 
 def test_the_file_stays_small(disk):
     disk.make_directory("/n")
     first, starts = 0, Starts.read(disk, "/n")
-    for _ in range(STARTS_KEPT_MAX + 3):
+    for _ in range(START_HISTORY_MAX + 3):
         starts.begin(1)
         first = first or starts.own
-    assert len(disk.content("/n/starts.json")) < 64 * STARTS_KEPT_MAX
-    assert not starts.peer_remembers(first), "a start that was forgotten on purpose proves nothing"
+    assert len(disk.content("/n/starts.json")) < 64 * START_HISTORY_MAX
+    assert not starts.check_reported_start(first), "a start that was forgotten on purpose proves nothing"
 
 
 def test_the_last_start_of_a_member_is_written_once(disk):
@@ -92,7 +92,7 @@ def test_the_last_start_of_a_member_is_written_once(disk):
     directory.remember_start(2, 55)
     writes = disk.operations
     directory.remember_start(2, 55)
-    assert disk.operations == writes and opened(disk).starts.last_start_of(2) == 55
+    assert disk.operations == writes and opened(disk).starts.last_known_start(2) == 55
 
 
 def test_a_copy_at_another_place_is_one_until_it_is_trusted(disk):

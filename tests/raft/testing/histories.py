@@ -55,7 +55,7 @@ def cluster_with(
 def store(cluster: Cluster, node_id: int, entries: Sequence[Entry], hard_state: HardState) -> None:
     """Append entries durably."""
     append = ask(entries, hard_state)
-    cluster.append_asked(node_id, append, still_leads=0)
+    cluster.append_requested(node_id, append, still_leads=0)
     cluster.append_durable(node_id, [append])
 
 

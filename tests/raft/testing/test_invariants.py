@@ -41,16 +41,16 @@ def election_safety() -> None:
 def leader_append_only() -> None:
     cluster = cluster_with(1, 1)
     lead(cluster, 1, 2)
-    cluster.append_asked(1, ask([Entry(2, 2, 0, b"")]), still_leads=2)
+    cluster.append_requested(1, ask([Entry(2, 2, 0, b"")]), still_leads=2)
 
 
 def log_has_no_holes() -> None:
-    cluster_with(1).append_asked(1, ask([Entry(3, 1, 0, b"")]), still_leads=0)
+    cluster_with(1).append_requested(1, ask([Entry(3, 1, 0, b"")]), still_leads=0)
 
 
 def log_matching() -> None:
     cluster = cluster_with(1, 1, on=(1,))
-    cluster.append_asked(2, ask(log_of(1, 1, data=b"other")), still_leads=0)
+    cluster.append_requested(2, ask(log_of(1, 1, data=b"other")), still_leads=0)
 
 
 def leader_completeness() -> None:
@@ -70,7 +70,7 @@ def state_machine_safety() -> None:
 def committed_logs_agree() -> None:
     cluster = cluster_with(1, on=(1, 2))
     lead(cluster, 1, 1, commit_index=1)
-    cluster.append_asked(3, ask(log_of(2)), still_leads=0)
+    cluster.append_requested(3, ask(log_of(2)), still_leads=0)
     follow(cluster, 3, 2, commit_index=1)
 
 
@@ -110,7 +110,7 @@ def votes_only_from_voters() -> None:
 
 def one_change_at_a_time() -> None:
     cluster = joint_cluster(commit_index=0)
-    cluster.append_asked(1, ask([change(4, 1, LEFT)]), still_leads=1)
+    cluster.append_requested(1, ask([change(4, 1, LEFT)]), still_leads=1)
     lead(cluster, 1, 1, commit_index=1)
 
 
@@ -133,22 +133,22 @@ def snapshot_has_its_configuration() -> None:
 def one_vote_a_term() -> None:
     cluster = cluster_with(ignored=frozenset({"vote_is_durable"}))
     store(cluster, 3, [], HardState(4))
-    cluster.message_left(RequestVoteReply(sender=3, to=1, term=4, granted=True))
+    cluster.message_sent(RequestVoteReply(sender=3, to=1, term=4, granted=True))
     cluster.crashed(3)
     cluster.recovered(3, HardState(4), [])
-    cluster.message_left(RequestVoteReply(sender=3, to=2, term=4, granted=True))
+    cluster.message_sent(RequestVoteReply(sender=3, to=2, term=4, granted=True))
 
 
 def vote_is_durable() -> None:
     cluster = cluster_with()
     store(cluster, 3, [], HardState(4, 2))
-    cluster.message_left(RequestVoteReply(sender=3, to=1, term=4, granted=True))
+    cluster.message_sent(RequestVoteReply(sender=3, to=1, term=4, granted=True))
 
 
 def acknowledged_entries_are_durable() -> None:
     cluster = cluster_with()
-    cluster.append_asked(2, ask(log_of(1), HardState(1)), still_leads=0)
-    cluster.message_left(AppendEntriesReply(sender=2, to=1, term=1, rejected=False, match_index=1))
+    cluster.append_requested(2, ask(log_of(1), HardState(1)), still_leads=0)
+    cluster.message_sent(AppendEntriesReply(sender=2, to=1, term=1, rejected=False, match_index=1))
 
 
 def term_never_falls() -> None:
@@ -197,7 +197,7 @@ def recovering_grants_nothing() -> None:
     cluster = cluster_with(1, 1)
     cluster.data_lost(3)
     cluster.recovered(3, HardState(4, 2), log_of(1), lost_batch=2)
-    cluster.message_left(RequestVoteReply(sender=3, to=2, term=4, granted=True))
+    cluster.message_sent(RequestVoteReply(sender=3, to=2, term=4, granted=True))
 
 
 def applied_in_order_once() -> None:
@@ -211,7 +211,7 @@ def dropped_is_committed() -> None:
     cluster = cluster_with(1, 1, ignored=frozenset({"state_is_within_log"}))
     follow(cluster, 1, 1, commit_index=1)
     cluster.state_flushed(1, 2)
-    cluster.compaction_asked(1, 2)
+    cluster.compaction_requested(1, 2)
     cluster.compaction_durable(1, 3)
 
 
@@ -219,7 +219,7 @@ def dropped_is_flushed() -> None:
     cluster = cluster_with(1, 1)
     follow(cluster, 1, 1, commit_index=2)
     cluster.state_flushed(1, 1)
-    cluster.compaction_asked(1, 2)
+    cluster.compaction_requested(1, 2)
     cluster.compaction_durable(1, 3)
 
 
@@ -326,7 +326,7 @@ def test_a_member_that_lost_data_counts_for_what_it_promised_and_for_nothing_new
     cluster.data_lost(2)
     cluster.recovered(2, HardState(1), [], lost_batch=2)
     follow(cluster, 1, 1, commit_index=2)
-    assert cluster.durable_match_of(2) == 2 and not cluster.may_lose_data(3)
+    assert cluster.durable_match_index(2) == 2 and not cluster.may_lose_data(3)
     store(cluster, 1, log_of(1, 1, 1)[2:], HardState(1))
     store(cluster, 2, log_of(1, 1, 1), HardState(1))
     with pytest.raises(Violation, match="majority_keeps_committed"):
@@ -335,9 +335,9 @@ def test_a_member_that_lost_data_counts_for_what_it_promised_and_for_nothing_new
     follow(cluster, 1, 1, commit_index=3)
     done = StorageAppendDone(1, 0, 0, ends_recovery=True)
     end = StorageAppend((), None, True, (), done, ends_recovery=True)
-    cluster.append_asked(2, end, still_leads=0)
+    cluster.append_requested(2, end, still_leads=0)
     cluster.append_durable(2, [end])
-    assert cluster.durable_match_of(2) == 3 and cluster.may_lose_data(3)
+    assert cluster.durable_match_index(2) == 3 and cluster.may_lose_data(3)
 
 
 @pytest.mark.parametrize("invariant", INVARIANTS, ids=lambda invariant: invariant.__name__)
@@ -368,9 +368,9 @@ def test_only_a_policy_state_need_not_wait_for_the_previous_change() -> None:
         if hidden:
             degraded = replace(degraded, learners=frozenset({9}))
         entries = [change(4, 1, pending), change(5, 1, degraded)]
-        cluster.append_asked(1, ask(entries[:1]), still_leads=1)
+        cluster.append_requested(1, ask(entries[:1]), still_leads=1)
         lead(cluster, 1, 1, commit_index=2)
-        cluster.append_asked(1, ask(entries[1:]), still_leads=1)
+        cluster.append_requested(1, ask(entries[1:]), still_leads=1)
         if not hidden:
             lead(cluster, 1, 1, commit_index=2)
             continue
@@ -400,8 +400,8 @@ def test_unconfirmed_writes_may_survive_in_their_order(kept: int) -> None:
     cluster = cluster_with(1, 3, 3)
     first = ask([Entry(2, 2, 0, b"")], HardState(4))
     second = ask([Entry(3, 4, 0, b"")])
-    cluster.append_asked(1, first, still_leads=0)
-    cluster.append_asked(1, second, still_leads=0)
+    cluster.append_requested(1, first, still_leads=0)
+    cluster.append_requested(1, second, still_leads=0)
     cluster.crashed(1)
     log = [log_of(1, 3, 3), log_of(1, 2), log_of(1, 2, 4)][kept]
     cluster.recovered(1, HardState(4 if kept else 3), log)
@@ -421,8 +421,8 @@ def test_unconfirmed_writes_may_survive_in_their_order(kept: int) -> None:
 )
 def test_logs_that_no_crash_can_leave_are_found(hard_state: HardState, log: list[Entry]) -> None:
     cluster = cluster_with(1, 3, 3)
-    cluster.append_asked(1, ask([Entry(2, 2, 0, b"")], HardState(4)), still_leads=0)
-    cluster.append_asked(1, ask([Entry(3, 4, 0, b"")]), still_leads=0)
+    cluster.append_requested(1, ask([Entry(2, 2, 0, b"")], HardState(4)), still_leads=0)
+    cluster.append_requested(1, ask([Entry(3, 4, 0, b"")]), still_leads=0)
     cluster.crashed(1)
     with pytest.raises(Violation, match="synced_state_survives"):
         cluster.recovered(1, hard_state, log)
@@ -431,7 +431,7 @@ def test_logs_that_no_crash_can_leave_are_found(hard_state: HardState, log: list
 def test_a_leader_that_became_follower_may_replace_its_tail() -> None:
     cluster = cluster_with(1, 1)
     lead(cluster, 1, 2)
-    cluster.append_asked(1, ask([Entry(2, 3, 0, b"")]), still_leads=0)
+    cluster.append_requested(1, ask([Entry(2, 3, 0, b"")]), still_leads=0)
     follow(cluster, 1, 3)
 
 
@@ -465,7 +465,7 @@ def snapshot_cluster() -> Cluster:
 def test_a_snapshot_replaces_the_committed_log() -> None:
     cluster = snapshot_cluster()
     append = mark(4, 2, HardState(2))
-    cluster.append_asked(3, append, still_leads=0)
+    cluster.append_requested(3, append, still_leads=0)
     cluster.state_flushed(3, 4, is_noted=True)
     cluster.append_durable(3, [append])
     record = cluster.nodes[3]
@@ -476,16 +476,16 @@ def test_a_snapshot_replaces_the_committed_log() -> None:
 
 def test_the_log_behind_the_end_of_a_snapshot_is_kept_only_with_that_end() -> None:
     cluster = snapshot_cluster()
-    cluster.append_asked(3, mark(3, 2), still_leads=0)
+    cluster.append_requested(3, mark(3, 2), still_leads=0)
     assert [entry.term for entry in cluster.nodes[3].log[1:]] == [1, 1, 2]
-    cluster.append_asked(2, mark(3, 2), still_leads=0)
+    cluster.append_requested(2, mark(3, 2), still_leads=0)
     assert [entry.term for entry in cluster.nodes[2].log[1:]] == [1, 1, 2, 2]
 
 
 def test_a_mark_before_its_state_is_durable() -> None:
     cluster = snapshot_cluster()
     append = mark(4, 2, HardState(2))
-    cluster.append_asked(3, append, still_leads=0)
+    cluster.append_requested(3, append, still_leads=0)
     with pytest.raises(Violation, match="dropped_is_flushed"):
         cluster.append_durable(3, [append])
 
@@ -501,7 +501,7 @@ def test_a_mark_before_its_state_is_durable() -> None:
 def test_a_crash_in_a_compaction(first_index: int, previous_term: int, log: list[Entry]) -> None:
     cluster = snapshot_cluster()
     cluster.state_flushed(1, 3)
-    cluster.compaction_asked(1, 2)
+    cluster.compaction_requested(1, 2)
     cluster.crashed(1)
     cluster.recovered(1, HardState(2), log, first_index, previous_term)
     assert cluster.nodes[1].first_index == first_index
@@ -517,7 +517,7 @@ def test_a_crash_in_a_compaction(first_index: int, previous_term: int, log: list
 def test_logs_that_no_compaction_can_leave_are_found(first_index: int, previous_term: int, name: str) -> None:
     cluster = snapshot_cluster()
     cluster.state_flushed(1, 4)
-    cluster.compaction_asked(1, 2)
+    cluster.compaction_requested(1, 2)
     cluster.crashed(1)
     with pytest.raises(Violation, match=name):
         cluster.recovered(1, HardState(2), log_of(1, 1, 2, 2)[first_index - 1 :], first_index, previous_term)
@@ -526,7 +526,7 @@ def test_logs_that_no_compaction_can_leave_are_found(first_index: int, previous_
 def test_a_log_does_not_get_its_beginning_back() -> None:
     cluster = snapshot_cluster()
     cluster.state_flushed(1, 4)
-    cluster.compaction_asked(1, 2)
+    cluster.compaction_requested(1, 2)
     cluster.compaction_durable(1, 3)
     cluster.crashed(1)
     with pytest.raises(Violation, match="synced_state_survives"):
@@ -536,7 +536,7 @@ def test_a_log_does_not_get_its_beginning_back() -> None:
 def test_a_mark_that_no_sync_confirmed_may_be_there_or_not() -> None:
     for first_index, log, state in ((1, log_of(1, 1, 1), HardState(1)), (5, [], HardState(2))):
         cluster = snapshot_cluster()
-        cluster.append_asked(3, mark(4, 2, HardState(2)), still_leads=0)
+        cluster.append_requested(3, mark(4, 2, HardState(2)), still_leads=0)
         cluster.state_flushed(3, 4, is_noted=True)
         cluster.crashed(3)
         cluster.recovered(3, state, log, first_index, 2 if first_index > 1 else 0)
@@ -555,7 +555,7 @@ def compacted_cluster() -> Cluster:
     cluster = snapshot_cluster()
     for node_id in (1, 2):
         cluster.state_flushed(node_id, 4)
-        cluster.compaction_asked(node_id, 3)
+        cluster.compaction_requested(node_id, 3)
         cluster.compaction_durable(node_id, 4)
     return cluster
 

@@ -34,7 +34,7 @@ def test_hosts_return_and_there_is_one_cluster() -> None:
 
 
 def founds_without_answers(own, answers):
-    is_alone = own.may_found and not join_rules.clusters_in(answers)
+    is_alone = own.may_found and not join_rules.described_clusters(answers)
     return Decision(Step.FOUND) if is_alone else decide(own, answers)
 
 

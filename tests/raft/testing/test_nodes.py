@@ -16,7 +16,7 @@ from raft.runtime.driver import Driver
 from raft.runtime.node import Node
 from raft.runtime.proposals import shared_rounds
 from raft.testing.faults.parts import PARTS
-from raft.testing.faults.profile import Profile, grows_from_one
+from raft.testing.faults.profile import Profile, with_growth_from_one
 from raft.testing.planted_bug import PlantedBug
 from raft.testing.simulator import Result, Simulation, run_seed
 from raft.testing.world.event_loop import TICK_S
@@ -40,7 +40,7 @@ def test_members_return_with_older_and_empty_disks() -> None:
 def test_the_first_member_of_a_grown_cluster_may_found_it_anew() -> None:
     """It has an empty disk, or a copy from when it was alone, and stops when it meets the others."""
     run_until_counted(
-        partial(run_under, grows_from_one),
+        partial(run_under, with_growth_from_one),
         "disks_rolled_back",
         "disks_emptied",
         "members_recovered",
@@ -58,7 +58,7 @@ class _PatientNode(Node):
 def test_commands_that_wait_for_each_other_survive_all_faults(monkeypatch) -> None:
     monkeypatch.setattr(node, "BATCH_DELAY_S_MAX", 2 * TICK_S)
     monkeypatch.setattr(shared_rounds, "BATCH_DELAY_S_MAX", 2 * TICK_S)
-    monkeypatch.setattr(shared_rounds, "FORGOTTEN_S", 10 * TICK_S)
+    monkeypatch.setattr(shared_rounds, "IDLE_RESET_S", 10 * TICK_S)
     sizes: Counter[int] = Counter()
     begin = shared_rounds.SharedRounds.begin
 

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from raft.testing.faults.partitions import PLANS, SHAPES, Link, both_ways, flapping, partial, swizzle
+from raft.testing.faults.partitions import PLANS, SHAPES, Link, flapping, isolating_links, partial, swizzle
 
 IDS = (1, 2, 3, 4, 5)
 
@@ -87,4 +87,4 @@ def test_swizzle_clogs_one_by_one_and_unclogs_in_another_order() -> None:
 
 def clogged_in(cut: list[Link]) -> set[int]:
     """Return the members that hear nobody."""
-    return {node_id for node_id in IDS if all(link in cut for link in both_ways(node_id, IDS))}
+    return {node_id for node_id in IDS if all(link in cut for link in isolating_links(node_id, IDS))}

@@ -27,7 +27,7 @@ def test_a_member_that_takes_its_replacement_for_a_removal_is_found(monkeypatch:
     def gives_up(old_id, peer_urls, clusters, is_removed):
         return Decision(Step.REFUSE_NOT_ADDED) if any(old_id in each.removed for each in clusters) else None
 
-    monkeypatch.setattr(rejoining, "_without_place", gives_up)
+    monkeypatch.setattr(rejoining, "_decide_if_unlisted", gives_up)
     with pytest.raises(Violation, match="all_hosts_return"):
         for seed in range(200):
             RejoinSimulation(seed).run()

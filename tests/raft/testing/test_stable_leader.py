@@ -14,7 +14,7 @@ from raft.core.acks.types import AckPolicy, AckRequirement, WaitPoint
 from raft.core.placement import LeaderReason
 from raft.core.raft import Raft
 from raft.core.types import MembershipChange
-from raft.testing.faults.partitions import Link, all_but
+from raft.testing.faults.partitions import Link, links_except
 from raft.testing.faults.parts import PARTS, left_out
 from raft.testing.faults.profile import CoreSettings, NetworkFaults
 from raft.testing.planted_bug import PlantedBug
@@ -25,9 +25,9 @@ ELECTION_TICKS = 10
 SETTLES, LASTS = 6, 15
 """Election timeouts in which a leader may be found, and after which it must still lead."""
 IDS = (1, 2, 3, 4, 5)
-BLOG = all_but({frozenset(pair) for pair in ((1, 2), (1, 3), (2, 3), (4, 2), (5, 3))}, IDS)
+BLOG = links_except({frozenset(pair) for pair in ((1, 2), (1, 3), (2, 3), (4, 2), (5, 3))}, IDS)
 """The Cloudflare case: 1, 2, 3 are linked to each other, 4 only to 2, and 5 only to 3."""
-CHAIN = all_but({frozenset((1, 2)), frozenset((2, 3))}, IDS[:3])
+CHAIN = links_except({frozenset((1, 2)), frozenset((2, 3))}, IDS[:3])
 
 
 class Watched:

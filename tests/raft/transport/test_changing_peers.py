@@ -329,4 +329,4 @@ async def test_pipes_of_a_former_peer_leave_nothing_behind(start: Start, ports: 
         await pipe.send(b"x")
     await until(lambda: not b.grpc._pipe_server._open, "nothing kept of it")
     a.transport.set_peers([], [])
-    assert not a.grpc._dialler._address_turns
+    assert not a.grpc._dialler._address_cursors

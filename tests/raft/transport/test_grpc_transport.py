@@ -17,7 +17,7 @@ from raft.core.errors import StorageError
 from raft.core.types import Entry, NodeId
 from raft.pb import peer_pb2 as pb
 from raft.transport import codec
-from raft.transport.handshake import OTHER_DISK, StartMemory
+from raft.transport.handshake import OTHER_DISK, StartIdStore
 from raft.transport.interface import (
     PIPE_FRAME_BYTES_MAX,
     IdentityRefused,
@@ -32,7 +32,7 @@ from tests.support.raft.cluster import until
 Start = Callable[..., Any]
 
 
-class Remembering(StartMemory):
+class Remembering(StartIdStore):
     """Knows the given starts, and records what other members remember."""
 
     own = 0
@@ -42,10 +42,10 @@ class Remembering(StartMemory):
         self.known = {int(name[1:]): start for name, start in known.items()}
         self.heard: list[int] = []
 
-    def last_start_of(self, node_id: NodeId) -> int:
+    def last_known_start(self, node_id: NodeId) -> int:
         return self.known.get(node_id, 0)
 
-    def peer_remembers(self, start: int) -> None:
+    def check_reported_start(self, start: int) -> None:
         self.heard.append(start)
 
     def remember(self, node_id: NodeId, start: int) -> None:

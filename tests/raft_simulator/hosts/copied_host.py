@@ -219,7 +219,9 @@ class _Transport:
         if other is None or not other.is_up:
             return
         self._dialling[node_id] = stream = _Stream(self._own, other)
-        reply = other.loop.create_task(other.transport._accept(stream, self._starts.last_start_of(node_id)))
+        reply = other.loop.create_task(
+            other.transport._accept(stream, self._starts.last_known_start(node_id))
+        )
         arrived = self._own.loop.create_future()
         reply.add_done_callback(
             partial(self._world.clock.call_later, self._world.delay(), arrived.set_result)
@@ -231,7 +233,7 @@ class _Transport:
         if (starts := reply.result()) is None:
             await self._check_copy()
             return
-        self._starts.peer_remembers(starts[0])
+        self._starts.check_reported_start(starts[0])
         self._starts.remember(node_id, starts[1])
         if address in self._peers[node_id].addresses:
             self._processes.admit(node_id, other.node.run_id)
@@ -247,10 +249,10 @@ class _Transport:
         if await self._processes.refusal(node_id, node_id, run_id, self._peers[node_id].addresses):
             self._world.counts["refusals"] += 1
             return None
-        self._starts.peer_remembers(remembered)
+        self._starts.check_reported_start(remembered)
         self._processes.admit(node_id, run_id, [address])
         self._inbound[node_id] = stream
-        return self._starts.last_start_of(node_id), self._starts.own
+        return self._starts.last_known_start(node_id), self._starts.own
 
     async def _identify(self, node_id: NodeId, incarnation: int, address: str) -> int:
         await asyncio.sleep(self._world.delay() / SECOND)

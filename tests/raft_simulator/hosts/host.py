@@ -266,7 +266,7 @@ class _Transport:
         ids = (CLUSTER_ID, sender.host.node_id, to, sender.incarnation)
         hello = Handshake(PROTOCOL_VERSION, *ids, 1, "", (sender.host.address,), to_address=host.address)
         try:
-            admission.check_founding(hello)
+            admission.check_second_cluster(hello)
         except RaftError as error:
             raise Violation("one_cluster", f"{host.name}: {error}") from None
         refusal = admission.refusal(hello)

@@ -26,14 +26,14 @@ from tests.raft_simulator.planted_bugs.membership import members_change_often
 class _OtherWatch(AckTracker):
     planted: type[AckWatch]
 
-    def _watching(self, leadership: Leadership) -> AckWatch:
-        watch = super()._watching(leadership)
+    def _ensure_watch(self, leadership: Leadership) -> AckWatch:
+        watch = super()._ensure_watch(leadership)
         watch.__class__ = self.planted
         return watch
 
 
 class _HoldsUpEverything(AckWatch):
-    def gated(self, majority_index: LogIndex, commit_index: LogIndex) -> LogIndex:
+    def gated_index(self, majority_index: LogIndex, commit_index: LogIndex) -> LogIndex:
         membership = self._configurations.at(majority_index).membership
         if majority_index <= commit_index or not membership.ack.gates_commits:
             return max(majority_index, commit_index)
@@ -66,10 +66,10 @@ class GateAboveTheMajority(_OtherWatch):
 
 
 class _BelievesTheNewest(AckWatch):
-    def gated(self, majority_index: LogIndex, commit_index: LogIndex) -> LogIndex:
+    def gated_index(self, majority_index: LogIndex, commit_index: LogIndex) -> LogIndex:
         if not self._configurations.newest.membership.ack.gates_commits:
             return max(majority_index, commit_index)
-        return super().gated(majority_index, commit_index)
+        return super().gated_index(majority_index, commit_index)
 
 
 class DegradesBeforeTheCommit(_OtherWatch):
@@ -130,9 +130,9 @@ class BelievesAnOldLeader(AckTracker):
     """Keeps what the former leader said of the members, and judges the new leader's entries by it."""
 
     def _follow_leader(self) -> None:
-        heard = self._heard
+        heard = self._leader_report
         super()._follow_leader()
-        self._heard = heard
+        self._leader_report = heard
 
 
 class _LiftsWhenAppended(SemiSync):

@@ -7,7 +7,7 @@ each. No production code can reach them.
 
 from __future__ import annotations
 
-from raft.testing.faults.profile import grows_from_one
+from raft.testing.faults.profile import with_growth_from_one
 from raft.testing.planted_bug import PlantedBug
 from tests.raft_simulator.planted_bugs import ack_policy as acks
 from tests.raft_simulator.planted_bugs import elections_and_reads as elections
@@ -229,7 +229,7 @@ PLANTED_BUGS = {
             direct=frozenset({"one_vote_a_term"}),
             conditions=lost_data.disks_are_emptied_early,
         ),
-        PlantedBug("founds-anew", node=lost_data.FoundsAnew, conditions=grows_from_one),
+        PlantedBug("founds-anew", node=lost_data.FoundsAnew, conditions=with_growth_from_one),
         PlantedBug(
             "takes-any-history", node=lost_data.TakesAnyHistory, conditions=lost_data.short_logs_grow_from_one
         ),

@@ -25,7 +25,7 @@ from raft.testing.faults.parts import PARTS, left_out
 from raft.testing.faults.profile import (
     MembershipSettings,
     Profile,
-    leaders_die_young,
+    with_short_lived_leaders,
 )
 from raft.testing.world.clock import TICK
 
@@ -310,5 +310,5 @@ def a_disk_hangs(profile: Profile, random: Random) -> Profile:
 
 def leaders_change_often(profile: Profile, random: Random) -> Profile:
     """No faults, except that leaders are struck right after they are elected or have committed."""
-    profile = leaders_die_young(left_out(profile, PARTS), random)
+    profile = with_short_lived_leaders(left_out(profile, PARTS), random)
     return replace(profile, voters=3, clients=6, keys=1, read_share=0.5, timeout_ticks=6.0)

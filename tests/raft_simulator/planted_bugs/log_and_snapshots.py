@@ -18,7 +18,7 @@ from raft.runtime.log_writer import LogWriter
 from raft.runtime.node import Node
 from raft.runtime.snapshots.compaction import LogCompaction
 from raft.testing.faults.parts import PARTS, left_out
-from raft.testing.faults.profile import Profile, logs_grow_apart
+from raft.testing.faults.profile import Profile, with_diverging_logs
 from raft.testing.nodes.state_machine import KeyValueSource
 from raft.testing.world.clock import TICK
 
@@ -161,7 +161,7 @@ class _WritesLast(LogWriter):
     def _write_next(self) -> None:
         if len(self._waiting) > 1 and not any(append.snapshot for append in self._waiting):
             kept: Sequence[StorageAppend] = self._waiting[-1:]
-            self._written(self._waiting[:-1])
+            self._on_written(self._waiting[:-1])
             self._waiting = list(kept)
         super()._write_next()
 
@@ -187,6 +187,6 @@ class SnapshotOfNewest(Node):
 
 def snapshots_overtake_messages(profile: Profile, random: Random) -> Profile:
     """Messages are slow and snapshots fast, so that a snapshot often ends in the middle of a log."""
-    profile = logs_grow_apart(left_out(profile, PARTS), random)
+    profile = with_diverging_logs(left_out(profile, PARTS), random)
     network = replace(profile.network, delay_max=20, slow=0.8, slow_max=3 * TICK)
     return replace(profile, voters=3, network=network, cut_at_moment=0.05, timeout_ticks=1.5)

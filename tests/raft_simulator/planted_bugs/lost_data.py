@@ -26,8 +26,8 @@ from raft.testing.faults.environment import EnvironmentFaults
 from raft.testing.faults.profile import (
     MembershipSettings,
     Profile,
-    disks_lose_data,
-    grows_from_one,
+    with_data_loss,
+    with_growth_from_one,
 )
 from raft.transport.interface import IdentityRefused
 
@@ -104,7 +104,7 @@ class ForgetsThatItIsRecovering(Node):
 
 
 class _BelievesItsDisk(FirstVote):
-    def peer_remembers(self, start: int) -> None:
+    def check_reported_start(self, start: int) -> None:
         pass
 
 
@@ -161,7 +161,7 @@ class TakesAnyHistory(Node):
 def disks_lose_much(profile: Profile, random: Random) -> Profile:
     """Disks lose synced data, and members go down one after the other."""
     return replace(
-        disks_lose_data(profile, random),
+        with_data_loss(profile, random),
         voters=random.choice((3, 3, 5)),
         membership=MembershipSettings(),
         lose_data=0.9,
@@ -193,7 +193,7 @@ def disks_are_emptied_early(profile: Profile, random: Random) -> Profile:
 
 def short_logs_grow_from_one(profile: Profile, random: Random) -> Profile:
     """A member that returns with another history is sent a snapshot."""
-    profile = grows_from_one(profile, random)
+    profile = with_growth_from_one(profile, random)
     return replace(
         profile,
         snapshots=replace(

@@ -16,7 +16,7 @@ from raft.core.raft import Raft
 from raft.core.reconfiguration import Reconfiguration
 from raft.core.types import Entry, HardState, LogIndex, Membership, MembershipChange, NodeId, StoredLog
 from raft.testing.faults.parts import PARTS, left_out
-from raft.testing.faults.profile import MembershipSettings, Profile, concurrent_changes
+from raft.testing.faults.profile import MembershipSettings, Profile, with_concurrent_changes
 from raft.testing.world.clock import TICK
 
 
@@ -169,4 +169,4 @@ def members_change_often(profile: Profile, random: Random) -> Profile:
 
 def changes_are_replaced(profile: Profile, random: Random) -> Profile:
     """Leaders are cut off with changes that nobody else has, and no restart makes them read their logs."""
-    return concurrent_changes(members_change_often(profile, random), random)
+    return with_concurrent_changes(members_change_often(profile, random), random)

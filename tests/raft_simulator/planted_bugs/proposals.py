@@ -15,7 +15,7 @@ from raft.testing.faults.profile import (
     MembershipSettings,
     Profile,
     draw_short_logs,
-    links_are_thin,
+    with_thin_links,
 )
 
 
@@ -66,7 +66,7 @@ class ShedsWhatIsInFlight(Node):
 
 def links_are_overloaded(profile: Profile, random: Random) -> Profile:
     """No faults, except that many patient clients write over thin links."""
-    profile = links_are_thin(left_out(profile, PARTS), random)
+    profile = with_thin_links(left_out(profile, PARTS), random)
     return replace(profile, voters=3, clients=12, think_ticks_max=0.3, timeout_ticks=60.0)
 
 

@@ -29,7 +29,7 @@ class ApiServer(BaseTestServer):
 
     async def close(self) -> None:
         if self._listening is not None:
-            beginning = self._listening.accept_last()
+            beginning = self._listening.accept_backlog()
             self._listening.close()
             self._listening = None
             await asyncio.gather(*beginning)  # the API closes only the connections that it has been given

@@ -26,7 +26,7 @@ class PlainTimer(ElectionTimer):
 
     def suspect_leader(self):
         super().suspect_leader()
-        self._draw_short()
+        self._randomize_short_timeout()
 
 
 class Outcome(NamedTuple):

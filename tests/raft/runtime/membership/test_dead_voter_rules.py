@@ -14,7 +14,7 @@ from raft.core.types import Membership, MembershipChange
 from raft.runtime.membership import evictions, join_rules
 from raft.runtime.membership.join_rules import Liveness, admission_with_target, promotes_itself, removal
 from raft.runtime.membership.joining import NotYet
-from raft.runtime.membership.members import encode_details, infos_of
+from raft.runtime.membership.members import encode_details, member_infos
 from raft.transport.interface import JoinRequest
 
 NAMES = {i: f"n{i}" for i in range(1, 10)}
@@ -126,7 +126,7 @@ def test_a_successor_replaces_a_dead_voter(name, host, own, labels) -> None:
     before = cluster("abc")
     after = leave_joint(apply_change(before, admit(before, name, host, 3, labels=own), 1))
     [new_id] = after.voters - {1, 2}
-    assert new_id != 3 and infos_of(after)[new_id].labels == labels
+    assert new_id != 3 and member_infos(after)[new_id].labels == labels
 
 
 @pytest.mark.parametrize(
@@ -166,7 +166,7 @@ def test_a_dead_newcomer_makes_way_for_the_next() -> None:
     for host in ("second", "first"):
         after = apply_change(before, admit(before, "second", host, *before.learners), 1)
         [new_id] = after.learners - before.learners
-        assert promotes_itself(infos_of(after)[new_id], "second")
+        assert promotes_itself(member_infos(after)[new_id], "second")
 
 
 def test_a_dead_learner_that_an_operator_added_stays() -> None:

@@ -97,10 +97,10 @@ def test_a_voter_alone_doubts_a_copied_directory():
 
 def test_a_member_told_of_an_unknown_start_is_recovering():
     core, vote = starts(has_log=True)
-    vote.peer_remembers(0)
-    vote.peer_remembers(vote.own)
+    vote.check_reported_start(0)
+    vote.check_reported_start(vote.own)
     assert not core.is_recovering
-    vote.peer_remembers(5 << 32 | 1)
+    vote.check_reported_start(5 << 32 | 1)
     assert core.is_recovering
 
 
@@ -108,7 +108,7 @@ def test_starts_of_members_are_remembered_and_no_others():
     _, vote = starts(has_log=True)
     vote.remember(2, 55)
     vote.remember(9, 55)
-    assert vote.last_start_of(2) == 55 and vote.last_start_of(9) == 0
+    assert vote.last_known_start(2) == 55 and vote.last_known_start(9) == 0
 
 
 def test_the_leaders_finding_of_an_older_disk_is_durable():
