@@ -74,8 +74,8 @@ func locks(r *run) load {
 	return load{operation: func(ctx context.Context, c *client) {
 		mutex := mutexes[c.id]
 		check(mutex.Lock(ctx))
-		ownership := pb.Compare(mutex.IsOwner())
-		token := ownership.GetCreateRevision()
+		ownership := mutex.IsOwner()
+		token := ownership.GetCompare().GetCreateRevision()
 		expect(fencingTokens[c.id%r.keys].Swap(token) < token, "a lock is granted in the order of the requests")
 		check(mutex.Unlock(ctx))
 	}}
