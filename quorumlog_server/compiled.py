@@ -28,7 +28,7 @@ _MANUAL: Final = "See `quorumlog manual install`."
 def general_remedy() -> str:
     """Return the remedy for a member on any machine."""
     install = (
-        "a C compiler and the headers of Python and nghttp2 (Debian: gcc python3-dev libnghttp2-dev; "
+        "a C compiler and the headers of Python and nghttp2 (Debian: gcc libc6-dev libnghttp2-dev; "
         f"Homebrew: libnghttp2). {_REINSTALL}"
     )
     if SOURCE_TREE is None:
