@@ -4,7 +4,7 @@
     TXNS      plain txns, which compare, put and delete single keys (`txn.is_plain`)
     WRITES    any puts, deletes and txns of single keys, each with its kind as the first byte
 
-WRITES could carry them all. But the first two are cheaper to apply.
+WRITES could carry every batch, but PUTS and TXNS are cheaper to apply.
 kvstore.server.requests.write_batches collects the writes of clients, and the coordinator collects its own.
 """
 
@@ -65,12 +65,12 @@ def check_small_write(kind: CommandKind, request: bytes, ops_max: int, reserved:
         if plain is None:
             return None
         return PLAIN_BATCHES[kind] if plain and kind in PLAIN_BATCHES else CommandKind.WRITES
-    keys = _keys_of_plain_write(kind, request, ops_max)
+    keys = _plain_write_keys(kind, request, ops_max)
     is_reserved = reserved and any(key.startswith(reserved) for key in keys)
     return PLAIN_BATCHES[kind] if keys and not is_reserved else None
 
 
-def _keys_of_plain_write(kind: CommandKind, data: bytes, ops_max: int) -> list[bytes]:
+def _plain_write_keys(kind: CommandKind, data: bytes, ops_max: int) -> list[bytes]:
     """Return the keys that a plain put or a short plain txn changes; [] for any other request."""
     with suppress(DecodeError):
         if kind == CommandKind.PUT and is_plain_put(put := PutRequest.FromString(data)):

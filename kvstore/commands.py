@@ -4,20 +4,20 @@ The message is the client's own request, byte for byte. It is parsed once by the
 once on every member, to be applied.
 
 Invariant: the effect of a kind of command never changes. Logs and archives hold raw commands for years, and a
-replay must give the state that the members had, down to which commands fail. Another effect, even the fix of
-a bug, gets a new kind (ADR 0018).
+replay must give the state that the members had, down to which commands fail. Any change of behaviour, even a
+bug fix, needs a new kind (ADR 0018).
 
 To add a kind of command:
 
 1. Give it the next number in `CommandKind`. Define its message in command.proto, and run proto/generate.
 2. Write its handler, add that to `Interpreter._handlers`, and list its result in kvstore.results.
 3. Propose it with `ApiContext.propose`, which first makes sure that all members know it. From then on the
-   cluster cannot be downgraded (server/requests/command_kinds.py). If no request needs it, but members
-   use it whenever they may, list it in tasks/features.py. A new RPC needs an entry in
+   cluster cannot be downgraded (server/requests/command_kinds.py). If it enables an optional feature that
+   members turn on by themselves, list it in tasks/features.py. A new RPC needs an entry in
    server/requests/access_rules.py.
-4. If it changes keys, teach it to the checks before the log, which know only puts, deletes, txns and leases:
+4. If it changes keys, extend the pre-proposal checks, which handle only puts, deletes, txns and leases:
    alarms.py, reserved.py and disk_admission.py in server/requests, and `txn.value_reads`.
-5. Teach it to the readers of the log: quorumlog_server/entry_descriptions.py for `quorumlog wal`, and
+5. Add it to the tools that decode the log: quorumlog_server/entry_descriptions.py for `quorumlog wal`, and
    logged_writes.py for the history checker.
 """
 

@@ -136,11 +136,11 @@ INVALID_AUTH_TOKEN = Fault(Code.UNAUTHENTICATED, "etcdserver: invalid auth token
 
 # ResourceExhausted
 NO_SPACE = Fault(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
-BACKUP_ENDED = Fault(
+BACKUP_ABORTED = Fault(
     Code.RESOURCE_EXHAUSTED,
     "the backup is incomplete: it was aborted to free space on this member's full disk",
 )
-HASH_ENDED = Fault(
+HASH_ABORTED = Fault(
     Code.RESOURCE_EXHAUSTED,
     "the state is not hashed: hashing was aborted to free space on this member's full disk",
 )

@@ -22,7 +22,7 @@ def prefix_range(prefix: bytes) -> tuple[bytes, bytes]:
     """
     if not prefix:
         return b"\0", EVERY_KEY_FROM
-    raisable = prefix.rstrip(b"\xff")
-    if not raisable:
+    stripped = prefix.rstrip(b"\xff")
+    if not stripped:
         return prefix, EVERY_KEY_FROM
-    return prefix, raisable[:-1] + bytes([raisable[-1] + 1])
+    return prefix, stripped[:-1] + bytes([stripped[-1] + 1])

@@ -60,21 +60,19 @@ class ServiceInstance:
 
 
 def check_name(name: str) -> None:
-    """Raise ValueError if no service can have this name."""
     if len(name) > NAME_CHARACTERS_MAX or not _NAME.fullmatch(name):
         raise ValueError(f'service {name!r}: a name has lower-case letters, digits, "-", "_" and "." only')
 
 
 def prefix_of(name: str) -> bytes:
-    """Return the key prefix of a service."""
     return PREFIX + name.encode() + b"/"
 
 
-def instances_from(items: Iterable[tuple[bytes, bytes]]) -> tuple[ServiceInstance, ...]:
+def parse_instances(items: Iterable[tuple[bytes, bytes]]) -> tuple[ServiceInstance, ...]:
     """Parse keys and values into instances, sorted by name and address, without duplicates."""
     instances = {}
     for key, value in items:
-        instance = _instance_from(key, value)
+        instance = _parse_instance(key, value)
         if instance is None:
             logger.debug("%s is not an instance of a service", printable(key.decode(errors="replace")))
         else:
@@ -82,7 +80,7 @@ def instances_from(items: Iterable[tuple[bytes, bytes]]) -> tuple[ServiceInstanc
     return tuple(instances[identity] for identity in sorted(instances))
 
 
-def _instance_from(key: bytes, value: bytes) -> ServiceInstance | None:
+def _parse_instance(key: bytes, value: bytes) -> ServiceInstance | None:
     """Parse one registration. Return None for unrelated data that is stored under the prefix."""
     name = key.removeprefix(PREFIX).partition(b"/")[0].decode(errors="replace")
     try:

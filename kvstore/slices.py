@@ -27,14 +27,14 @@ RECORD_COST_BYTES = 128
 QUANTUM_SECONDS = 0.001
 """How long a sliced read runs before it yields to the event loop."""
 
-SHORT_SECONDS = 0.02
+LONG_READ_SECONDS = 0.02
 """A read that has run for longer than this is a long read. Long reads sleep between their quanta, so that
 together they use half of the loop's time. Other requests need ten or more iterations of the loop, and a
 quantum in each iteration would delay them by as many quanta. They do not sleep while the member is idle."""
 
 ITERATION_SECONDS = 0.008
-"""The approximate time budget of all reads in one iteration of the loop. One quantum per read would be too
-much: one read barrier releases up to a thousand scans, which would delay heartbeats for two seconds."""
+"""The approximate time budget of all reads in one iteration of the loop. A single read barrier can release a
+thousand scans, and giving each of them a quantum would delay heartbeats for two seconds."""
 
 
 BACKGROUND_SHARE = 0.05
@@ -68,13 +68,13 @@ class _ReadScheduler:
     waits in a queue, and each later iteration releases one. Short reads bypass the queue while budget is
     left."""
 
-    __slots__ = ("__weakref__", "_is_due", "_spent_s", "_waiting", "long_reads")
+    __slots__ = ("__weakref__", "_is_scheduled", "_spent_s", "_waiting", "long_reads")
 
     def __init__(self) -> None:
         self.long_reads = 0
         self._spent_s = 0.0
         self._waiting: deque[asyncio.Future[None]] = deque()
-        self._is_due = False
+        self._is_scheduled = False
 
     @property
     def is_spent(self) -> bool:
@@ -82,12 +82,12 @@ class _ReadScheduler:
 
     def spend(self, seconds: float) -> None:
         self._spent_s += seconds
-        self._wake()
+        self._schedule_next_iteration()
 
     async def wait(self) -> None:
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.append(future)
-        self._wake()
+        self._schedule_next_iteration()
         await future
 
     async def throttle(self, quantum_s: float) -> None:
@@ -96,19 +96,19 @@ class _ReadScheduler:
         if self.is_spent:
             await self.wait()
 
-    def _wake(self) -> None:
-        if not self._is_due:
-            self._is_due = True
+    def _schedule_next_iteration(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
             asyncio.get_running_loop().call_soon(self._next_iteration)
 
     def _next_iteration(self) -> None:
         self._spent_s = 0.0
-        self._is_due = False
+        self._is_scheduled = False
         while self._waiting:
             future = self._waiting.popleft()
-            if not future.done():  # otherwise its caller was cancelled
+            if not future.done():  # skip the futures of cancelled readers
                 future.set_result(None)
-                self._wake()
+                self._schedule_next_iteration()
                 return
 
 
@@ -126,16 +126,15 @@ def run_at_once[T](work: Sliced[T]) -> T:
 
 
 async def run_in_background[T](work: Sliced[T], share: float = BACKGROUND_SHARE) -> T:
-    """Run `work` in a small share of the loop's time."""
     quantum_s = QUANTUM_SECONDS
     try:
         while True:
-            began = perf_counter()
-            while (spent_s := perf_counter() - began) < quantum_s:
+            start_s = perf_counter()
+            while (spent_s := perf_counter() - start_s) < quantum_s:
                 next(work)
             pause_s = spent_s / share
             await asyncio.sleep(pause_s)
-            late_s = perf_counter() - began - spent_s - pause_s
+            late_s = perf_counter() - start_s - spent_s - pause_s
             quantum_s = min(max(late_s * share, QUANTUM_SECONDS), BACKGROUND_QUANTUM_SECONDS_MAX)
     except StopIteration as stop:
         result: T = stop.value
@@ -151,32 +150,32 @@ async def run_sliced[T](work: Sliced[T], activity: Callable[[], int] | None = No
     scheduler = _schedulers.get(loop)
     if scheduler is None:
         scheduler = _schedulers[loop] = _ReadScheduler()
-    began = worked_s = 0.0
+    start_s = worked_s = 0.0
     is_long = False
     idleness = None if activity is None else Idleness(activity)
     try:
         if scheduler.is_spent:
             await scheduler.wait()
-        began = perf_counter()
+        start_s = perf_counter()
         while True:
             next(work)
-            spent_s = perf_counter() - began
+            spent_s = perf_counter() - start_s
             if spent_s >= QUANTUM_SECONDS:
-                began = 0.0
+                start_s = 0.0
                 scheduler.spend(spent_s)
                 worked_s += spent_s
-                if worked_s < SHORT_SECONDS or (idleness and idleness.is_idle(perf_counter())):
+                if worked_s < LONG_READ_SECONDS or (idleness and idleness.is_idle(perf_counter())):
                     await scheduler.wait()
                 else:
                     scheduler.long_reads += not is_long
                     is_long = True
                     await scheduler.throttle(spent_s)
-                began = perf_counter()
+                start_s = perf_counter()
     except StopIteration as stop:
         result: T = stop.value
         return result
     finally:
         scheduler.long_reads -= is_long
-        if began:
-            scheduler.spend(perf_counter() - began)
+        if start_s:
+            scheduler.spend(perf_counter() - start_s)
         work.close()  # on cancellation, release the iterators now instead of at garbage collection

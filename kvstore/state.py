@@ -1,13 +1,13 @@
 """The read side of the store, and how it handles storage failures.
 
 Reads
-    The latest versions of a few keys are read at once, by gets. Every other read runs on a point-in-time
-    view, in slices between which the event loop runs. A read finishes on the database on which it started,
-    even if a snapshot replaces the state meanwhile.
+    The latest versions of a few keys are read synchronously, with point lookups. Every other read runs on a
+    point-in-time view, in slices between which the event loop runs. A read finishes on the database on which
+    it started, even if a snapshot replaces the state meanwhile.
 
 When a value in a value file is damaged
-    It is listed in `damage`, and only the reads that need it are affected. Those that can wait do so briefly
-    for its repair (kvstore.tasks.state_repair). The others raise ValueUnavailable.
+    The value is listed in `damage`, and only the reads that need it are affected. Asynchronous reads wait
+    briefly for the repair (kvstore.tasks.state_repair). Other reads raise ValueUnavailable.
 
 When LevelDB's files turn out to be corrupt
     At open: StateCorrupt. While running: the store leaves a marker, raises the failure at every later call,
@@ -27,9 +27,9 @@ from functools import partial
 from kvstore import accelerated
 from kvstore.auth.state import Auth
 from kvstore.errors import (
-    BACKUP_ENDED,
+    BACKUP_ABORTED,
     COMPACTED,
-    HASH_ENDED,
+    HASH_ABORTED,
     SERVER_STOPPED,
     STATE_LOST,
     STATE_REPLACED,
@@ -185,7 +185,6 @@ class State(ABC):
             return self.compact_revision if kept_deletes.are_complete(view, self._swept) else begin
 
     def size_bytes(self) -> int:
-        """Return the size of the state on disk."""
         return self._database.size_bytes()
 
     def table_file_bytes(self) -> int:
@@ -349,8 +348,8 @@ class State(ABC):
                 return self._deleted[delete.revision]
             raise STATE_REPLACED.error()
         except (ApiError, StateError) as error:
-            why = error.message if isinstance(error, ApiError) else SERVER_STOPPED.message
-            text = f"the keys are deleted, but their number is unknown: {why} (revision {delete.revision})"
+            reason = error.message if isinstance(error, ApiError) else SERVER_STOPPED.message
+            text = f"the keys are deleted, but their number is unknown: {reason} (revision {delete.revision})"
             raise applied_fault(text) from error
 
     def published_members(self) -> Mapping[int, PublishRequest]:
@@ -372,7 +371,7 @@ class State(ABC):
         def work(view: SnapshotView) -> Sliced[tuple[int, int, int]]:
             check_revision(view, revision)
             hashing = hash_revisions(view, revision or view.revision)
-            checksum = yield from self._full_scan(view, hashing, HASH_ENDED)
+            checksum = yield from self._full_scan(view, hashing, HASH_ABORTED)
             return checksum, view.revision, view.compact_revision
 
         return await self.read(work)
@@ -381,7 +380,7 @@ class State(ABC):
         """Return (hash of all records that members have in common, revision)."""
 
         def work(view: SnapshotView) -> Sliced[tuple[int, int]]:
-            checksum = yield from self._full_scan(view, hash_all(view), HASH_ENDED)
+            checksum = yield from self._full_scan(view, hash_all(view), HASH_ABORTED)
             return checksum, view.revision
 
         return await self.read(work)
@@ -396,7 +395,7 @@ class State(ABC):
 
         async def work() -> int:
             with reading:
-                return await run_in_background(self._full_scan(view, hash_all(view), HASH_ENDED))
+                return await run_in_background(self._full_scan(view, hash_all(view), HASH_ABORTED))
 
         task = asyncio.create_task(work())
         task.add_done_callback(lambda _: reading.close())  # it may have been cancelled before it began
@@ -404,16 +403,16 @@ class State(ABC):
 
     async def _scan_in_background[T](self, work: Callable[[SnapshotView], Sliced[T]]) -> T:
         with _Reading(self) as view:
-            return await run_in_background(self._full_scan(view, work(view), HASH_ENDED))
+            return await run_in_background(self._full_scan(view, work(view), HASH_ABORTED))
 
-    async def learn_keys(self) -> None:
+    async def load_key_index(self) -> None:
         """Load the key index in the background (kvstore.mvcc.known_keys)."""
         known = self._database.known_keys
         if known is not None and not known.is_complete:
             with suppress(ApiError, StateError):
-                await run_in_background(self._learn(known), KEY_LOADING_SHARE)
+                await run_in_background(self._load_keys(known), KEY_LOADING_SHARE)
 
-    def _learn(self, known: KnownKeys) -> Sliced[None]:
+    def _load_keys(self, known: KnownKeys) -> Sliced[None]:
         for start, stop in INDEXED:
             while start < stop and known is self._database.known_keys and not known.has_overflowed:
                 with _Reading(self) as view:
@@ -444,11 +443,13 @@ class State(ABC):
         with _Reading(self) as view:
             records = backup_records(view.keeping_stubs(), cluster_id, ack_policy)
             if self.format == FORMAT_WITH_VALUE_FILES:
-                form, records = self.format, share_values(view, records)
+                backup_format, records = self.format, share_values(view, records)
             else:
-                form = FORMAT_WITH_AUTH if self.auth.record else FORMAT_WITH_LEASES if self.leases else FORMAT
+                backup_format = (
+                    FORMAT_WITH_AUTH if self.auth.record else FORMAT_WITH_LEASES if self.leases else FORMAT
+                )
             header = SnapshotHeader(
-                form,
+                backup_format,
                 cluster_id,
                 member_id,
                 self.applied_index,
@@ -459,7 +460,7 @@ class State(ABC):
             )
             pack = partial(self._pack_for_backup, view, self._db.files, awaited)
             digest = BackgroundHash()
-            for piece in self._full_scan(view, snapshot_pieces(header, records, pack), BACKUP_ENDED):
+            for piece in self._full_scan(view, snapshot_pieces(header, records, pack), BACKUP_ABORTED):
                 yield piece
                 await digest.update(piece)
                 if awaited:
@@ -474,10 +475,10 @@ class State(ABC):
         if (packed := gather_records(records, files)) is not None:
             yield packed
             return
-        whole = []
+        expanded = []
         for record, value in records:
             try:
-                whole.append((record, view.expand(record, value)))
+                expanded.append((record, view.expand(record, value)))
             except ValueDamaged as error:
                 if self.is_damaged(error.value):
                     self.damage.add(error)
@@ -485,8 +486,8 @@ class State(ABC):
                     yield b""
                 if (stored := self._read_value(error.value)) is None:
                     raise ValueUnavailable(error.value) from error
-                whole.append((record, head_of(record, value)[:-HEADER_BYTES] + stored))
-        yield pack_records(whole)
+                expanded.append((record, head_of(record, value)[:-HEADER_BYTES] + stored))
+        yield pack_records(expanded)
 
     def open_checkpoint(self) -> SnapshotSource:
         """Open the files of the current state to send to another member. Raises ApiError, StateError,
@@ -504,9 +505,9 @@ class State(ABC):
         )
 
     def _full_scan[Part, T](
-        self, view: SnapshotView, work: Generator[Part, None, T], ended: Fault
+        self, view: SnapshotView, work: Generator[Part, None, T], abort_fault: Fault
     ) -> Generator[Part, None, T]:
-        """Run `work`, a full scan of `view`. Raises `ended` if the scan is aborted to free disk space."""
+        """Run `work`, a full scan of `view`. Raises `abort_fault` if it is aborted to free disk space."""
         view.ignore_index()  # a hash must notice if LevelDB has lost or gained a record
         self._full_scans.add(view)
         try:
@@ -518,7 +519,7 @@ class State(ABC):
                     return result
                 yield part
                 if view not in self._full_scans:
-                    raise ended.error()
+                    raise abort_fault.error()
         finally:
             self._full_scans.discard(view)
 

@@ -1,6 +1,6 @@
 """Validates and classifies requests by their content alone, before anything is proposed or read.
 
-A txn is checked as a whole, both branches and all children, since nothing of it may be applied if any part is
+A txn is checked as a whole, both branches and all children, since none of it may be applied if any part is
 invalid. The order of the checks is etcd's: it decides which of two errors the client gets.
 """
 
@@ -86,7 +86,7 @@ def check_delete_range(request: DeleteRangeRequest) -> None:
         raise KEY_NOT_PROVIDED.error()
 
 
-OPS_IN_ALL_FACTOR = 32
+TOTAL_OPS_FACTOR = 32
 """Limits the comparisons and operations of a txn with all its children, in all branches, to this multiple of
 `ops_max`. Under etcd's rule alone, each child gets its parent's whole remaining budget, so a 0.7 MB request
 could hold 74,000 puts, which every member must apply."""
@@ -101,20 +101,20 @@ def check_txn(request: TxnRequest, ops_max: int) -> None:
 
 def check_txn_ops(request: TxnRequest, ops_max: int) -> None:
     """Like `check_txn`, but accept a txn that changes a key twice."""
-    _check_ops_in_all(request, OPS_IN_ALL_FACTOR * ops_max)
+    _check_total_ops(request, TOTAL_OPS_FACTOR * ops_max)
     _check_ops(request, ops_max)
 
 
-def _check_ops_in_all(request: TxnRequest, left: int) -> int:
-    """Subtract the comparisons and ops of `request` from the budget `left`, and return the rest."""
-    left -= len(request.compare) + len(request.success) + len(request.failure)
-    if left < 0:
+def _check_total_ops(request: TxnRequest, budget: int) -> int:
+    """Subtract the comparisons and ops of `request` from `budget`, and return the remainder."""
+    budget -= len(request.compare) + len(request.success) + len(request.failure)
+    if budget < 0:
         raise TOO_MANY_OPS.error()
     for branch in (request.success, request.failure):
         for op in branch:
             if op.HasField("request_txn"):
-                left = _check_ops_in_all(op.request_txn, left)
-    return left
+                budget = _check_total_ops(op.request_txn, budget)
+    return budget
 
 
 def _check_ops(request: TxnRequest, ops_max: int) -> None:
@@ -172,19 +172,19 @@ def _check_intervals(ops: Sequence[RequestOp]) -> tuple[set[bytes], IntervalSet]
         then_puts, then_deletes = _check_intervals(op.request_txn.success)
         else_puts, else_deletes = _check_intervals(op.request_txn.failure)
         # Only one of the branches runs, so both may put the same key.
-        _refuse_changed_twice(then_puts | else_puts, puts, deletes)
+        _check_duplicate_keys(then_puts | else_puts, puts, deletes)
         puts |= then_puts | else_puts
         deletes.update(then_deletes)
         deletes.update(else_deletes)
     for op in ops:
         if op.HasField("request_put"):
             key = op.request_put.key
-            _refuse_changed_twice((key,), puts, deletes)
+            _check_duplicate_keys((key,), puts, deletes)
             puts.add(key)
     return puts, deletes
 
 
-def _refuse_changed_twice(keys: Iterable[bytes], puts: set[bytes], deletes: IntervalSet) -> None:
+def _check_duplicate_keys(keys: Iterable[bytes], puts: set[bytes], deletes: IntervalSet) -> None:
     for key in keys:
         if key in puts or key in deletes:
             raise DUPLICATE_KEY.error()
@@ -220,12 +220,12 @@ class IntervalSet:
             self.add(start, stop)
 
     def covers(self, start: bytes, stop: bytes) -> bool:
-        at = bisect_right(self._starts, start) - 1
-        return at >= 0 and stop <= self._stops[at]
+        index = bisect_right(self._starts, start) - 1
+        return index >= 0 and stop <= self._stops[index]
 
     def __contains__(self, key: bytes) -> bool:
-        at = bisect_right(self._starts, key) - 1
-        return at >= 0 and key < self._stops[at]
+        index = bisect_right(self._starts, key) - 1
+        return index >= 0 and key < self._stops[index]
 
 
 def is_read_only(request: TxnRequest) -> bool:

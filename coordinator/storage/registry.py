@@ -19,7 +19,7 @@ from urllib.parse import unquote
 from kvstore.errors import ApiError
 from kvstore.key_ranges import prefix_range
 from kvstore.mvcc.keys import split_stored
-from kvstore.registry import instances_from, is_address, prefix_of
+from kvstore.registry import is_address, parse_instances, prefix_of
 from kvstore.storage.errors import StateError
 from kvstore.store import Store
 
@@ -65,7 +65,7 @@ async def addresses_of(store: Store, name: str) -> list[str]:
 
 
 def _read_own(items: Items) -> list[str]:
-    return [instance.address for instance in instances_from(items)]
+    return [instance.address for instance in parse_instances(items)]
 
 
 def _read_go_zero(prefix: bytes, items: Items) -> list[str]:

@@ -50,9 +50,9 @@ def apply(record: bytes | None, command: AuthCommand) -> bytes:
     if kind is None:
         raise INVALID_COMMAND.error()
     state = parse_state(record)
-    _CHANGES[kind](state, getattr(command, kind))
+    _HANDLERS[kind](state, getattr(command, kind))
     changed = state.SerializeToString()
-    if len(changed) > RECORD_BYTES_MAX and kind in _GROWING:
+    if len(changed) > RECORD_BYTES_MAX and kind in _SIZE_LIMITED_COMMANDS:
         raise TOO_LARGE.error()
     return changed
 
@@ -61,7 +61,7 @@ def _enable(state: AuthState, request: Enable) -> None:
     if ROOT not in _get(state.users, ROOT, ROOT_USER_MISSING).roles:
         raise ROOT_ROLE_MISSING.error()
     state.enabled = True
-    _token_key(state, request.token_key)
+    _init_token_key(state, request.token_key)
 
 
 def _disable(state: AuthState, request: pb.AuthDisableRequest) -> None:
@@ -71,7 +71,7 @@ def _disable(state: AuthState, request: pb.AuthDisableRequest) -> None:
         state.revision += 1
 
 
-def _token_key(state: AuthState, key: bytes) -> None:
+def _init_token_key(state: AuthState, key: bytes) -> None:
     if state.enabled and not state.token_key:
         state.token_key = key
 
@@ -141,27 +141,27 @@ def _role_grant_permission(state: AuthState, request: pb.AuthRoleGrantPermission
     if not key or request_span(key, range_end).is_empty or access not in Permission.Type.values():
         raise INVALID_AUTH_MANAGEMENT.error()
     permissions = _get(state.roles, request.name, ROLE_NOT_FOUND).permissions
-    at = bisect_left(permissions, (key, range_end), key=_keys_of)
-    if at == len(permissions) or _keys_of(permissions[at]) != (key, range_end):
-        permissions.insert(at, Permission(key=key, range_end=range_end))
-    permissions[at].permType = access
+    index = bisect_left(permissions, (key, range_end), key=_key_range)
+    if index == len(permissions) or _key_range(permissions[index]) != (key, range_end):
+        permissions.insert(index, Permission(key=key, range_end=range_end))
+    permissions[index].permType = access
     state.revision += 1
 
 
 def _role_revoke_permission(state: AuthState, request: pb.AuthRoleRevokePermissionRequest) -> None:
     permissions = _get(state.roles, request.role, ROLE_NOT_FOUND).permissions
     keys = (request.key, request.range_end)
-    at = bisect_left(permissions, keys, key=_keys_of)
-    if at == len(permissions) or _keys_of(permissions[at]) != keys:
+    index = bisect_left(permissions, keys, key=_key_range)
+    if index == len(permissions) or _key_range(permissions[index]) != keys:
         raise PERMISSION_NOT_GRANTED.error()
-    del permissions[at]
+    del permissions[index]
     state.revision += 1
 
 
-_CHANGES: Final[dict[str, Callable[[AuthState, Any], None]]] = {
+_HANDLERS: Final[dict[str, Callable[[AuthState, Any], None]]] = {
     "enable": _enable,
     "disable": _disable,
-    "token_key": _token_key,
+    "token_key": _init_token_key,
     "user_add": _user_add,
     "user_change_password": _user_change_password,
     "user_delete": _user_delete,
@@ -172,31 +172,31 @@ _CHANGES: Final[dict[str, Callable[[AuthState, Any], None]]] = {
     "role_grant_permission": _role_grant_permission,
     "role_revoke_permission": _role_revoke_permission,
 }
-_GROWING: Final = ("user_add", "user_grant_role", "role_add", "role_grant_permission")
+_SIZE_LIMITED_COMMANDS: Final = ("user_add", "user_grant_role", "role_add", "role_grant_permission")
 """Commands subject to the size limit. All others must succeed even when the record is full."""
 
 
-def _keys_of(permission: Permission) -> tuple[bytes, bytes]:
+def _key_range(permission: Permission) -> tuple[bytes, bytes]:
     return permission.key, permission.range_end
 
 
 def _position[Named: (User, Role)](items: MutableSequence[Named], name: str) -> tuple[int, bool]:
     """Return where `name` belongs in a sorted list of users or roles, and whether it is there."""
-    at = bisect_left(items, name, key=lambda item: item.name)
-    return at, at < len(items) and items[at].name == name
+    index = bisect_left(items, name, key=lambda item: item.name)
+    return index, index < len(items) and items[index].name == name
 
 
 def _get[Named: (User, Role)](items: MutableSequence[Named], name: str, missing: Fault) -> Named:
-    at, is_there = _position(items, name)
-    if not is_there:
+    index, is_present = _position(items, name)
+    if not is_present:
         raise missing.error()
-    return items[at]
+    return items[index]
 
 
 def _insert[Named: (User, Role)](items: MutableSequence[Named], item: Named, exists: Fault) -> None:
     if len(item.name.encode()) > NAME_BYTES_MAX:
         raise NAME_TOO_LONG.error()
-    at, is_there = _position(items, item.name)
-    if is_there:
+    index, is_present = _position(items, item.name)
+    if is_present:
         raise exists.error()
-    items.insert(at, item)
+    items.insert(index, item)

@@ -29,7 +29,7 @@ PASSWORD_BYTES_MAX: Final = 72
 WAITING_MAX: Final = 64
 """How many logins may wait for the thread: about as many as it can verify before their clients time out.
 Further logins get a retryable error."""
-NEW_WAITING_MAX: Final = 4096
+NEW_PASSWORDS_WAITING_MAX: Final = 4096
 """Queue limit for new passwords. Only administrators set them, and their clients do not retry."""
 
 _HASH: Final = re.compile(rb"\$2[aby]\$(0[4-9]|1[0-4])\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
@@ -45,12 +45,12 @@ INVALID_HASH: Final = Fault(
 
 
 CACHED_MAX: Final = 20_000
-"""How many results are cached: enough for every user's password, and an outdated one."""
+"""Size of the result cache: enough for a current and an outdated password for every user."""
 NAMES_MAX: Final = 1024
 """How many user names may have logins waiting."""
 PASSWORDS_PER_NAME_MAX: Final = 16
 """How many different passwords may wait for one name."""
-BUSY_TURN_S: Final = 0.1
+OVERLOAD_LOCK_S: Final = 0.1
 """How long a login holds its name's lock when the bcrypt queue is full."""
 
 
@@ -87,7 +87,7 @@ class Passwords:
         encoded = password.encode()
         if len(encoded) > PASSWORD_BYTES_MAX:
             raise TOO_LONG.error()
-        return await self._run(lambda: _salted_hash(encoded), NEW_WAITING_MAX)
+        return await self._run(lambda: _salted_hash(encoded), NEW_PASSWORDS_WAITING_MAX)
 
     async def verify(self, password: str, password_hash: bytes) -> bool:
         """Return whether `password` is correct. Raises ApiError.
@@ -117,7 +117,7 @@ class Passwords:
 class _Queue:
     """The waiting logins of one user name."""
 
-    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     checks: dict[bytes, asyncio.Task[bool]] = field(default_factory=dict)
     """Pending verifications, by fingerprint."""
 
@@ -146,16 +146,16 @@ class Logins:
         """Return whether `password` matches the hash of the user `name`. Raises ApiError if too many wait."""
         if len(name) > NAME_BYTES_MAX or len(password) > PASSWORD_BYTES_MAX:
             return False
-        queue = self._queue_with_room(name)
+        queue = self._admit(name)
         fingerprint = hmac.digest(self._key, repr((name, password, password_hash)).encode(), "sha256")
         check = queue.checks.get(fingerprint)
         if check is None:
-            check = asyncio.create_task(self._check(queue.turn, fingerprint, password, password_hash))
-            check.add_done_callback(partial(self._leave, name, fingerprint))
+            check = asyncio.create_task(self._check(queue.lock, fingerprint, password, password_hash))
+            check.add_done_callback(partial(self._remove_check, name, fingerprint))
             queue.checks[fingerprint] = check
         return await shield(check)
 
-    def _queue_with_room(self, name: str) -> _Queue:
+    def _admit(self, name: str) -> _Queue:
         if name not in self._queues and len(self._queues) < NAMES_MAX:
             self._queues[name] = _Queue()
         queue = self._queues.get(name)
@@ -164,24 +164,24 @@ class Logins:
         return queue
 
     async def _check(
-        self, turn: asyncio.Lock, fingerprint: bytes, password: str, password_hash: bytes
+        self, lock: asyncio.Lock, fingerprint: bytes, password: str, password_hash: bytes
     ) -> bool:
-        async with turn:
+        async with lock:
             if fingerprint not in self._cache:
                 try:
                     self._cache[fingerprint] = await self._passwords.verify(password, password_hash)
                 except ApiError:
-                    await asyncio.sleep(BUSY_TURN_S)
+                    await asyncio.sleep(OVERLOAD_LOCK_S)
                     raise
             self._cache.move_to_end(fingerprint)
             if len(self._cache) > CACHED_MAX:
                 self._cache.popitem(last=False)
             return self._cache[fingerprint]
 
-    def _leave(self, name: str, fingerprint: bytes, check: asyncio.Task[bool]) -> None:
+    def _remove_check(self, name: str, fingerprint: bytes, check: asyncio.Task[bool]) -> None:
         checks = self._queues[name].checks
         del checks[fingerprint]
         if not checks:
             del self._queues[name]
         if not check.cancelled():
-            check.exception()  # otherwise asyncio logs it if all clients have disconnected
+            check.exception()  # mark it as retrieved, in case all clients have disconnected

@@ -34,17 +34,16 @@ class KeySet:
         return cls(tuple(starts), tuple(ends))
 
     def covers(self, span: Span) -> bool:
-        """Return whether every key of `span` is in the set."""
         start, end = _bounds(span)
-        at = bisect_right(self.starts, start) - 1
-        if at < 0:
+        index = bisect_right(self.starts, start) - 1
+        if index < 0:
             return False
-        return self.ends[at] == _UNBOUNDED if end == _UNBOUNDED else _reaches(self.ends[at], end)
+        return self.ends[index] == _UNBOUNDED if end == _UNBOUNDED else _reaches(self.ends[index], end)
 
-    def range_around(self, span: Span) -> tuple[bytes, bytes] | None:
+    def covering_range(self, span: Span) -> tuple[bytes, bytes] | None:
         """Return the start and the end of the range that covers `span`; None if there is none."""
-        at = bisect_right(self.starts, span.key) - 1
-        return (self.starts[at], self.ends[at]) if self.covers(span) else None
+        index = bisect_right(self.starts, span.key) - 1
+        return (self.starts[index], self.ends[index]) if self.covers(span) else None
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,14 +30,14 @@ from kvstore.checking.history import (
     Txn,
     TxnResult,
     is_mutation,
-    kvs_of,
+    result_kvs,
 )
 from kvstore.checking.revision_checker import Violation
 
 VIOLATIONS_MAX: Final = 100
 """The maximum number of violations reported. A store that lost its disk would yield one per write."""
 
-Fate = Literal["taken", "possible", "refused", "not-taken"]
+WriteStatus = Literal["taken", "possible", "refused", "not-taken"]
 
 
 class State(NamedTuple):
@@ -54,7 +54,7 @@ class State(NamedTuple):
 class _Writers:
     """The calls that write a value to a key."""
 
-    by_fate: dict[Fate, Operation] = field(default_factory=dict)
+    by_status: dict[WriteStatus, Operation] = field(default_factory=dict)
     count: int = 0
     """The number of calls that wrote or may have written the value."""
 
@@ -97,10 +97,10 @@ class _Check:
     def run(self, states: Sequence[State]) -> Iterator[Violation]:
         for operation in self._history.operations:
             if operation.outcome == "ok":
-                for kv in kvs_of(operation.result):
+                for kv in result_kvs(operation.result):
                     yield from self._check_writer(kv, operation, f"{operation.node} showed")
         for state in states:
-            yield from self._lost(state)
+            yield from self._check_lost_writes(state)
             for kv in state.kvs.values():
                 yield from self._check_writer(kv, None, f"{state.name} holds")
 
@@ -129,12 +129,12 @@ class _Check:
         self._record_values(operation, parts, "possible")
         self._unknown_deletes += [op for op in parts if isinstance(op, Delete)]
 
-    def _record_values(self, operation: Operation, parts: Sequence[object], fate: Fate) -> None:
+    def _record_values(self, operation: Operation, parts: Sequence[object], status: WriteStatus) -> None:
         for op in parts:
             if isinstance(op, Put):
                 writers = self._writers[op.key, op.value]
-                writers.by_fate.setdefault(fate, operation)
-                writers.count += fate in ("taken", "possible")
+                writers.by_status.setdefault(status, operation)
+                writers.count += status in ("taken", "possible")
 
     def _record_part(self, operation: Operation, op: object, result: Result) -> None:
         """Record what an acknowledged put or delete did."""
@@ -148,20 +148,20 @@ class _Check:
                 self._record_last(op.key, _LastWrite(operation.revision, operation, None))
 
     def _record_last(self, key: bytes, last: _LastWrite) -> None:
-        before = self._last.get(key)
-        if before is None or last.revision >= before.revision:
+        previous = self._last.get(key)
+        if previous is None or last.revision >= previous.revision:
             self._last[key] = last
 
     # Checking
 
-    def _lost(self, state: State) -> Iterator[Violation]:
+    def _check_lost_writes(self, state: State) -> Iterator[Violation]:
         if self._highest is not None and state.revision < self._highest.revision:
             text = (
                 f"{state.name} is at revision {state.revision}, and {self._highest.revision} was acknowledged"
             )
             yield Violation("lost-write", text, (self._highest,))
         for key in sorted(self._last.keys() | state.kvs.keys()):
-            last, kv = self._newest(key), state.kvs.get(key)
+            last, kv = self._last_write(key), state.kvs.get(key)
             if last is None:
                 continue
             if kv is None:
@@ -181,7 +181,7 @@ class _Check:
                 text = f"{state.name} has another value of {data_text(key)} at revision {last.revision}"
                 yield Violation("lost-write", text, (last.operation,))
 
-    def _newest(self, key: bytes) -> _LastWrite | None:
+    def _last_write(self, key: bytes) -> _LastWrite | None:
         last = self._last.get(key)
         for operation, op, revision in self._range_deletes:
             if last is not None and revision <= last.revision:
@@ -191,7 +191,6 @@ class _Check:
         return last
 
     def _check_writer(self, kv: Kv, reader: Operation | None, who: str) -> Iterator[Violation]:
-        """Check that a value that was read has a plausible writer."""
         key_value = (kv.key, kv.value)
         initial = self._history.initial.get(kv.key)
         readers = (reader,) if reader is not None else ()
@@ -199,11 +198,11 @@ class _Check:
         if writers is None or not writers.count:
             if initial is not None and initial.value == kv.value:
                 return
-            yield self._phantom(kv, writers, readers, who)
+            yield self._phantom_violation(kv, writers, readers, who)
             return
         if writers.count > 1 or (initial is not None and initial.value == kv.value):
             return  # not unique: the value does not identify its writer
-        writer = writers.by_fate.get("taken")
+        writer = writers.by_status.get("taken")
         if writer is not None and kv.mod_revision != writer.revision:
             text = (
                 f"{who} the value of {data_text(kv.key)} of revision {writer.revision} as written by "
@@ -214,25 +213,24 @@ class _Check:
         first, earlier = self._first_reads.setdefault(key_value, (kv.mod_revision, reader))
         if first != kv.mod_revision:
             text = f"{who} one write of {data_text(kv.key)} at revision {kv.mod_revision} and at {first}"
-            culprits = (writers.by_fate.get("possible"), earlier, reader)
+            culprits = (writers.by_status.get("possible"), earlier, reader)
             yield Violation("doubled-write", text, tuple(one for one in culprits if one is not None))
 
-    def _phantom(
+    def _phantom_violation(
         self, kv: Kv, writers: _Writers | None, readers: tuple[Operation, ...], who: str
     ) -> Violation:
-        by_fate = writers.by_fate if writers is not None else {}
-        if "refused" in by_fate:
+        by_status = writers.by_status if writers is not None else {}
+        if "refused" in by_status:
             text = f"{who} a value of {data_text(kv.key)} whose write was definitely refused"
-            return Violation("refused-but-applied", text, (by_fate["refused"], *readers))
-        if "not-taken" in by_fate:
+            return Violation("refused-but-applied", text, (by_status["refused"], *readers))
+        if "not-taken" in by_status:
             text = f"{who} a value of {data_text(kv.key)} from the branch that was not taken"
-            return Violation("wrong-branch", text, (by_fate["not-taken"], *readers))
+            return Violation("wrong-branch", text, (by_status["not-taken"], *readers))
         text = f"{who} a value of {data_text(kv.key)} at revision {kv.mod_revision} that nobody wrote"
         return Violation("phantom", text, readers)
 
 
 def covers(op: Delete, key: bytes) -> bool:
-    """Return whether the range of `op` includes `key`."""
     if not op.range_end:
         return key == op.key
     return key >= op.key and (op.range_end == b"\0" or key < op.range_end)

@@ -41,8 +41,8 @@ OUTCOMES: Final = {"ok": "acknowledged", "fail": "refused", "info": "unknown"}
 
 def shown(text: str, characters_max: int = TEXT_CHARACTERS_MAX) -> str:
     """Return `text` with control characters escaped, and truncated if it is long."""
-    cut = printable(text[: characters_max + 1])
-    return cut if len(cut) <= characters_max else f"{cut[:characters_max]}..."
+    escaped = printable(text[: characters_max + 1])
+    return escaped if len(escaped) <= characters_max else f"{escaped[:characters_max]}..."
 
 
 def data_text(data: bytes) -> str:
@@ -92,17 +92,15 @@ def result_text(result: Result) -> str:
 
 
 def change_text(change: Change) -> str:
-    """Describe a change that a watch received."""
     if change.value is None:
         return f"the delete of {data_text(change.key)} at revision {change.revision}"
     return f"the put of {data_text(change.key)} = {data_text(change.value)} at revision {change.revision}"
 
 
 def answer_text(operation: Operation) -> str:
-    """Describe the response that the client received."""
     if operation.outcome == "ok" and operation.result is not None:
-        but = f", but: {shown(operation.error)}" if operation.error else ""
-        return f"revision {operation.revision}: {result_text(operation.result)}{but}"
+        error_suffix = f", but: {shown(operation.error)}" if operation.error else ""
+        return f"revision {operation.revision}: {result_text(operation.result)}{error_suffix}"
     suffix = f": {shown(operation.error)}" if operation.error else ""
     return OUTCOMES[operation.outcome] + suffix
 
@@ -138,7 +136,6 @@ def _ops_text(ops: tuple[Put | Delete | Range, ...]) -> str:
 
 
 def keys_text(key: bytes, range_end: bytes) -> str:
-    """Describe a key or key range."""
     if not range_end:
         return data_text(key)
     if range_end == b"\0":

@@ -51,12 +51,12 @@ def check_states(states: Sequence[State]) -> list[Violation]:
             key = differing[0]
             text = (
                 f"{first.name} and {state.name} differ at revision {state.revision} in {len(differing)} "
-                f"keys; {data_text(key)}: {_shown(first, key)} there, {_shown(state, key)} here"
+                f"keys; {data_text(key)}: {_describe_key(first, key)} there, {_describe_key(state, key)} here"
             )
             violations.append(Violation("nodes-differ", text))
     return violations[:DIFFERENCES_SHOWN]
 
 
-def _shown(state: State, key: bytes) -> str:
+def _describe_key(state: State, key: bytes) -> str:
     kv = state.kvs.get(key)
     return result_text(RangeResult((kv,))) if kv is not None else "missing"

@@ -214,13 +214,13 @@ class Operation:
         )
 
 
-FINAL_READS_FROM: Final = -(2**62)
+FINAL_READ_ID_MAX: Final = -(2**62)
 """Ids and processes up to this number denote final reads, which were made after the history ended but are
 checked as if they were part of it."""
 
 
 def is_final_read(operation: Operation) -> bool:
-    return operation.id <= FINAL_READS_FROM
+    return operation.id <= FINAL_READ_ID_MAX
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,7 +284,6 @@ def apply(state: State, request: Request, revision: int) -> tuple[Result, Effect
 
 
 def update(state: dict[bytes, Kv], effects: Effects) -> None:
-    """Apply `effects` to `state`."""
     for key, kv in effects.items():
         if kv is None:
             state.pop(key, None)
@@ -310,13 +309,12 @@ def may_be_stale(request: Request) -> bool:
     return bool(parts) and all(isinstance(part, Range) and part.serializable for part in parts)
 
 
-def leases_of(request: Request) -> set[int]:
-    """Return the leases to which `request` attaches keys."""
+def attached_leases(request: Request) -> set[int]:
     ops = (*request.success, *request.failure) if isinstance(request, Txn) else (request,)
     return {op.lease for op in ops if isinstance(op, Put) and op.lease}
 
 
-def is_answer_known(request: Request) -> bool:
+def has_predictable_response(request: Request) -> bool:
     """Return whether the response to a successful write is predictable from the request."""
     return isinstance(request, Put) and not request.prev_kv
 
@@ -330,8 +328,7 @@ def written_values(requests: Iterable[Request]) -> set[bytes]:
     return values
 
 
-def kvs_of(result: Result | None) -> list[Kv]:
-    """Return every key contained in a reply."""
+def result_kvs(result: Result | None) -> list[Kv]:
     if isinstance(result, PutResult):
         return [result.prev] if result.prev else []
     if isinstance(result, DeleteResult):
@@ -339,7 +336,7 @@ def kvs_of(result: Result | None) -> list[Kv]:
     if isinstance(result, RangeResult):
         return list(result.kvs)
     if isinstance(result, TxnResult):
-        return [kv for part in result.results for kv in kvs_of(part)]
+        return [kv for part in result.results for kv in result_kvs(part)]
     return []
 
 

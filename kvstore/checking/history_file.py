@@ -76,7 +76,7 @@ class HistoryWriter:
         self._watches: set[int] = set()
         self._write({"format": FORMAT, "version": VERSION, "first_revision": first_revision})
         for kv in (initial or {}).values():
-            self._write({"type": "initial", "kv": _kv_shape(kv)})
+            self._write({"type": "initial", "kv": _encode_kv(kv)})
 
     def called(self, operation: Operation) -> None:
         """Record a call. Do this before sending the request."""
@@ -133,34 +133,34 @@ def _call_event(operation: Operation) -> dict[str, Any]:
         "node": operation.node,
         "t": operation.call_ns,
         "f": type(operation.request).__name__.lower(),
-        "arg": _request_shape(operation.request),
+        "arg": _encode_request(operation.request),
     }
 
 
 def _end_event(operation: Operation) -> dict[str, Any] | None:
     if operation.outcome == "ok" and operation.result is not None:
-        error = {"err": _clean(operation.error)} if operation.error else {}
+        error = {"err": _escape_surrogates(operation.error)} if operation.error else {}
         return {
             "type": "ok",
             "id": operation.id,
             "t": operation.return_ns,
             "revision": operation.revision,
-            "resp": _result_shape(operation.result),
+            "resp": _encode_result(operation.result),
             **error,
         }
     if operation.outcome == "fail":
         at_ns = operation.call_ns if operation.return_ns is None else operation.return_ns
-        return {"type": "fail", "id": operation.id, "t": at_ns, "err": _clean(operation.error)}
+        return {"type": "fail", "id": operation.id, "t": at_ns, "err": _escape_surrogates(operation.error)}
     if not operation.error and operation.gave_up_ns is None:
         return None
-    event = {"type": "info", "id": operation.id, "err": _clean(operation.error)}
+    event = {"type": "info", "id": operation.id, "err": _escape_surrogates(operation.error)}
     if operation.gave_up_ns is not None:
         event["t"] = operation.gave_up_ns
     return event
 
 
 def _mark_event(mark: Mark) -> dict[str, Any]:
-    event: dict[str, Any] = {"type": "mark", "t": mark.at_ns, "text": _clean(mark.text)}
+    event: dict[str, Any] = {"type": "mark", "t": mark.at_ns, "text": _escape_surrogates(mark.text)}
     if mark.node:
         event["node"] = mark.node
     return event
@@ -169,10 +169,10 @@ def _mark_event(mark: Mark) -> dict[str, Any]:
 def _watch_event(reply: Operation) -> dict[str, Any]:
     request = reply.request
     assert isinstance(request, Watch), "not a reply to a watch"
-    shape = {"type": "watch", "id": reply.id, "key": _bytes_shape(request.key)}
+    encoded = {"type": "watch", "id": reply.id, "key": _encode_bytes(request.key)}
     if request.range_end:
-        shape["range_end"] = _bytes_shape(request.range_end)
-    return {**shape, "start_revision": request.start_revision}
+        encoded["range_end"] = _encode_bytes(request.range_end)
+    return {**encoded, "start_revision": request.start_revision}
 
 
 def _reply_event(reply: Operation) -> dict[str, Any]:
@@ -183,33 +183,33 @@ def _reply_event(reply: Operation) -> dict[str, Any]:
         "node": reply.node,
         "t": reply.call_ns,
         "revision": reply.revision,
-        "events": [_change_shape(change) for change in reply.result.changes],
+        "events": [_encode_change(change) for change in reply.result.changes],
     }
 
 
-def _change_shape(change: Change) -> dict[str, Any]:
+def _encode_change(change: Change) -> dict[str, Any]:
     revision, key, value, create_revision, version, lease = change
     if value is None:
-        return {"delete": _bytes_shape(key), "revision": revision}
-    return {"put": _kv_shape(Kv(key, value, create_revision, revision, version, lease))}
+        return {"delete": _encode_bytes(key), "revision": revision}
+    return {"put": _encode_kv(Kv(key, value, create_revision, revision, version, lease))}
 
 
-def _clean(text: str) -> str:
+def _escape_surrogates(text: str) -> str:
     """Make text encodable as UTF-8. An error message may contain arbitrary bytes from a server."""
     return text.encode("utf-8", "backslashreplace").decode()
 
 
-def _bytes_shape(data: bytes) -> str | dict[str, str]:
+def _encode_bytes(data: bytes) -> str | dict[str, str]:
     try:
         return data.decode()
     except UnicodeDecodeError:
         return {"base64": base64.b64encode(data).decode()}
 
 
-def _kv_shape(kv: Kv) -> dict[str, Any]:
+def _encode_kv(kv: Kv) -> dict[str, Any]:
     return {
-        "key": _bytes_shape(kv.key),
-        "value": _bytes_shape(kv.value),
+        "key": _encode_bytes(kv.key),
+        "value": _encode_bytes(kv.value),
         "create_revision": kv.create_revision,
         "mod_revision": kv.mod_revision,
         "version": kv.version,
@@ -217,57 +217,57 @@ def _kv_shape(kv: Kv) -> dict[str, Any]:
     }
 
 
-def _request_shape(request: Request) -> dict[str, Any]:
+def _encode_request(request: Request) -> dict[str, Any]:
     if isinstance(request, Txn):
         return {
             "compares": [
                 {
-                    "key": _bytes_shape(compare.key),
+                    "key": _encode_bytes(compare.key),
                     "target": compare.target,
-                    "expected": _bytes_shape(compare.expected)
+                    "expected": _encode_bytes(compare.expected)
                     if isinstance(compare.expected, bytes)
                     else compare.expected,
                 }
                 for compare in request.compares
             ],
-            "success": [_op_shape(op) for op in request.success],
-            "failure": [_op_shape(op) for op in request.failure],
+            "success": [_encode_op(op) for op in request.success],
+            "failure": [_encode_op(op) for op in request.failure],
         }
     if isinstance(request, Grant):
         return {"ttl": request.ttl_s}
     if isinstance(request, Renew | Revoke):
         return {"lease": request.lease}
     assert isinstance(request, Put | Delete | Range), "not a request of a client"
-    shape: dict[str, Any] = {"key": _bytes_shape(request.key)}
+    encoded: dict[str, Any] = {"key": _encode_bytes(request.key)}
     if isinstance(request, Put):
-        shape["value"] = _bytes_shape(request.value)
+        encoded["value"] = _encode_bytes(request.value)
         if request.lease:
-            shape["lease"] = request.lease
+            encoded["lease"] = request.lease
     elif request.range_end:
-        shape["range_end"] = _bytes_shape(request.range_end)
+        encoded["range_end"] = _encode_bytes(request.range_end)
     if not isinstance(request, Range) and request.prev_kv:
-        shape["prev_kv"] = True
+        encoded["prev_kv"] = True
     if isinstance(request, Range) and request.serializable:
-        shape["serializable"] = True
-    return shape
+        encoded["serializable"] = True
+    return encoded
 
 
-def _op_shape(op: Put | Delete | Range) -> dict[str, Any]:
-    return {"f": type(op).__name__.lower(), **_request_shape(op)}
+def _encode_op(op: Put | Delete | Range) -> dict[str, Any]:
+    return {"f": type(op).__name__.lower(), **_encode_request(op)}
 
 
-def _result_shape(result: Result) -> dict[str, Any]:
+def _encode_result(result: Result) -> dict[str, Any]:
     if isinstance(result, PutResult):
-        return {"prev": _kv_shape(result.prev)} if result.prev else {}
+        return {"prev": _encode_kv(result.prev)} if result.prev else {}
     if isinstance(result, DeleteResult):
-        prev = {"prev": [_kv_shape(kv) for kv in result.prev]} if result.prev else {}
+        prev = {"prev": [_encode_kv(kv) for kv in result.prev]} if result.prev else {}
         return {"deleted": result.deleted, **prev}
     if isinstance(result, RangeResult):
-        return {"kvs": [_kv_shape(kv) for kv in result.kvs]}
+        return {"kvs": [_encode_kv(kv) for kv in result.kvs]}
     if isinstance(result, LeaseResult):
         return {"lease": result.lease, "ttl": result.ttl_s}
     assert isinstance(result, TxnResult), "not an answer to a call"
-    return {"succeeded": result.succeeded, "results": [_result_shape(part) for part in result.results]}
+    return {"succeeded": result.succeeded, "results": [_encode_result(part) for part in result.results]}
 
 
 # Reading
@@ -290,8 +290,8 @@ def _lines(file: BinaryIO, name: str) -> Iterator[tuple[int, str]]:
     """Yield each non-blank line with its line number."""
     try:
         for number, line in enumerate(decoded_lines(file, LINE_BYTES_MAX), start=1):
-            if number == 1 and (packed := _COMPRESSED.get(line.encode(errors="surrogateescape")[:2])):
-                raise HistoryUnreadable(f"{name} is compressed ({packed}): unpack it first")
+            if number == 1 and (compression := _COMPRESSED.get(line.encode(errors="surrogateescape")[:2])):
+                raise HistoryUnreadable(f"{name} is compressed ({compression}): unpack it first")
             if len(line) > LINE_BYTES_MAX:
                 raise HistoryUnreadable(f"{name}, line {number}: longer than {LINE_BYTES_MAX // 2**20} MiB")
             if not line.isspace():
@@ -312,7 +312,7 @@ class _Reader:
     def read_line(self, number: int, line: str) -> None:
         try:
             try:
-                fields = _object_of(line)
+                fields = _parse_object(line)
             except Fault:
                 if self._has_header and not line.endswith("\n"):
                     return  # torn: the writer was killed
@@ -357,7 +357,7 @@ class _Reader:
         elif kind == "events":
             self._read_reply(fields, line)
         elif kind == "initial":
-            kv = _kv(fields.object("kv"))
+            kv = _parse_kv(fields.object("kv"))
             if self._by_id:
                 raise Fault("type", "initial keys must come before the first call")
             if self._history.initial.setdefault(kv.key, kv) is not kv:
@@ -367,27 +367,27 @@ class _Reader:
 
     def _read_call(self, fields: Fields, line: int) -> None:
         number = fields.number("id", low=_NUMBER_MIN)
-        self._check_new(number)
+        self._check_unique_id(number)
         if len(self._by_id) >= OPERATIONS_MAX:
             raise Fault("", f"more than {OPERATIONS_MAX} calls")
         operation = Operation(
             number,
             fields.number("process", low=_NUMBER_MIN),
             fields.text("node", ""),
-            _request(fields.text("f"), fields.object("arg")),
+            _parse_request(fields.text("f"), fields.object("arg")),
             fields.number("t", low=_NUMBER_MIN),
             line=line,
         )
         self._by_id[number] = operation
         self._history.operations.append(operation)
 
-    def _check_new(self, number: int) -> None:
+    def _check_unique_id(self, number: int) -> None:
         if number in self._by_id or number in self._watches:
             raise Fault("id", f"{number} is the id of an earlier call")
 
     def _read_watch(self, fields: Fields) -> None:
         number = fields.number("id", low=_NUMBER_MIN)
-        self._check_new(number)
+        self._check_unique_id(number)
         key, range_end = fields.data("key"), fields.data("range_end", b"")
         self._watches[number] = Watch(key, range_end, fields.number("start_revision", low=1))
 
@@ -397,7 +397,7 @@ class _Reader:
             raise Fault("id", f"there is no watch {number} before this")
         if len(self._history.replies) >= OPERATIONS_MAX:
             raise Fault("", f"more than {OPERATIONS_MAX} replies to watches")
-        changes = tuple(_change(one) for one in fields.objects("events", OPERATIONS_MAX))
+        changes = tuple(_parse_change(one) for one in fields.objects("events", OPERATIONS_MAX))
         last = changes[-1].revision if changes else None
         revision = fields.number("revision", low=last or 1, default=last)
         at_ns = fields.number("t", low=_NUMBER_MIN)
@@ -429,13 +429,13 @@ class _Reader:
             operation.revision = fields.number(
                 "revision", low=not is_optional, default=0 if is_optional else None
             )
-            operation.result = _result(operation.request, fields.object("resp"))
+            operation.result = _parse_result(operation.request, fields.object("resp"))
         else:
             operation.outcome = "fail" if kind == "fail" else "info"
         operation.error = fields.text("err", "")
 
 
-def _object_of(line: str) -> Fields:
+def _parse_object(line: str) -> Fields:
     try:
         line.encode()  # fails for the surrogates that represent invalid bytes
         value = parse(json.loads, line.rstrip(", \r\n"))
@@ -449,7 +449,7 @@ def _object_of(line: str) -> Fields:
     return Fields(value, "")
 
 
-def _request(kind: str, fields: Fields) -> Request:
+def _parse_request(kind: str, fields: Fields) -> Request:
     if kind in ("grant", "renew", "revoke"):
         request: Request
         if kind == "grant":
@@ -459,17 +459,17 @@ def _request(kind: str, fields: Fields) -> Request:
         fields.end()
         return request
     if kind != "txn":
-        return _simple(kind, fields, "f")
-    compares = tuple(_compare(one) for one in fields.objects("compares", TXN_OPS_MAX))
+        return _parse_op(kind, fields, "f")
+    compares = tuple(_parse_compare(one) for one in fields.objects("compares", TXN_OPS_MAX))
     branches: list[tuple[Put | Delete | Range, ...]] = []
     for name in ("success", "failure"):
         ops = fields.objects(name, TXN_OPS_MAX)
-        branches.append(tuple(_simple(op.text("f"), op, f"{op.path}.f") for op in ops))
+        branches.append(tuple(_parse_op(op.text("f"), op, f"{op.path}.f") for op in ops))
     fields.end()
     return Txn(compares, *branches)
 
 
-def _simple(kind: str, fields: Fields, where: str) -> Put | Delete | Range:
+def _parse_op(kind: str, fields: Fields, where: str) -> Put | Delete | Range:
     request: Put | Delete | Range
     if kind == "put":
         prev_kv, lease = fields.flag("prev_kv"), fields.number("lease", low=_NUMBER_MIN, default=0)
@@ -485,7 +485,7 @@ def _simple(kind: str, fields: Fields, where: str) -> Put | Delete | Range:
     return request
 
 
-def _compare(fields: Fields) -> Compare:
+def _parse_compare(fields: Fields) -> Compare:
     key, target = fields.data("key"), fields.text("target")
     expected: bytes | int
     if target == "value":
@@ -498,17 +498,17 @@ def _compare(fields: Fields) -> Compare:
     return Compare(key, target, expected)  # type: ignore[arg-type] # validated above
 
 
-def _result(request: Request, fields: Fields) -> Result:
+def _parse_result(request: Request, fields: Fields) -> Result:
     result: Result
     if isinstance(request, Put):
         prev = fields.object("prev") if fields.has("prev") else None
-        result = PutResult(_kv(prev) if prev is not None else None)
+        result = PutResult(_parse_kv(prev) if prev is not None else None)
     elif isinstance(request, Delete):
-        result = DeleteResult(fields.number("deleted"), _kvs(fields, "prev"))
+        result = DeleteResult(fields.number("deleted"), _parse_kvs(fields, "prev"))
     elif isinstance(request, Range):
         if not fields.has("kvs"):
             raise Fault(f"{fields.path}.kvs", "is missing")
-        result = RangeResult(_kvs(fields, "kvs"))
+        result = RangeResult(_parse_kvs(fields, "kvs"))
     elif isinstance(request, Grant):
         result = LeaseResult(fields.number("lease", low=_NUMBER_MIN), fields.number("ttl", low=1))
     elif isinstance(request, Renew | Revoke):
@@ -523,18 +523,18 @@ def _result(request: Request, fields: Fields) -> Result:
             raise Fault(
                 f"{fields.path}.results", f"has {len(parts)}, and the branch {len(branch)} operations"
             )
-        results = [_result(op, part) for op, part in zip(branch, parts, strict=True)]
+        results = [_parse_result(op, part) for op, part in zip(branch, parts, strict=True)]
         result = TxnResult(succeeded, tuple(results))  # type: ignore[arg-type] # txns are not nested
     fields.end()
     return result
 
 
-def _kvs(fields: Fields, name: str) -> tuple[Kv, ...]:
+def _parse_kvs(fields: Fields, name: str) -> tuple[Kv, ...]:
     parts: Sequence[Fields] = fields.objects(name, OPERATIONS_MAX)
-    return tuple(_kv(part) for part in parts)
+    return tuple(_parse_kv(part) for part in parts)
 
 
-def _kv(fields: Fields) -> Kv:
+def _parse_kv(fields: Fields) -> Kv:
     kv = Kv(
         fields.data("key"),
         fields.data("value"),
@@ -547,9 +547,9 @@ def _kv(fields: Fields) -> Kv:
     return kv
 
 
-def _change(fields: Fields) -> Change:
+def _parse_change(fields: Fields) -> Change:
     if fields.has("put"):
-        key, value, create_revision, revision, version, lease = _kv(fields.object("put"))
+        key, value, create_revision, revision, version, lease = _parse_kv(fields.object("put"))
         change = Change(revision, key, value, create_revision, version, lease)
     else:
         key = fields.data("delete")

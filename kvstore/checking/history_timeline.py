@@ -16,17 +16,17 @@ from kvstore.checking.verdict import Report
 OPERATIONS_DRAWN_MAX: Final = 200_000
 """A page with this many calls is about 40 MB. If there are more, only those around the first violation are
 drawn."""
-SHORT_TEXTS_FROM: Final = 20_000
-SHORT_CHARACTERS: Final = 120
+TRUNCATION_THRESHOLD: Final = 20_000
+TRUNCATED_CHARACTERS: Final = 120
 FAULTS_SHOWN: Final = 20
 
 _KINDS: Final[dict[str, Kind]] = {"ok": "ok", "fail": "refused", "info": "unknown"}
-_TONES: Final = {
+_VERDICTS: Final = {
     "correct": Verdict("correct", "good"),
     "wrong": Verdict("wrong", "bad"),
     "not decided": Verdict("not decided", "open"),
 }
-_LEADS: Final = {
+_SUMMARIES: Final = {
     "correct": "Every answer fits one order of the calls, and nothing that was acknowledged is missing.",
     "wrong": "The answers cannot all come from one store that is linearizable and loses nothing.",
     "not decided": "No fault was found, but a check could not be finished. This proves nothing.",
@@ -35,19 +35,19 @@ _LEADS: Final = {
 
 def draw(report: Report, name: str) -> str:
     """Return the page for `report`. `name` is the history's file name."""
-    drawn, hint = _drawn(report)
-    lanes, lane_of = _lanes(drawn)
-    short = SHORT_CHARACTERS if len(drawn) > SHORT_TEXTS_FROM else None
-    spans = [_span(one, lane_of[one.process], short) for one in drawn]
-    place = {(one.id, one.call_ns): number for number, one in enumerate(drawn)}
+    drawn, hint = _select_operations(report)
+    lanes, lane_by_process = _lanes(drawn)
+    characters_max = TRUNCATED_CHARACTERS if len(drawn) > TRUNCATION_THRESHOLD else None
+    spans = [_span(one, lane_by_process[one.process], characters_max) for one in drawn]
+    positions = {(one.id, one.call_ns): number for number, one in enumerate(drawn)}
     origin_ns = min((one.call_ns for one in report.history.operations), default=0)
     faults = [
         Fault(
             violation.kind,
             shown(violation.text),
-            [place[call] for one in violation.operations if (call := (one.id, one.call_ns)) in place],
+            [positions[call] for one in violation.operations if (call := (one.id, one.call_ns)) in positions],
             [operation_text(one, origin_ns) for one in violation.operations],
-            _between(violation, origin_ns),
+            _gap_interval(violation, origin_ns),
         )
         for violation in report.violations[:FAULTS_SHOWN]
     ]
@@ -56,8 +56,8 @@ def draw(report: Report, name: str) -> str:
     hint = f"{hint} {report.hint}"
     timeline = Timeline(
         f"History {shown(name, 120)}",
-        _TONES[report.status],
-        _LEADS[report.status],
+        _VERDICTS[report.status],
+        _SUMMARIES[report.status],
         _facts(report),
         lanes,
         spans,
@@ -69,7 +69,7 @@ def draw(report: Report, name: str) -> str:
     return render(timeline)
 
 
-def _between(violation: Violation, origin_ns: int) -> tuple[int, int] | None:
+def _gap_interval(violation: Violation, origin_ns: int) -> tuple[int, int] | None:
     """Return the period in which an unexplained revision was created: between the surrounding calls, or
     before the first call."""
     if violation.kind != "gap" or not violation.operations:
@@ -89,11 +89,11 @@ def _facts(report: Report) -> list[tuple[str, str]]:
     facts = [("calls", len(operations)), *counts, ("clients", len({one.process for one in operations}))]
     times = [one.call_ns for one in operations]
     ends = [one.return_ns for one in operations if one.return_ns is not None]
-    lasted_s = (max((*times, *ends), default=0) - min(times, default=0)) / 1e9
-    return [*((name, f"{count:,}") for name, count in facts), ("seconds", f"{lasted_s:.1f}")]
+    duration_s = (max((*times, *ends), default=0) - min(times, default=0)) / 1e9
+    return [*((name, f"{count:,}") for name, count in facts), ("seconds", f"{duration_s:.1f}")]
 
 
-def _drawn(report: Report) -> tuple[list[Operation], str]:
+def _select_operations(report: Report) -> tuple[list[Operation], str]:
     history = report.history
     operations = sorted((*history.operations, *history.replies), key=lambda one: one.call_ns)
     if len(operations) <= OPERATIONS_DRAWN_MAX:
@@ -113,8 +113,8 @@ def _end_ns(operation: Operation) -> int:
 
 def _lanes(operations: Sequence[Operation]) -> tuple[list[str], dict[int, int]]:
     """Return the lane names and each client's lane. A client takes a new process id after an unknown outcome,
-    so a process that starts after another ends reuses its lane. Otherwise a long run would have thousands of
-    lanes."""
+    so a process that starts after another ends reuses its lane. Without this reuse, a long run would have
+    thousands of lanes."""
     first: dict[int, int] = {}
     last: dict[int, int] = {}
     nodes: dict[int, set[str]] = defaultdict(set)
@@ -124,42 +124,42 @@ def _lanes(operations: Sequence[Operation]) -> tuple[list[str], dict[int, int]]:
         nodes[one.process].add(one.node)
     watches = {one.process for one in operations if isinstance(one.request, Watch)}
     # If each client uses a single member, order the lanes by member and name them after it.
-    is_settled = all(len(used) == 1 for process, used in nodes.items() if process not in watches)
-    home = {
-        process: (process in watches, min(used) if is_settled and process not in watches else "")
+    is_pinned = all(len(used) == 1 for process, used in nodes.items() if process not in watches)
+    group = {
+        process: (process in watches, min(used) if is_pinned and process not in watches else "")
         for process, used in nodes.items()
     }
     free: dict[tuple[bool, str], list[tuple[int, int]]] = defaultdict(list)
     owners: list[tuple[tuple[bool, str], list[int]]] = []
-    lane_of: dict[int, int] = {}
-    for process in sorted(first, key=lambda process: (home[process], first[process], process)):
-        idle = free[home[process]]
+    lane_by_process: dict[int, int] = {}
+    for process in sorted(first, key=lambda process: (group[process], first[process], process)):
+        idle = free[group[process]]
         if idle and idle[0][0] < first[process]:
             _, lane = heapq.heappop(idle)
             owners[lane][1].append(process)
         else:
             lane = len(owners)
-            owners.append((home[process], [process]))
-        lane_of[process] = lane
+            owners.append((group[process], [process]))
+        lane_by_process[process] = lane
         heapq.heappush(idle, (last[process], lane))
     order = sorted(range(len(owners)), key=lambda lane: (owners[lane][0], min(owners[lane][1])))
-    place = {lane: number for number, lane in enumerate(order)}
+    positions = {lane: number for number, lane in enumerate(order)}
     lanes = [_lane_name(*owners[lane]) for lane in order]
-    return lanes, {process: place[lane] for process, lane in lane_of.items()}
+    return lanes, {process: positions[lane] for process, lane in lane_by_process.items()}
 
 
-def _lane_name(home: tuple[bool, str], processes: Sequence[int]) -> str:
-    is_watch, node = home
+def _lane_name(group: tuple[bool, str], processes: Sequence[int]) -> str:
+    is_watch, node = group
     ids = ", ".join(map(str, processes[:3])) + (", ..." if len(processes) > 3 else "")
     if is_watch:
         return f"watch{'es' if len(processes) > 1 else ''} {ids}"
     return f"{shown(node, 20) + ', ' if node else ''}client{'s' if len(processes) > 1 else ''} {ids}"
 
 
-def _span(operation: Operation, lane: int, short: int | None) -> Span:
+def _span(operation: Operation, lane: int, characters_max: int | None) -> Span:
     request, answer = request_text(operation.request), answer_text(operation)
-    if short is not None:
-        request, answer = shown(request, short), shown(answer, short)
+    if characters_max is not None:
+        request, answer = shown(request, characters_max), shown(answer, characters_max)
     is_watch = isinstance(operation.request, Watch)
     who = [] if is_watch else [f"client {operation.process}"]
     who += [shown(operation.node, 40)] if operation.node else []

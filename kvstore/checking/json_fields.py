@@ -33,21 +33,21 @@ class Fields:
     def number(self, name: str, *, low: int = 0, default: int | None = None) -> int:
         value = self._take(name, default)
         if not isinstance(value, int) or isinstance(value, bool):
-            raise Fault(self._path_of(name), "is not a whole number")
+            raise Fault(self._field_path(name), "is not a whole number")
         if not low <= value <= NUMBER_MAX:
-            raise Fault(self._path_of(name), f"is not from {low} to 2^63-1")
+            raise Fault(self._field_path(name), f"is not from {low} to 2^63-1")
         return value
 
     def text(self, name: str, default: str | None = None) -> str:
         value = self._take(name, default)
         if not isinstance(value, str):
-            raise Fault(self._path_of(name), "is not a string")
+            raise Fault(self._field_path(name), "is not a string")
         return value
 
     def flag(self, name: str, *, is_required: bool = False) -> bool:
         value = self._take(name, None if is_required else False)
         if not isinstance(value, bool):
-            raise Fault(self._path_of(name), "is neither true nor false")
+            raise Fault(self._field_path(name), "is neither true nor false")
         return value
 
     def data(self, name: str, default: bytes | None = None) -> bytes:
@@ -61,10 +61,10 @@ class Fields:
             if isinstance(value, dict) and value.keys() == {"base64"}:
                 return base64.b64decode(value["base64"], validate=True)
         except UnicodeEncodeError:
-            raise Fault(self._path_of(name), 'holds half a surrogate pair; use {"base64": ...}') from None
+            raise Fault(self._field_path(name), 'holds half a surrogate pair; use {"base64": ...}') from None
         except binascii.Error, TypeError, ValueError:
-            raise Fault(self._path_of(name), "is not base64") from None
-        raise Fault(self._path_of(name), 'is neither a string nor {"base64": ...}')
+            raise Fault(self._field_path(name), "is not base64") from None
+        raise Fault(self._field_path(name), 'is neither a string nor {"base64": ...}')
 
     def base64(self, name: str, default: bytes | None = None) -> bytes:
         """Return bytes from base64, as in etcd's JSON."""
@@ -75,15 +75,15 @@ class Fields:
         except (binascii.Error, ValueError) as error:
             if isinstance(error, Fault):
                 raise
-            raise Fault(self._path_of(name), "is not base64") from None
+            raise Fault(self._field_path(name), "is not base64") from None
 
     def object(self, name: str) -> Fields:
-        return Fields(self._take(name, None), self._path_of(name))
+        return Fields(self._take(name, None), self._field_path(name))
 
     def objects(self, name: str, count_max: int) -> list[Fields]:
         """Return a list of objects, which is empty if the field is missing."""
         value = self._take(name, [])
-        path = self._path_of(name)
+        path = self._field_path(name)
         if not isinstance(value, list):
             raise Fault(path, "is not a list")
         if len(value) > count_max:
@@ -92,13 +92,13 @@ class Fields:
 
     def end(self) -> None:
         for name in self._unread:
-            raise Fault(self._path_of(name[:60]), "is not known")
+            raise Fault(self._field_path(name[:60]), "is not known")
 
     def _take(self, name: str, default: Any) -> Any:
         value = self._unread.pop(name, default)
         if value is None:
-            raise Fault(self._path_of(name), "is missing")
+            raise Fault(self._field_path(name), "is missing")
         return value
 
-    def _path_of(self, name: str) -> str:
+    def _field_path(self, name: str) -> str:
         return f"{self.path}.{name}" if self.path else name

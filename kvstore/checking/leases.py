@@ -25,15 +25,15 @@ from kvstore.checking.history import (
     Request,
     Revoke,
     Txn,
-    kvs_of,
-    leases_of,
+    attached_leases,
+    result_kvs,
 )
 from kvstore.checking.revision_checker import Violation
-from kvstore.checking.watches import by_watch, changes_of
+from kvstore.checking.watches import group_by_watch, reply_changes
 
 SECOND_NS: Final = 10**9
 
-ENDS_FROM: Final = -(2**61)
+LEASE_END_ID_MAX: Final = -(2**61)
 """Ids and processes at or below this number denote lease ends."""
 
 
@@ -43,10 +43,10 @@ def lease_ends(operations: Sequence[Operation], initial: Iterable[Kv]) -> list[O
     begin_ns = min((one.call_ns for one in operations), default=0)
     first_ns = {kv.lease: begin_ns for kv in initial if kv.lease}
     for operation in operations:
-        for lease in leases_of(operation.request):
+        for lease in attached_leases(operation.request):
             first_ns[lease] = min(operation.call_ns, first_ns.get(lease, operation.call_ns))
     return [
-        Operation(ENDS_FROM - number, ENDS_FROM - number, "", LeaseEnd(lease), call_ns)
+        Operation(LEASE_END_ID_MAX - number, LEASE_END_ID_MAX - number, "", LeaseEnd(lease), call_ns)
         for number, (lease, call_ns) in enumerate(first_ns.items())
     ]
 
@@ -60,7 +60,7 @@ def key_ends(operations: Sequence[Operation], initial: Iterable[Kv]) -> list[Ope
         ops = (*request.success, *request.failure) if isinstance(request, Txn) else (request,)
         leased += ((op.key, operation.call_ns) for op in ops if isinstance(op, Put) and op.lease)
     return [
-        Operation(ENDS_FROM - number, ENDS_FROM - number, "", Delete(key), call_ns)
+        Operation(LEASE_END_ID_MAX - number, LEASE_END_ID_MAX - number, "", Delete(key), call_ns)
         for number, (key, call_ns) in enumerate(leased)
     ]
 
@@ -72,7 +72,7 @@ class _End(NamedTuple):
     evidence: Operation
     revision: int
     """The keys were deleted at or before this revision; 0 if unknown."""
-    left: tuple[bytes, Operation] | None = None
+    survivor: tuple[bytes, Operation] | None = None
     """A key that survived the end, and the reply that showed it with the lease."""
 
 
@@ -108,22 +108,22 @@ def check_leases(operations: Sequence[Operation], replies: Sequence[Operation]) 
             early_s = (until_ns - observed_ns) / SECOND_NS
             text = f"the lease {end.lease} ended at least {early_s:.3f} s early"
             violations.append(Violation("lease-ended-early", text, (renewal, end.evidence)))
-        if end.left is not None:
-            key, put = end.left
+        if end.survivor is not None:
+            key, put = end.survivor
             text = f"{data_text(key)} is still there after the end of its lease {end.lease}"
             violations.append(Violation("outlived-lease", text, (put, end.evidence)))
-    return violations + list(_outlived(operations, ends))
+    return violations + list(_check_survivors(operations, ends))
 
 
 def _ends_seen_by_watches(operations: Sequence[Operation], replies: Sequence[Operation]) -> Iterator[_End]:
     """Yield the lease ends that watches observed: deletes of leased keys that no call could have made."""
     writers = {one.revision for one in operations if one.outcome == "ok" and one.is_applied_write}
     unknown = [(one, op) for one in operations if one.outcome == "info" for op in _deletes(one.request)]
-    for watch_replies in by_watch(replies):
+    for watch_replies in group_by_watch(replies):
         leased: dict[bytes, tuple[int, Operation]] = {}
         for reply in watch_replies:
             ended: dict[int, int] = {}
-            for change in changes_of(reply):
+            for change in reply_changes(reply):
                 lease, _ = leased.pop(change.key, (0, reply))
                 if change.value is not None:
                     leased[change.key] = change.lease, reply
@@ -131,8 +131,8 @@ def _ends_seen_by_watches(operations: Sequence[Operation], replies: Sequence[Ope
                     if not any(one.call_ns < reply.call_ns and covers(op, change.key) for one, op in unknown):
                         ended[lease] = change.revision
             for lease, revision in ended.items():
-                left = next(((key, put) for key, (other, put) in leased.items() if other == lease), None)
-                yield _End(lease, reply, revision, left)
+                survivor = next(((key, put) for key, (other, put) in leased.items() if other == lease), None)
+                yield _End(lease, reply, revision, survivor)
 
 
 def _deletes(request: Request) -> list[Delete]:
@@ -140,14 +140,14 @@ def _deletes(request: Request) -> list[Delete]:
     return [op for op in ops if isinstance(op, Delete)]
 
 
-def _outlived(operations: Sequence[Operation], ends: Sequence[_End]) -> Iterator[Violation]:
+def _check_survivors(operations: Sequence[Operation], ends: Sequence[_End]) -> Iterator[Violation]:
     """Yield a violation for each key that still existed after its lease ended."""
     first_ends: dict[int, _End] = {}
     for end in ends:
         if end.revision and (end.lease not in first_ends or end.revision < first_ends[end.lease].revision):
             first_ends[end.lease] = end
     for operation in operations if first_ends else ():
-        for kv in kvs_of(operation.result):
+        for kv in result_kvs(operation.result):
             if kv.lease in first_ends and operation.revision >= first_ends[kv.lease].revision:
                 text = f"{data_text(kv.key)} has the lease {kv.lease}, which was over"
                 yield Violation("outlived-lease", text, (first_ends[kv.lease].evidence, operation))

@@ -35,8 +35,8 @@ from kvstore.checking.history import (
     Txn,
     TxnResult,
     apply,
-    kvs_of,
     may_be_stale,
+    result_kvs,
     selected,
 )
 from kvstore.checking.revision_checker import Undecided, Violation, check_processes
@@ -88,17 +88,17 @@ def check_linearizable(
     check_processes(operations)
     violations = []
     undecided: list[bytes] = []
-    by_key = sorted(_by_key(operations, initial or ()).items())
+    by_key = sorted(_group_by_key(operations, initial or ()).items())
     for number, (key, calls) in enumerate(by_key):
         if progress is not None:
             progress(number, len(by_key))
         kv = (initial or {}).get(key)
         value = kv.value if kv is not None else None
-        is_right = _linearizable(calls, steps_max, value)
-        if is_right is None:
+        is_linearizable = _linearizable(calls, steps_max, value)
+        if is_linearizable is None:
             undecided.append(key)
-        elif not is_right:
-            violations.append(_violation(key, _shortest(calls, steps_max, value), len(calls)))
+        elif not is_linearizable:
+            violations.append(_violation(key, _shortest_failing_prefix(calls, steps_max, value), len(calls)))
     if undecided and not violations:
         raise Undecided(
             f"{steps_max} steps were not enough for {data_text(undecided[0])} ({len(undecided)} such keys)"
@@ -119,7 +119,7 @@ def _violation(key: bytes, calls: Sequence[_Call], total: int) -> Violation:
     return Violation("not-linearizable", text, tuple(shown))
 
 
-def _shortest(calls: Sequence[_Call], steps_max: int, value: Value) -> Sequence[_Call]:
+def _shortest_failing_prefix(calls: Sequence[_Call], steps_max: int, value: Value) -> Sequence[_Call]:
     """Return the shortest prefix of a non-linearizable history that is itself not linearizable.
 
     At any instant, pending calls may or may not take effect. A prefix that is not linearizable stays so when
@@ -127,7 +127,7 @@ def _shortest(calls: Sequence[_Call], steps_max: int, value: Value) -> Sequence[
     """
     instants = sorted(call.return_ns for call in calls if call.return_ns is not None)
 
-    def begun(at_ns: int) -> list[_Call]:
+    def prefix_at(at_ns: int) -> list[_Call]:
         return [
             call if call.return_ns is not None and call.return_ns <= at_ns else replace(call, return_ns=None)
             for call in sorted(calls, key=lambda call: call.call_ns)
@@ -137,21 +137,21 @@ def _shortest(calls: Sequence[_Call], steps_max: int, value: Value) -> Sequence[
     low, high = 0, len(instants) - 1
     while low < high:
         middle = (low + high) // 2
-        if _linearizable(begun(instants[middle]), steps_max, value) is False:
+        if _linearizable(prefix_at(instants[middle]), steps_max, value) is False:
             high = middle
         else:
             low = middle + 1
-    return begun(instants[high])
+    return prefix_at(instants[high])
 
 
-def _by_key(operations: Sequence[Operation], initial: Iterable[bytes]) -> dict[bytes, list[_Call]]:
+def _group_by_key(operations: Sequence[Operation], initial: Iterable[bytes]) -> dict[bytes, list[_Call]]:
     keys = set(initial)
     for operation in operations:
         for part in _parts(operation.request):
             if isinstance(part, Range | Delete) and part.range_end:
                 continue
             keys.add(part.key)
-        keys.update(kv.key for kv in kvs_of(operation.result))
+        keys.update(kv.key for kv in result_kvs(operation.result))
     calls: dict[bytes, list[_Call]] = defaultdict(list)
     for operation in operations:
         request, result = operation.request, operation.result
@@ -169,13 +169,13 @@ def _by_key(operations: Sequence[Operation], initial: Iterable[bytes]) -> dict[b
                 step = _step(Range(kv.key), key_result, kv.key)
                 calls[kv.key].append(_Call(operation, step, operation.call_ns, return_ns))
             continue
-        for key, alone, single_result in _single_keys(operation):
-            step = _step(alone, single_result, key)
+        for key, single_request, single_result in _split_by_key(operation):
+            step = _step(single_request, single_result, key)
             calls[key].append(_Call(operation, step, operation.call_ns, return_ns))
     return calls
 
 
-def _single_keys(operation: Operation) -> list[tuple[bytes, Request, Result | None]]:
+def _split_by_key(operation: Operation) -> list[tuple[bytes, Request, Result | None]]:
     """Project a call to the keys that it touches. A txn without compares affects each key independently; a
     txn with compares must touch only one key."""
     request, result = operation.request, operation.result if operation.outcome == "ok" else None
@@ -208,9 +208,9 @@ def _step(request: Request, result: Result | None, key: bytes) -> Step:
     def step(value: Value) -> tuple[bool, Value]:
         state = {} if value is None else {key: Kv(key, value, 1, 1, 1)}
         expected, effects = apply(state, request, 2)
-        after = effects[key] if key in effects else state.get(key)
-        right = observed is None or observed == _values_only(expected)
-        return right, after.value if after else None
+        next_value = effects[key] if key in effects else state.get(key)
+        is_legal = observed is None or observed == _values_only(expected)
+        return is_legal, next_value.value if next_value else None
 
     return step
 
@@ -226,7 +226,7 @@ def _values_only(result: Result) -> object:
     return (result.succeeded, tuple(_values_only(part) for part in result.results))
 
 
-def _walk_list(calls: Sequence[_Call]) -> _Node:
+def _build_event_list(calls: Sequence[_Call]) -> _Node:
     # On equal timestamps a call sorts before a return, so the two overlap, which allows more orders.
     events: list[tuple[int, int, _Node]] = []
     for i, call in enumerate(calls):
@@ -244,67 +244,67 @@ def _walk_list(calls: Sequence[_Call]) -> _Node:
 
 def _linearizable(calls: Sequence[_Call], steps_max: int, value: Value) -> bool | None:
     """Return whether `calls` are linearizable from the initial `value`; None if `steps_max` is exceeded."""
-    head = _walk_list(calls)
-    left = sum(call.return_ns is not None for call in calls)
+    head = _build_event_list(calls)
+    remaining = sum(call.return_ns is not None for call in calls)
     unknown = sum(1 << i for i, call in enumerate(calls) if call.return_ns is None)
     done = 0
     seen: dict[tuple[int, Value], list[int]] = defaultdict(list)
-    undo: list[tuple[_Node, Value, bool]] = []
+    stack: list[tuple[_Node, Value, bool]] = []
     node = head.next
-    arrived = True
+    is_new_state = True
     steps = 0
-    while left:
-        if arrived:
+    while remaining:
+        if is_new_state:
             # A matching read, like any call that changes nothing, can be linearized now. No order is lost,
             # so no backtracking is needed.
-            while (free := _free(head, value)) is not None:
-                undo.append((free, value, True))
-                done |= free.bit
-                left -= 1
-                _unlink(free)
-            node, arrived = head.next, False
+            while (noop := _find_noop_call(head, value)) is not None:
+                stack.append((noop, value, True))
+                done |= noop.bit
+                remaining -= 1
+                _unlink(noop)
+            node, is_new_state = head.next, False
             continue
         steps += 1
         if steps > steps_max:
             return None
         if node is not None and node.call is not None:
-            right, after = node.call.step(value)
-            if right and after != value and _is_new(seen, done | node.bit, unknown, after):
-                undo.append((node, value, False))
-                done, value = done | node.bit, after
-                left -= node.match is not None
+            is_legal, next_value = node.call.step(value)
+            if is_legal and next_value != value and _memoize(seen, done | node.bit, unknown, next_value):
+                stack.append((node, value, False))
+                done, value = done | node.bit, next_value
+                remaining -= node.match is not None
                 _unlink(node)
-                arrived = True
+                is_new_state = True
             else:
                 node = node.next
             continue
-        # This is a return or the end: every call before it was tried.
+        # We reached a return or the end of the list, so every candidate was tried. Backtrack.
         while True:
-            if not undo:
+            if not stack:
                 return False
-            node, value, is_free = undo.pop()
+            node, value, is_noop = stack.pop()
             done &= ~node.bit
-            left += node.match is not None
-            _put_back(node)
-            if not is_free:
+            remaining += node.match is not None
+            _relink(node)
+            if not is_noop:
                 break
         node = node.next
     return True
 
 
-def _free(head: _Node, value: Value) -> _Node | None:
-    """Return an answered call that may come next, has the correct reply, and leaves `value` unchanged."""
+def _find_noop_call(head: _Node, value: Value) -> _Node | None:
+    """Return a completed call that may come next, has the correct reply, and leaves `value` unchanged."""
     node = head.next
     while node is not None and node.call is not None:
         if node.match is not None:
-            right, after = node.call.step(value)
-            if right and after == value:
+            is_legal, next_value = node.call.step(value)
+            if is_legal and next_value == value:
                 return node
         node = node.next
     return None
 
 
-def _is_new(seen: dict[tuple[int, Value], list[int]], done: int, unknown: int, value: Value) -> bool:
+def _memoize(seen: dict[tuple[int, Value], list[int]], done: int, unknown: int, value: Value) -> bool:
     """Memoize a search state. Return False if an earlier state subsumes it.
 
     For the same answered calls and value, a state that used *fewer* unknown calls has all the options of a
@@ -312,7 +312,7 @@ def _is_new(seen: dict[tuple[int, Value], list[int]], done: int, unknown: int, v
     """
     used = done & unknown
     tried = seen[(done & ~unknown, value)]
-    if any(before & used == before for before in tried):
+    if any(earlier & used == earlier for earlier in tried):
         return False
     tried.append(used)
     return True
@@ -327,7 +327,7 @@ def _unlink(node: _Node) -> None:
                 one.next.prev = one.prev
 
 
-def _put_back(node: _Node) -> None:
+def _relink(node: _Node) -> None:
     for one in (node.match, node):
         if one is not None:
             assert one.prev is not None

@@ -102,11 +102,11 @@ def without_retries(entries: Iterable[LogEntry]) -> list[LogEntry]:
     latest: dict[bytes, int] = {}
 
     def is_new(session: bytes, sequence: int) -> bool:
-        before = latest.get(session, -1)
-        latest[session] = max(before, sequence)
-        return sequence > before
+        previous = latest.get(session, -1)
+        latest[session] = max(previous, sequence)
+        return sequence > previous
 
-    def executed(entry: LogEntry) -> LogEntry:
+    def strip_noops(entry: LogEntry) -> LogEntry:
         if entry.is_skipped is None:
             return entry
         if entry.is_skipped:
@@ -117,7 +117,7 @@ def without_retries(entries: Iterable[LogEntry]) -> list[LogEntry]:
         new = tuple(compress(entry.requests, are_new))
         return LogEntry(entry.index, entry.term, new[0] if new else None, any(are_new), new[1:])
 
-    return [executed(entry) for entry in entries]
+    return [strip_noops(entry) for entry in entries]
 
 
 def is_quorum(
@@ -128,10 +128,10 @@ def is_quorum(
     `members` are the owners of the logs. `configurations` are the voter sets of all configurations in the
     logs. A majority of each is required, since a write may have been committed under any of them.
     """
-    whole = {
+    complete = {
         member for log, member in zip(logs, members, strict=True) if log.first_index == 1 and log.entries
     }
-    return bool(configurations) and all(2 * len(whole & voters) > len(voters) for voters in configurations)
+    return bool(configurations) and all(2 * len(complete & voters) > len(voters) for voters in configurations)
 
 
 def resolve(
@@ -146,14 +146,14 @@ def resolve(
     `has_quorum` the complete logs of a majority. `is_from_empty` means that the history began with an empty
     store. Otherwise the logs also contain earlier writes, and a logged delete cannot be matched to a call."""
     resolution = Resolution()
-    agreed = _agreed(logs) if has_all_voters and logs else 0
-    resolution.commit_index = max(agreed, *(log.commit_index for log in logs), 0)
-    committed, resolution.violations = _merge(logs, agreed)
+    common_index = _last_common_index(logs) if has_all_voters and logs else 0
+    resolution.commit_index = max(common_index, *(log.commit_index for log in logs), 0)
+    committed, resolution.violations = _merge(logs, common_index)
     resolution.committed = without_retries(committed[index] for index in sorted(committed))
     # Without all voters, a lagging log may lack entries that a missing log has.
-    is_whole = len(committed) == resolution.commit_index > 0
-    resolution.is_complete = has_all_voters and is_whole
-    has_acknowledged = resolution.is_complete or (has_quorum and is_whole)
+    has_no_gaps = len(committed) == resolution.commit_index > 0
+    resolution.is_complete = has_all_voters and has_no_gaps
+    has_acknowledged = resolution.is_complete or (has_quorum and has_no_gaps)
     logged = Counter(request for entry in resolution.committed for request in entry.requests)
     pending: Counter[Request] = Counter()
     for log in logs:
@@ -191,7 +191,7 @@ def _resolve_group(
     unknown = [one for one in group if one.outcome == "info"]
     refused = [one for one in group if one.outcome == "fail"]
     # A call that changed nothing need not be in the log.
-    needed = [one for one in acknowledged if one.is_applied_write]
+    required = [one for one in acknowledged if one.is_applied_write]
     if logged > len(acknowledged) + len(unknown):
         if refused and logged <= len(group):
             text = "was definitely refused, but is in the log"
@@ -199,22 +199,22 @@ def _resolve_group(
         else:
             text = f"called {len(acknowledged) + len(unknown)} times, and is in the log {logged} times"
             resolution.violations.append(Violation("doubled-write", text, tuple(group)))
-    if logged + pending < len(needed):
+    if logged + pending < len(required):
         if has_acknowledged:
-            text = f"was acknowledged, and is in the logs {logged + pending} times of {len(needed)}"
-            resolution.violations.append(Violation("lost-write", text, tuple(needed)))
+            text = f"was acknowledged, and is in the logs {logged + pending} times of {len(required)}"
+            resolution.violations.append(Violation("lost-write", text, tuple(required)))
         else:
-            resolution.missing += len(needed) - logged - pending
+            resolution.missing += len(required) - logged - pending
     for operation in unknown:
         if logged >= len(acknowledged) + len(unknown):
             resolution.found[operation.id] = "once"
-        elif logged + pending <= len(needed) and resolution.is_complete:
+        elif logged + pending <= len(required) and resolution.is_complete:
             resolution.found[operation.id] = "absent"
         else:
             resolution.found[operation.id] = "unresolved"
 
 
-def _agreed(logs: Sequence[NodeLog]) -> int:
+def _last_common_index(logs: Sequence[NodeLog]) -> int:
     """Return the highest index at which all logs hold the same entry. By the log matching property, they also
     agree on all earlier entries."""
     terms = [{entry.index: entry.term for entry in log.entries} for log in logs]
@@ -222,20 +222,20 @@ def _agreed(logs: Sequence[NodeLog]) -> int:
     return max((index for index, _ in common), default=0)
 
 
-def _merge(logs: Sequence[NodeLog], agreed: int) -> tuple[dict[int, LogEntry], list[Violation]]:
+def _merge(logs: Sequence[NodeLog], common_index: int) -> tuple[dict[int, LogEntry], list[Violation]]:
     """Merge the committed entries of the logs, each of which may have been compacted.
 
     A log is trusted up to its own member's commit index, and, by the log matching property, up to
-    the last entry that it shares with a trusted log; what follows may be replaced.
+    the last entry that it shares with a trusted log. Later entries may still be overwritten.
     """
     committed: dict[int, LogEntry] = {}
     witness: dict[int, str] = {}
     violations: list[Violation] = []
     for log in sorted(logs, key=lambda log: -log.commit_index):
         shared = (e.index for e in log.entries if e.index in committed and committed[e.index].term == e.term)
-        trusted_to = max(log.commit_index, agreed, *shared, 0)
+        last_trusted = max(log.commit_index, common_index, *shared, 0)
         for entry in log.entries:
-            if entry.index > trusted_to:
+            if entry.index > last_trusted:
                 break
             other = committed.setdefault(entry.index, entry)
             if other is entry:

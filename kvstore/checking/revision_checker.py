@@ -39,8 +39,8 @@ from kvstore.checking.history import (
     Result,
     Txn,
     apply,
-    kvs_of,
     may_be_stale,
+    result_kvs,
     update,
     written_values,
 )
@@ -94,8 +94,8 @@ def check_revisions(
         for operation in operations
         if operation.outcome == "info" and not isinstance(operation.request, Range)
     ]
-    writers, violations = _writers(known)
-    violations += _real_time(known)
+    writers, violations = _index_writers(known)
+    violations += _check_real_time(known)
     if violations:
         return violations
     state = dict(initial or {})
@@ -122,18 +122,18 @@ def check_processes(operations: Sequence[Operation]) -> None:
         by_process[operation.process].append(operation)
     for process, calls in by_process.items():
         calls.sort(key=lambda operation: operation.call_ns)
-        for before, after in pairwise(calls):
-            if before.return_ns is None or before.return_ns > after.call_ns:
-                where = f"line {after.line}" if after.line else f"call {after.id}"
-                raise ValueError(f"{where}: process {process} called again {_too_early(before)}")
+        for previous, current in pairwise(calls):
+            if previous.return_ns is None or previous.return_ns > current.call_ns:
+                where = f"line {current.line}" if current.line else f"call {current.id}"
+                raise ValueError(f"{where}: process {process} called again {_describe_overlap(previous)}")
 
 
-def _too_early(before: Operation) -> str:
-    if before.return_ns is not None:
-        return f"before its call {before.id} had returned; it has one outstanding at a time"
-    is_ended = bool(before.error) or before.gave_up_ns is not None
+def _describe_overlap(previous: Operation) -> str:
+    if previous.return_ns is not None:
+        return f"before its call {previous.id} had returned; it has one outstanding at a time"
+    is_ended = bool(previous.error) or previous.gave_up_ns is not None
     when = "after `info`" if is_ended else "after a call that has no end"
-    return f"{when} (its call {before.id}); give it a new number"
+    return f"{when} (its call {previous.id}); give it a new number"
 
 
 def _has_delete(operation: Operation) -> bool:
@@ -142,7 +142,7 @@ def _has_delete(operation: Operation) -> bool:
     return any(isinstance(part, Delete) for part in parts)
 
 
-def _writers(known: Sequence[Operation]) -> tuple[dict[int, Operation], list[Violation]]:
+def _index_writers(known: Sequence[Operation]) -> tuple[dict[int, Operation], list[Violation]]:
     writers: dict[int, Operation] = {}
     violations: list[Violation] = []
     for operation in known:
@@ -155,7 +155,7 @@ def _writers(known: Sequence[Operation]) -> tuple[dict[int, Operation], list[Vio
     return writers, violations
 
 
-def _real_time(known: Sequence[Operation]) -> list[Violation]:
+def _check_real_time(known: Sequence[Operation]) -> list[Violation]:
     """Check real-time order by sweeping over the calls and tracking the highest revision returned so far."""
     returned = sorted(known, key=lambda operation: operation.return_ns or 0)
     newest: Operation | None = None
@@ -212,7 +212,7 @@ class _Search:
     pinned: dict[int, Operation] = field(default_factory=dict)
     """Maps a revision to the unknown write that created it, where a reply reveals the write's value together
     with its mod_revision."""
-    looked_at: int = 0
+    examined: int = 0
     replayed: int = 0
     revisions: list[int] = field(default_factory=list)
     returns_ns: list[int] = field(default_factory=list)
@@ -222,20 +222,20 @@ class _Search:
         for operation in self.known:
             if not operation.is_applied_write:
                 self.readers[operation.revision].append(operation)
-        self._prepare_times()
+        self._index_return_times()
         for operation in self.unknown:
             written = written_values((operation.request,))
             for value in written:
                 self.by_value[value].append(operation)
             if not written or _has_delete(operation):
                 self.without_value.append(operation)
-        self._pin()
+        self._pin_writes()
         last = max((operation.revision for operation in self.known), default=self.first_revision)
         low = min((operation.revision for operation in self.known), default=self.first_revision)
         if low < self.first_revision:
             text = f"answered as of revision {low}, below {self.first_revision}, where the run began"
             return Violation("lost-write", text)
-        revision, failure = self.first_revision, self._read_at(self.first_revision, state)
+        revision, failure = self.first_revision, self._check_reads_at(self.first_revision, state)
         while True:
             if failure is None:
                 revision += 1
@@ -256,9 +256,9 @@ class _Search:
                 assert choice.chosen is not None
                 # This is the last candidate for the gap, so the previous state is no longer needed.
                 revision, state = choice.revision, dict(choice.state) if choice.candidates else choice.state
-                failure = self._write(choice.chosen, revision, state) or self._read_at(revision, state)
+                failure = self._write(choice.chosen, revision, state) or self._check_reads_at(revision, state)
 
-    def _prepare_times(self) -> None:
+    def _index_return_times(self) -> None:
         first_ns: dict[int, int] = {}
         for operation in self.known:
             ns = operation.return_ns or 0
@@ -273,18 +273,18 @@ class _Search:
         writer = self.writers.get(revision)
         if writer is None and revision in self.external:
             update(state, self.external[revision])
-            return self._read_at(revision, state)
+            return self._check_reads_at(revision, state)
         if writer is None:
             candidates = self._candidates(revision, state)
             if not candidates:
-                return self._unexplained(revision)
+                return self._gap_violation(revision)
             # Copying the state for each gap would take too much memory in a large store.
-            before = dict(state) if len(candidates) > 1 else {}
-            self.choices.append(_Choice(revision, before, candidates))
+            saved_state = dict(state) if len(candidates) > 1 else {}
+            self.choices.append(_Choice(revision, saved_state, candidates))
             choice = self._next_choice()
             assert choice is not None and choice.chosen is not None
             writer = choice.chosen
-        return self._write(writer, revision, state) or self._read_at(revision, state)
+        return self._write(writer, revision, state) or self._check_reads_at(revision, state)
 
     def _next_choice(self) -> _Choice | None:
         """Backtrack to the next untried candidate, starting with the most recent gap."""
@@ -309,14 +309,14 @@ class _Search:
         before_ns = self.returns_ns[position]
         earliest: dict[object, Operation] = {}
         pinned = self.pinned.get(revision)
-        if self.looked_at > CANDIDATES_MAX:
+        if self.examined > CANDIDATES_MAX:
             raise Undecided(f"{CANDIDATES_MAX} unknown writes looked at to fill gaps")
-        for operation in self._fitting(revision) if pinned is None else (pinned,):
-            self.looked_at += 1
+        for operation in self._matching_writes(revision) if pinned is None else (pinned,):
+            self.examined += 1
             if operation.call_ns > before_ns or (operation.id in self.used and pinned is not operation):
                 continue
             _, effects = apply(state, operation.request, revision)
-            if not effects or not self._agrees(revision, effects):
+            if not effects or not self._matches_record(revision, effects):
                 continue
             other = earliest.setdefault(operation.request, operation)
             if operation.call_ns < other.call_ns:
@@ -324,13 +324,13 @@ class _Search:
         # Try the latest first: most writes that take effect do so soon.
         return sorted(earliest.values(), key=lambda operation: -operation.call_ns)
 
-    def _pin(self) -> None:
+    def _pin_writes(self) -> None:
         """Infer from replies which unknown write created a revision. A value with a single writer must come
         from that writer, and placing the write at any other revision would contradict the reply."""
         if not self.unknown:
             return
         written = written_values(operation.request for operation in self.known)
-        sole = {
+        sole_writers = {
             value: writers[0]
             for value, writers in self.by_value.items()
             if value  # a keys-only read shows every value as empty
@@ -340,15 +340,15 @@ class _Search:
         }
         places: dict[int, int] = {}
         for operation in self.known:
-            for kv in kvs_of(operation.result):
-                writer = sole.get(kv.value)
+            for kv in result_kvs(operation.result):
+                writer = sole_writers.get(kv.value)
                 if writer is not None and kv.mod_revision not in self.writers:
                     place = places.setdefault(writer.id, kv.mod_revision)
                     if place == kv.mod_revision:
                         self.pinned.setdefault(place, writer)
         self.used.update(writer.id for writer in self.pinned.values())
 
-    def _fitting(self, revision: int) -> Sequence[Operation]:
+    def _matching_writes(self, revision: int) -> Sequence[Operation]:
         """Return the unknown writes that may match the record of `revision`. Without this filter, the search
         would be quadratic in their number."""
         record = self.records.get(revision)
@@ -357,27 +357,27 @@ class _Search:
         value = next((value for value in record.values() if value is not None), None)
         return self.by_value.get(value, ()) if value is not None else self.without_value
 
-    def _agrees(self, revision: int, effects: Effects) -> bool:
+    def _matches_record(self, revision: int, effects: Effects) -> bool:
         if revision not in self.records:
             return True
         return {k: kv.value if kv else None for k, kv in effects.items()} == self.records[revision]
 
-    def _unexplained(self, revision: int) -> Violation:
+    def _gap_violation(self, revision: int) -> Violation:
         record = self.records.get(revision)
         changed = f", which changed {', '.join(map(data_text, sorted(record)))}," if record else ""
         text = f"revision {revision}{changed} is explained by no call of this history"
-        return Violation("gap", text, self._around(revision))
+        return Violation("gap", text, self._neighbouring_calls(revision))
 
-    def _around(self, revision: int) -> tuple[Operation, ...]:
+    def _neighbouring_calls(self, revision: int) -> tuple[Operation, ...]:
         """Return calls answered at the nearest revisions below and at or above `revision`, preferring writes.
         The missing write took effect between the first call's start and the second call's return."""
         position = bisect_left(self.revisions, revision)
-        around = []
+        neighbours = []
         for place in (position - 1, position):
             if 0 <= place < len(self.revisions):
                 near = self.revisions[place]
-                around.append(self.writers.get(near) or self.readers[near][0])
-        return tuple(around)
+                neighbours.append(self.writers.get(near) or self.readers[near][0])
+        return tuple(neighbours)
 
     def _write(self, operation: Operation, revision: int, state: dict[bytes, Kv]) -> Violation | None:
         result, effects = apply(state, operation.request, revision)
@@ -387,7 +387,7 @@ class _Search:
         update(state, effects)
         return failure
 
-    def _read_at(self, revision: int, state: Mapping[bytes, Kv]) -> Violation | None:
+    def _check_reads_at(self, revision: int, state: Mapping[bytes, Kv]) -> Violation | None:
         for operation in self.readers.get(revision, ()):
             result, effects = apply(state, operation.request, revision + 1)
             if effects:
@@ -398,16 +398,16 @@ class _Search:
         return None
 
     def _mismatch(self, operation: Operation, expected: Result) -> Violation:
-        shown, due = kvs_of(operation.result), kvs_of(expected)
+        actual_kvs, expected_kvs = result_kvs(operation.result), result_kvs(expected)
         if self.values is None:
             self.values = written_values(op.request for op in (*self.known, *self.unknown))
             self.values |= self.initial_values
-        values = {kv.value for kv in due}
+        values = {kv.value for kv in expected_kvs}
         text = f"it should be: {result_text(expected)}"
-        if any(kv.value not in self.values and kv.value not in values for kv in shown):
+        if any(kv.value not in self.values and kv.value not in values for kv in actual_kvs):
             return Violation("phantom", f"shows a value that nobody wrote; {text}", (operation,))
-        newest = {kv.key: kv.mod_revision for kv in shown}
-        for kv in due:
+        newest = {kv.key: kv.mod_revision for kv in actual_kvs}
+        for kv in expected_kvs:
             writer = self.writers.get(kv.mod_revision)
             if writer is not None and newest.get(kv.key, 0) < kv.mod_revision:
                 missing_text = f"the acknowledged write of revision {kv.mod_revision} is missing; {text}"
@@ -426,17 +426,21 @@ def stale_reads(operations: Sequence[Operation], others: Mapping[int, Effects]) 
     )
     returns = [each.return_ns or 0 for each in known]
     newest = [0, *accumulate((each.revision for each in known), max)]
-    behind: dict[int, list[Operation]] = defaultdict(list)
+    lagging: dict[int, list[Operation]] = defaultdict(list)
     for read in known:
-        if may_be_stale(read.request) and read.revision < (due := newest[bisect_left(returns, read.call_ns)]):
-            behind[due].append(read)
+        if may_be_stale(read.request) and read.revision < (
+            floor := newest[bisect_left(returns, read.call_ns)]
+        ):
+            lagging[floor].append(read)
     writes = {each.revision: each.request for each in known if each.is_applied_write}
     state: dict[bytes, Kv] = {}
     stale = []
-    for revision in range(1, max(behind, default=0) + 1):
+    for revision in range(1, max(lagging, default=0) + 1):
         update(
             state,
             apply(state, writes[revision], revision)[1] if revision in writes else others.get(revision, {}),
         )
-        stale += [read for read in behind[revision] if apply(state, read.request, revision)[0] != read.result]
+        stale += [
+            read for read in lagging[revision] if apply(state, read.request, revision)[0] != read.result
+        ]
     return stale

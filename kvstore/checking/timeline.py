@@ -86,8 +86,7 @@ class Timeline:
 
 
 def render(timeline: Timeline) -> str:
-    """Return the timeline as an HTML page."""
-    policy = _POLICY.format(script=_hash_of(SCRIPT), style=_hash_of(STYLE))
+    policy = _POLICY.format(script=_csp_hash(SCRIPT), style=_csp_hash(STYLE))
     return f"""<!DOCTYPE html>
 <html lang="en">
 <head>
@@ -102,14 +101,14 @@ def render(timeline: Timeline) -> str:
 <h1>{escape(timeline.title)}</h1>
 <p class="lead"><span class="verdict {timeline.verdict.tone}">{escape(timeline.verdict.word)}</span>
 {escape(timeline.lead)}</p>
-<dl class="facts">{_facts(timeline.facts)}</dl>
-{_faults(timeline.faults)}
+<dl class="facts">{_render_facts(timeline.facts)}</dl>
+{_render_faults(timeline.faults)}
 {_CHART}
 <p class="hint">{escape(timeline.hint)}</p>
-{_notes(timeline.notes)}
+{_render_notes(timeline.notes)}
 </main>
 <div id="tip" hidden></div>
-<script type="application/json" id="data">{_data(timeline)}</script>
+<script type="application/json" id="data">{_render_data(timeline)}</script>
 <script>{SCRIPT}</script>
 </body>
 </html>
@@ -138,25 +137,25 @@ _CHART: Final = """<h2>Timeline</h2>
 part. Arrow keys, + - and 0 do the same. Point at a call to see what was asked and answered.</p>"""
 
 
-def _facts(facts: Sequence[tuple[str, str]]) -> str:
+def _render_facts(facts: Sequence[tuple[str, str]]) -> str:
     return "".join(f"<div><dt>{escape(name)}</dt><dd>{escape(value)}</dd></div>" for name, value in facts)
 
 
-def _faults(faults: Sequence[Fault]) -> str:
+def _render_faults(faults: Sequence[Fault]) -> str:
     if not faults:
         return ""
-    shown = []
+    blocks = []
     for number, fault in enumerate(faults):
         lines = "".join(f"<li>{escape(line)}</li>" for line in fault.lines)
-        shown.append(
+        blocks.append(
             f'<div class="fault"><button data-fault="{number}">Show</button>'
             f"<p><b>{number + 1}. {escape(fault.kind)}</b> {escape(fault.text)}</p>"
             f"{f'<ol>{lines}</ol>' if lines else ''}</div>"
         )
-    return f"<h2>What is wrong</h2>\n{''.join(shown)}"
+    return f"<h2>What is wrong</h2>\n{''.join(blocks)}"
 
 
-def _notes(notes: Sequence[Note]) -> str:
+def _render_notes(notes: Sequence[Note]) -> str:
     if not notes:
         return ""
     rows = "".join(
@@ -168,22 +167,22 @@ def _notes(notes: Sequence[Note]) -> str:
     return f'<h2>Checks</h2>\n<table class="notes">{rows}</table>'
 
 
-def _data(timeline: Timeline) -> str:
+def _render_data(timeline: Timeline) -> str:
     """Return the data block. Times are nanoseconds since the start of the run."""
     origin_ns = min((span.start_ns for span in timeline.spans), default=0)
     end_ns = max((span.end_ns for span in timeline.spans), default=1)
     order = sorted(range(len(timeline.spans)), key=lambda i: timeline.spans[i][:2])
-    place = {old: new for new, old in enumerate(order)}
+    sorted_index = {old: new for new, old in enumerate(order)}
     spans = [timeline.spans[i] for i in order]
     faults: list[dict[str, Any]] = []
     for fault in timeline.faults:
-        positions = sorted(place[i] for i in fault.spans if i in place)
+        positions = sorted(sorted_index[i] for i in fault.spans if i in sorted_index)
         at_ns = max((spans[i].start_ns for i in positions), default=end_ns) - origin_ns
-        shape = {"text": f"{fault.kind}: {fault.text}", "spans": positions, "at": at_ns}
+        entry = {"text": f"{fault.kind}: {fault.text}", "spans": positions, "at": at_ns}
         if fault.between is not None:
             low_ns, high_ns = (min(max(ns, origin_ns), end_ns) - origin_ns for ns in fault.between)
-            shape.update(between=[low_ns, high_ns], at=(low_ns + high_ns) // 2)
-        faults.append(shape)
+            entry.update(between=[low_ns, high_ns], at=(low_ns + high_ns) // 2)
+        faults.append(entry)
     data = {
         "total": max(end_ns - origin_ns, 1),
         "lanes": [{"name": name} for name in timeline.lanes],
@@ -204,5 +203,5 @@ def _data(timeline: Timeline) -> str:
     return text.replace("<", "\\u003c").replace(">", "\\u003e").replace("&", "\\u0026")
 
 
-def _hash_of(text: str) -> str:
+def _csp_hash(text: str) -> str:
     return f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"

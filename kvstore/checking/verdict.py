@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 from kvstore.checking.acknowledged import State, check_acknowledged
 from kvstore.checking.equality import NodeHash, check_hashes, check_states
 from kvstore.checking.history import (
-    FINAL_READS_FROM,
+    FINAL_READ_ID_MAX,
     History,
     Kv,
     LeaseRequest,
@@ -21,7 +21,7 @@ from kvstore.checking.history import (
     Put,
     Range,
     RangeResult,
-    leases_of,
+    attached_leases,
     may_be_stale,
     written_values,
 )
@@ -115,14 +115,14 @@ def check_history(
     if evidence.logs:
         announce("looking for each write in the logs")
         report.resolution = resolve(
-            [one for one in operations if not leases_of(one.request)],  # log readers omit leased writes
+            [one for one in operations if not attached_leases(one.request)],  # log readers omit leased writes
             evidence.logs,
             has_all_voters=evidence.has_all_voters,
             has_quorum=evidence.has_quorum,
             is_from_empty=history.first_revision == 1 and not history.initial,
         )
         operations = report.resolution.apply(operations)
-        records = _if_consistent(
+        records = _validate_records(
             records_of(report.resolution, history.first_revision, history.initial), operations
         )
         report.checks.append(_logs_check(history, report.resolution, evidence))
@@ -131,19 +131,19 @@ def check_history(
     with_states = [
         *operations,
         *lease_ends(operations, history.initial.values()),
-        *_reads(operations, evidence.states, history.initial.values()),
+        *_final_reads(operations, evidence.states, history.initial.values()),
     ]
     report.checks.append(_revisions_check(resolved, with_states, records))
     announce("looking for every acknowledged write")
     violations = check_acknowledged(resolved, evidence.states)
     summary = "every value shown, and what is there at the end" if evidence.states else "every value shown"
-    report.checks.append(_check("acknowledged", summary, violations))
+    report.checks.append(_make_check("acknowledged", summary, violations))
     report.checks += _watch_and_lease_checks(history)
     if with_wgl:
         report.checks.append(_linearizability_check(resolved, steps_max, announce))
     if len(evidence.states) > 1:
         summary = f"what {len(evidence.states)} members hold"
-        report.checks.append(_check("equal states", summary, check_states(evidence.states)))
+        report.checks.append(_make_check("equal states", summary, check_states(evidence.states)))
     if len(evidence.hashes) > 1:
         report.checks.append(_hashes_check(evidence.hashes))
     return report
@@ -164,13 +164,13 @@ def _watch_and_lease_checks(history: History) -> Iterator[Check]:
         written = written_values(one.request for one in operations)
         written |= {kv.value for kv in history.initial.values()}
         summary = f"{len({one.id for one in replies})} watches, {len(replies)} replies"
-        yield _check("watches", summary, check_watches(replies, operations, written))
+        yield _make_check("watches", summary, check_watches(replies, operations, written))
     count = sum(isinstance(one.request, LeaseRequest) for one in operations)
-    if count or any(leases_of(one.request) for one in operations):
-        yield _check("leases", f"{count} grants, renewals and ends", check_leases(operations, replies))
+    if count or any(attached_leases(one.request) for one in operations):
+        yield _make_check("leases", f"{count} grants, renewals and ends", check_leases(operations, replies))
 
 
-def _check(name: str, text: str, violations: Sequence[Violation]) -> Check:
+def _make_check(name: str, text: str, violations: Sequence[Violation]) -> Check:
     return Check(name, "wrong" if violations else "correct", text, tuple(violations))
 
 
@@ -187,11 +187,11 @@ def _logs_check(history: History, resolution: Resolution, evidence: Evidence) ->
     if resolution.missing:
         text += f"; {resolution.missing} acknowledged writes are in none of them"
         writes = sum(one.outcome == "ok" and one.is_applied_write for one in history.operations)
-        # Compacted or later entries may contain them. If every write is missing, the logs belong to another
-        # store.
+        # Missing writes may be in compacted or later entries. If every write is missing, the logs belong to
+        # another store.
         if not resolution.violations and (not evidence.has_all_voters or resolution.missing == writes):
             return Check("logs", "not decided", text)
-    return _check("logs", text, resolution.violations)
+    return _make_check("logs", text, resolution.violations)
 
 
 def _revisions_check(
@@ -207,7 +207,7 @@ def _revisions_check(
         )
     except Undecided as error:
         return Check("revisions", "not decided", f"{error}; the members' logs (--log) would help")
-    return _check("revisions", text, violations)
+    return _make_check("revisions", text, violations)
 
 
 def _linearizability_check(history: History, steps_max: int, announce: Progress) -> Check:
@@ -225,7 +225,7 @@ def _linearizability_check(history: History, steps_max: int, announce: Progress)
         return Check("search", "not decided", str(error))
     except ValueError as error:
         return Check("search", "not decided", f"a call cannot be split into single keys: {error}")
-    return _check("search", "an order for each key, by times and values alone", violations)
+    return _make_check("search", "an order for each key, by times and values alone", violations)
 
 
 def _hashes_check(hashes: Sequence[NodeHash]) -> Check:
@@ -233,15 +233,15 @@ def _hashes_check(hashes: Sequence[NodeHash]) -> Check:
         violations = check_hashes(hashes)
     except Undecided as error:
         return Check("equal hashes", "not decided", str(error))
-    return _check("equal hashes", f"{len(hashes)} members at revision {hashes[0].revision}", violations)
+    return _make_check("equal hashes", f"{len(hashes)} members at revision {hashes[0].revision}", violations)
 
 
-def _reads(
+def _final_reads(
     operations: Sequence[Operation], states: Sequence[State], initial: Iterable[Kv]
 ) -> Iterator[Operation]:
     """Yield the final states as reads of all keys, which the replay must also reproduce. If the history has
     no leases, the leases of these keys are ignored."""
-    has_leases = any(kv.lease for kv in initial) or any(leases_of(one.request) for one in operations)
+    has_leases = any(kv.lease for kv in initial) or any(attached_leases(one.request) for one in operations)
     times = [one.call_ns for one in operations]
     times += [one.return_ns for one in operations if one.return_ns is not None]
     end_ns = max(times, default=0) + 1
@@ -249,8 +249,8 @@ def _reads(
         kvs = tuple(state.kvs[key] for key in sorted(state.kvs))
         kvs = kvs if has_leases else tuple(kv._replace(lease=0) for kv in kvs)
         yield Operation(
-            FINAL_READS_FROM - number,
-            FINAL_READS_FROM - number,
+            FINAL_READ_ID_MAX - number,
+            FINAL_READ_ID_MAX - number,
             f"{'in' if state.is_file else 'at'} {state.name}",
             Range(b"\0", b"\0", serializable=True),
             end_ns,
@@ -261,11 +261,11 @@ def _reads(
         )
 
 
-def _if_consistent(
+def _validate_records(
     records: Mapping[int, Mapping[bytes, bytes | None]] | None, operations: Sequence[Operation]
 ) -> Mapping[int, Mapping[bytes, bytes | None]] | None:
-    """Return the log replay if it agrees with every acknowledged put. Otherwise leave the diagnosis to the
-    checks: a wrong witness would make them blame the wrong call."""
+    """Return the records of the log replay, or None if they contradict an acknowledged put. The revision
+    checker would blame the wrong call if it were given incorrect records."""
     if records is None:
         return None
     for operation in operations:

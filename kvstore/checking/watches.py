@@ -28,13 +28,12 @@ from kvstore.checking.history import (
 from kvstore.checking.revision_checker import Violation
 
 
-def changes_of(reply: Operation) -> tuple[Change, ...]:
+def reply_changes(reply: Operation) -> tuple[Change, ...]:
     assert isinstance(reply.result, Events), "not a reply to a watch"
     return reply.result.changes
 
 
-def by_watch(replies: Iterable[Operation]) -> list[list[Operation]]:
-    """Group the replies by watch."""
+def group_by_watch(replies: Iterable[Operation]) -> list[list[Operation]]:
     groups: dict[int, list[Operation]] = defaultdict(list)
     for reply in replies:
         groups[reply.id].append(reply)
@@ -49,7 +48,7 @@ def check_watches(
     known = _KnownChanges(operations)
     violations: list[Violation] = []
     in_order: list[list[Operation]] = []
-    for group in by_watch(replies):
+    for group in group_by_watch(replies):
         violation = next(_order_violations(group), None) or next(_contradictions(group, known, written), None)
         if violation is not None:
             violations.append(violation)
@@ -65,10 +64,10 @@ def _order_violations(replies: Sequence[Operation]) -> Iterator[Violation]:
     newest = replies[0]
     revision = 0
     for reply in replies:
-        for change in changes_of(reply):
-            before = received.setdefault((change.revision, change.key), reply)
-            if before is not reply:
-                yield Violation("doubled-event", f"{change_text(change)} came twice", (before, reply))
+        for change in reply_changes(reply):
+            first_reply = received.setdefault((change.revision, change.key), reply)
+            if first_reply is not reply:
+                yield Violation("doubled-event", f"{change_text(change)} came twice", (first_reply, reply))
             if change.revision < revision:
                 text = f"{change_text(change)} came after revision {revision}"
                 yield Violation("event-order", text, (newest, reply))
@@ -83,7 +82,7 @@ def _contradictions(
 ) -> Iterator[Violation]:
     """Record the events that a watch received, and yield those that contradict other evidence."""
     for reply in replies:
-        for change in changes_of(reply):
+        for change in reply_changes(reply):
             other = known.contradiction(change, reply)
             if other is not None:
                 yield Violation("wrong-event", f"{change_text(change)} is not what happened", (other, reply))
@@ -103,20 +102,20 @@ class _KnownChanges:
 
     def __init__(self, operations: Iterable[Operation]) -> None:
         self._by_key: dict[bytes, dict[int, _Fact]] = defaultdict(dict)
-        self._whole: dict[int, tuple[Operation, frozenset[bytes]]] = {}
+        self._complete_revisions: dict[int, tuple[Operation, frozenset[bytes]]] = {}
         """Maps a revision to its write and changed keys, if the response lists them all."""
         for operation in operations:
             if operation.outcome == "ok" and operation.is_applied_write and operation.result is not None:
-                effects, is_whole = _effects(operation.request, operation.result)
+                effects, is_complete = _effects(operation.request, operation.result)
                 for key, value in effects.items():
                     self._by_key[key][operation.revision] = _Fact(value, operation)
-                if is_whole:
-                    self._whole[operation.revision] = operation, frozenset(effects)
+                if is_complete:
+                    self._complete_revisions[operation.revision] = operation, frozenset(effects)
 
     def contradiction(self, change: Change, reply: Operation) -> Operation | None:
         """Return the operation that contradicts `change`, or else record the change and return None."""
-        if change.revision in self._whole:
-            writer, keys = self._whole[change.revision]
+        if change.revision in self._complete_revisions:
+            writer, keys = self._complete_revisions[change.revision]
             if change.key not in keys:
                 return writer
         fact = self._by_key[change.key].setdefault(change.revision, _Fact(change.value, reply))
@@ -126,10 +125,10 @@ class _KnownChanges:
         """Return the first change that a watch missed, although it received later ones."""
         watch = replies[0].request
         assert isinstance(watch, Watch)
-        received = {(change.revision, change.key) for reply in replies for change in changes_of(reply)}
+        received = {(change.revision, change.key) for reply in replies for change in reply_changes(reply)}
         missing = [
             (revision, key)
-            for key in self._keys(watch)
+            for key in self._watched_keys(watch)
             for revision in self._by_key[key]
             if watch.start_revision <= revision <= replies[-1].revision and (revision, key) not in received
         ]
@@ -142,7 +141,7 @@ class _KnownChanges:
         text = f"the {kind} of {data_text(key)} at revision {revision} is missing"
         return Violation("lost-event", text, (source, passed))
 
-    def _keys(self, watch: Watch) -> list[bytes]:
+    def _watched_keys(self, watch: Watch) -> list[bytes]:
         if not watch.range_end:
             return [watch.key] if watch.key in self._by_key else []
         is_open = watch.range_end == b"\0"
@@ -161,12 +160,12 @@ def _effects(request: Request, result: Result) -> tuple[dict[bytes, bytes | None
     if not isinstance(request, Txn) or not isinstance(result, TxnResult):
         return {}, False
     changes: dict[bytes, bytes | None] = {}
-    is_whole = True
+    is_complete = True
     for op, part in zip(
         request.success if result.succeeded else request.failure, result.results, strict=True
     ):
         if is_mutation(op, part):
             more, is_known = _effects(op, part)
-            is_whole = is_whole and is_known and not changes.keys() & more.keys()
+            is_complete = is_complete and is_known and not changes.keys() & more.keys()
             changes |= more
-    return changes, is_whole
+    return changes, is_complete

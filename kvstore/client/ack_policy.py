@@ -181,22 +181,22 @@ def status_from(message: ack_pb2.AckGetResponse) -> AckStatus:
         settings=settings_from(message.settings),
         state=state_from(message.state),
         leader=message.leader,
-        members=tuple(map(_member_from, message.members)),
+        members=tuple(map(_parse_member, message.members)),
         commit_index=message.commit_index,
         is_met=message.is_met,
         acked=message.acked,
         counters={counter.name: counter.value for counter in message.counters},
-        health=_health_from(message.health) if message.HasField("health") else None,
+        health=_parse_health(message.health) if message.HasField("health") else None,
         recovery=Recovery(recovery.policy, recovery.report) if message.HasField("recovery") else None,
     )
 
 
-def _health_from(message: ack_pb2.AckHealth) -> AckHealth:
+def _parse_health(message: ack_pb2.AckHealth) -> AckHealth:
     is_met = message.is_met if message.HasField("is_met") else None
     return AckHealth(is_met, tuple(message.blocked_by), message.reason)
 
 
-def _member_from(message: ack_pb2.AckMember) -> AckMember:
+def _parse_member(message: ack_pb2.AckMember) -> AckMember:
     return AckMember(
         member_id=message.ID,
         name=message.name,

@@ -52,7 +52,7 @@ _MET_VALUES: Final[dict[str, Literal["yes", "no", "unknown"]]] = {
 }
 
 
-def fate_from(message: ack_pb2.ConfirmWriteResponse) -> Fate:
+def parse_fate(message: ack_pb2.ConfirmWriteResponse) -> Fate:
     fates: dict[int, Fate] = {
         ack_pb2.ConfirmWriteResponse.COMMITTED: "committed",
         ack_pb2.ConfirmWriteResponse.LOST: "lost",
@@ -61,7 +61,7 @@ def fate_from(message: ack_pb2.ConfirmWriteResponse) -> Fate:
     return fates.get(message.fate, "unknown")
 
 
-def report_from(trailers: Mapping[str, str]) -> AckReport | None:
+def parse_ack_report(trailers: Mapping[str, str]) -> AckReport | None:
     """Parse the acknowledgements in a write's trailers. Return None if they are missing or malformed."""
     met = _MET_VALUES.get(trailers.get("quorumlog-ack-met", ""))
     if met is None:
@@ -73,7 +73,7 @@ def report_from(trailers: Mapping[str, str]) -> AckReport | None:
         return None
 
 
-def leader_ack_from(trailers: Mapping[str, str]) -> LeaderAck | None:
+def parse_leader_ack(trailers: Mapping[str, str]) -> LeaderAck | None:
     """Parse the leader-only acknowledgement in a write's trailers. Return None if there is none."""
     try:
         return LeaderAck(int(trailers["quorumlog-ack-term"]), int(trailers["quorumlog-ack-index"]))

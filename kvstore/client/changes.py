@@ -1,13 +1,12 @@
 """Reads the changes between two revisions with a bounded watch, and finds the keys that changed.
 
-A watch never signals that it has nothing more to send, and silence proves nothing. The watch therefore ends
-only on one of these proofs:
+A watch never signals that it has nothing more to send, so the reader stops on one of these conditions:
 
-    an event at or after the last revision
-    a progress notification for such a revision     from etcd 3.4.31 and 3.5.13 on, and from quorumlog
-    a batch of fewer than 1000 revisions            from earlier releases of etcd, whose notifications can
-                                                    overtake events. It is complete up to its header
-    reads that find the range's last change         from any server. Slow if that change is old
+* An event arrives at or after the last revision.
+* A progress notification arrives for such a revision. This is reliable in quorumlog, and in etcd from 3.4.31
+  and 3.5.13 on. In earlier releases of etcd, notifications can overtake events.
+* Such an earlier release sends a batch of fewer than 1000 revisions, which is complete up to its header.
+* Range reads find the range's last change. This works with any server, but is slow if that change is old.
 """
 
 from __future__ import annotations
@@ -36,10 +35,10 @@ key in the range, which takes seconds for a million keys."""
 SCAN_PAGE_KEYS: Final = 10_000
 """The page size for keys-only scans. etcd recounts the rest of the range for each page."""
 
-_PROGRESS_S: Final = 0.1
+_PROGRESS_INTERVAL_S: Final = 0.1
 """The interval between progress requests. etcd drops requests that arrive while a watch catches up."""
 
-_READS_AFTER_S: Final = 0.15
+_READ_FALLBACK_DELAY_S: Final = 0.15
 """How long to wait for a cheaper proof of the end before resorting to reads. etcd sends a batch of history
 every 100 ms."""
 
@@ -50,7 +49,8 @@ _COUNTED_KEYS_MAX: Final = 1_000_000
 """The maximum number of keys that one request makes the server count."""
 
 NARROWING_S_MAX: Final = 2.0
-"""The timeout of the narrowing watch. Without the watch, the result is the same but all keys are compared."""
+"""The timeout of the watch that narrows the search. If it expires, the result is the same, but every key in
+the range has to be compared."""
 
 NARROWING_BYTES_MAX: Final = 4 * 1024 * 1024
 """The narrowing watch's response size limit. etcd adds up to a thousand later revisions to a response."""
@@ -75,7 +75,7 @@ class HistoryReader:
         """Return the store's current revision. `key` can be any key that the user may read."""
         return (await self.client.range(key, count_only=True, timeout_s=self.timeout_s)).header.revision
 
-    async def is_kept(self, key: bytes, revision: int) -> bool:
+    async def is_retained(self, key: bytes, revision: int) -> bool:
         """Return whether `revision` is still readable. `key` can be any key that the user may read."""
         try:
             await self.client.range(key, revision=revision, count_only=True, timeout_s=self.timeout_s)
@@ -106,7 +106,7 @@ class HistoryReader:
         if not keys:
             return {}
         wanted = set(keys)
-        return {kv.key: kv async for kv in self.kvs(*span_of(keys), revision) if kv.key in wanted}
+        return {kv.key: kv async for kv in self.kvs(*covering_range(keys), revision) if kv.key in wanted}
 
     async def changes(
         self, keys: KeyRange, after: int, through: int, *, response_bytes_max: int, fragment: bool = False
@@ -117,22 +117,24 @@ class HistoryReader:
         `fragment` lets the server split large responses. It is a last resort: in etcd, the cost is quadratic
         in the number of events per fragment, about a minute for 100,000 deletes.
         """
-        wanted = rpc_pb2.WatchCreateRequest(key=keys[0], range_end=keys[1], fragment=fragment)
+        create_request = rpc_pb2.WatchCreateRequest(key=keys[0], range_end=keys[1], fragment=fragment)
         async with (
             self._connect(response_bytes_max) as calls,
-            aclosing(self._watch(calls, wanted, after, through)) as changes,
+            aclosing(self._watch(calls, create_request, after, through)) as changes,
         ):
             async for kv in changes:
                 yield kv
 
     async def _watch(
-        self, calls: Failover, wanted: rpc_pb2.WatchCreateRequest, after: int, through: int
+        self, calls: Failover, request: rpc_pb2.WatchCreateRequest, after: int, through: int
     ) -> AsyncGenerator[KeyValue]:
         yielded = 0  # events yielded from revision `after + 1`, which the next stream resends
         while after < through:
-            wanted.start_revision = after + 1
-            end, received = _EndDetector(self, wanted, through), 0
-            stream = calls.subscribe(wire.WATCH, end.watch_request, self.timeout_s, end.ask_progress)
+            request.start_revision = after + 1
+            detector, received = _EndDetector(self, request, through), 0
+            stream = calls.subscribe(
+                wire.WATCH, detector.watch_request, self.timeout_s, detector.ask_progress
+            )
             async with aclosing(stream):
                 async for response in stream:
                     if response is None:
@@ -149,14 +151,15 @@ class HistoryReader:
                             yield key_value_from(event.kv)
                     if response.events and not response.fragment:
                         after, received, yielded = after + 1, 0, 0
-                    if end.is_reached(response, after):
+                    if detector.is_reached(response, after):
                         return
-            await asyncio.sleep(_PROGRESS_S)
+            await asyncio.sleep(_PROGRESS_INTERVAL_S)
 
     async def last_change(self, key: bytes, range_end: bytes, after: int, through: int) -> int:
         """Return the last revision up to `through` that changed a range, but at least `after`.
 
-        If that revision put a key, the key's mod_revision shows it. Otherwise it reduced the key count.
+        A put is visible in its key's mod_revision. A revision that only deleted keys is found by comparing
+        the range's key counts at successive revisions.
         """
         count = 0
         async for kv in self.kvs(key, range_end, through, keys_only=True):
@@ -185,12 +188,12 @@ class HistoryReader:
 class _EndDetector:
     """Detects when a stream has delivered all changes up to a revision."""
 
-    def __init__(self, reader: HistoryReader, wanted: rpc_pb2.WatchCreateRequest, through: int) -> None:
+    def __init__(self, reader: HistoryReader, request: rpc_pb2.WatchCreateRequest, through: int) -> None:
         self._reader = reader
-        self._wanted = wanted
+        self._create_request = request
         self._through = through
-        """Lowered once the range's last change is known."""
-        self._notifies_in_order: bool | None = None
+        """The revision to wait for. It is lowered to the range's last change, once that is known."""
+        self._has_ordered_progress: bool | None = None
         """None while the server's version is unknown."""
         self._failure: ClientError | None = None
         self._batch_revisions: set[int] = set()
@@ -198,7 +201,7 @@ class _EndDetector:
         """The header revision of the last partial batch."""
 
     def watch_request(self) -> rpc_pb2.WatchRequest:
-        return rpc_pb2.WatchRequest(create_request=self._wanted)
+        return rpc_pb2.WatchRequest(create_request=self._create_request)
 
     def is_reached(self, response: rpc_pb2.WatchResponse, delivered: int) -> bool:
         """Return whether `response`, which completes the changes up to `delivered`, ends the stream."""
@@ -207,9 +210,9 @@ class _EndDetector:
             if len(self._batch_revisions) < _OLD_BATCH_REVISIONS_MAX:
                 self._batch_through = response.header.revision
             self._batch_revisions.clear()
-        if self._notifies_in_order and response.watch_id == PROGRESS_ID:
+        if self._has_ordered_progress and response.watch_id == PROGRESS_ID:
             delivered = max(delivered, response.header.revision)
-        elif self._notifies_in_order is False:
+        elif self._has_ordered_progress is False:
             delivered = max(delivered, self._batch_through)
         if delivered >= self._through:
             return True
@@ -218,34 +221,34 @@ class _EndDetector:
         return False
 
     async def ask_progress(self, connection: Connection) -> AsyncGenerator[rpc_pb2.WatchRequest]:
-        """Yield progress requests. Even an inconclusive notification makes the reader check again."""
+        """Yield progress requests. Even an unreliable response makes the reader call `is_reached` again."""
         request = rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest())
-        self._notifies_in_order = None
+        self._has_ordered_progress = None
         with suppress(ClientError):  # the user may lack permission
             deadline = Deadline(self._reader.timeout_s)
             status = await connection.call(wire.STATUS, rpc_pb2.StatusRequest(), deadline)
-            self._notifies_in_order = notifies_in_order(status.version)
-        if not self._notifies_in_order:
+            self._has_ordered_progress = has_ordered_progress(status.version)
+        if not self._has_ordered_progress:
             yield request
-            await asyncio.sleep(_READS_AFTER_S)
-            wanted = self._wanted
+            await asyncio.sleep(_READ_FALLBACK_DELAY_S)
+            watched = self._create_request
             try:
                 self._through = await self._reader.last_change(
-                    wanted.key, wanted.range_end, wanted.start_revision - 1, self._through
+                    watched.key, watched.range_end, watched.start_revision - 1, self._through
                 )
             except ClientError as error:
                 self._failure = error
         while True:
             yield request
-            await asyncio.sleep(_PROGRESS_S)
+            await asyncio.sleep(_PROGRESS_INTERVAL_S)
 
 
-def span_of(keys: Sequence[bytes]) -> KeyRange:
+def covering_range(keys: Sequence[bytes]) -> KeyRange:
     """Return the smallest range that contains all `keys`, which are in ascending order."""
     return keys[0], keys[-1] + b"\0" if len(keys) > 1 else b""
 
 
-def notifies_in_order(version: str) -> bool | None:
+def has_ordered_progress(version: str) -> bool | None:
     """Return whether this version of etcd sends a requested progress notification only after all events up to
     its revision. Return None if `version` is not an etcd version."""
     numbers = re.match(r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})", version)
@@ -255,7 +258,7 @@ def notifies_in_order(version: str) -> bool | None:
     return release >= (3, 5, 13) or (3, 4, 31) <= release < (3, 5, 0)
 
 
-async def narrowed(
+async def narrow_ranges(
     reader: HistoryReader, ranges: Sequence[KeyRange], after: int, through: int
 ) -> Sequence[KeyRange]:
     """Narrow `ranges` to subranges that still cover every key changed between two revisions."""
@@ -271,8 +274,10 @@ async def narrowed(
                         keys.add(kv.key)
                         if len(keys) > TXN_OPERATIONS_MAX:
                             keys, is_sparse = {min(keys), max(keys)}, False
-                subranges += [(each, b"") for each in sorted(keys)] if is_sparse else [span_of(sorted(keys))]
-    except TimeoutError, RequestRefused:  # a rejection that matters will recur in the comparison
+                subranges += (
+                    [(each, b"") for each in sorted(keys)] if is_sparse else [covering_range(sorted(keys))]
+                )
+    except TimeoutError, RequestRefused:  # a real error will recur when the keys are compared
         return ranges
     return subranges
 

@@ -77,7 +77,7 @@ class ClientError(Exception):
         """Whether this is the session's stored response to the write, which applies to all attempts."""
 
     def __str__(self) -> str:
-        return self._explain(_reason(self.message, self.code, self.endpoint))
+        return self._explain(_describe_failure(self.message, self.code, self.endpoint))
 
     def _explain(self, reason: str) -> str:
         """Return `reason` together with its consequence for the caller."""
@@ -156,8 +156,7 @@ class PolicyUnmet(AppliedWithFault):
         return f"{reason}; it is applied, do not retry it"
 
 
-def _reason(text: str, code: str, endpoint: str) -> str:
-    """Describe the failure and the endpoint where it occurred."""
+def _describe_failure(text: str, code: str, endpoint: str) -> str:
     where = f" ({endpoint})" if endpoint else ""
     if code == "DEADLINE_EXCEEDED":
         return f"{text}{where}, perhaps the cluster has no quorum"
@@ -238,11 +237,11 @@ def classify(
     else:
         kind = OutcomeUnknown
     if kind is RequestRefused:
-        kind = refusal_for(message)
+        kind = refusal_class(message)
     return kind(message, code=code, endpoint=endpoint, is_write=is_write)
 
 
-def refusal_for(message: str) -> type[RequestRefused]:
+def refusal_class(message: str) -> type[RequestRefused]:
     """Return the most specific class for a request that the server rejected with `message`."""
     if message == PERMISSION_DENIED_TEXT:
         return PermissionDenied
@@ -277,12 +276,12 @@ def _classify_write(code: str, message: str) -> type[ClientError]:
     """
     if message in _REFUSED_BEFORE_PROPOSAL:
         return Unavailable
-    if code in _REFUSALS or (code in _PROXY_REFUSALS and _is_by_server(code, message)):
+    if code in _REFUSALS or (code in _PROXY_REFUSALS and _is_server_rejection(code, message)):
         return RequestRefused
     return OutcomeUnknown
 
 
-def _is_by_server(code: str, message: str) -> bool:
+def _is_server_rejection(code: str, message: str) -> bool:
     """Return whether the rejection came from a gRPC server rather than a proxy."""
     if code == "UNIMPLEMENTED":  # every gRPC server has its own message for a missing method
         return not any(part in message for part in _NOT_GRPC)

@@ -49,10 +49,10 @@ _BACKOFF_S_MAX = 0.5
 seconds."""
 
 _ROUND_S_MIN = 0.5
-"""The minimum time left to start a round. A write sent just before the deadline would time out, turning the
-previous round's definite "not applied" into "unknown"."""
+"""A new round starts only if at least this much time remains. A write sent just before the deadline would
+time out, turning the previous round's definite "not applied" into "unknown"."""
 
-_REPEAT_S = 0.25
+_READ_RETRY_INTERVAL_S = 0.25
 """The interval at which a read retries the other endpoints while one is silent."""
 
 _RECONNECT_S = 0.25
@@ -63,7 +63,7 @@ _ATTEMPT_TIMEOUT_S = 1.0
 """The per-attempt timeout of a write that is retried until it succeeds. A short timeout keeps the rounds
 close together, so the write completes soon after an outage."""
 
-WRITES_SOON_MAX = 1000
+BACKGROUND_WRITES_MAX = 1000
 """The maximum number of writes retried in the background. They revoke lost leases; beyond the limit, such
 leases simply expire."""
 
@@ -97,12 +97,12 @@ class Failover:
         self._response_bytes_max = response_bytes_max
         self._retries_writes = retries_writes
         self._chooses_nearest = nearest and len(endpoints) > 1
-        self._is_race_due = False
+        self._needs_race = False
         self._watchdogs: list[Watchdog] = []
         self._connections: dict[str, Connection] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         self._preferred = endpoints[0]
-        self._soon: set[asyncio.Task[None]] = set()
+        self._background_writes: set[asyncio.Task[None]] = set()
 
     def open(self) -> None:
         """Bind to the running event loop. Connecting is deferred until the first call."""
@@ -111,12 +111,12 @@ class Failover:
         # Never reuse sessions from an earlier `open`: the process may have forked since.
         self._sessions = Sessions()
         self._watchdogs = [
-            Watchdog(each, self._connect_timeout_s, self._in_order, self._prefer)
+            Watchdog(each, self._connect_timeout_s, self._ranked_connections, self._prefer)
             for each in self._connections.values()
         ]
         candidates = [*self._connections.values()][: None if self._chooses_nearest else 1]
         self._nearest = NearestEndpoint(candidates, self._connect_timeout_s, self._prefer)
-        self._is_race_due = self._chooses_nearest
+        self._needs_race = self._chooses_nearest
 
     def _new_connection(self, endpoint: str) -> Connection:
         if self._login is None:
@@ -135,7 +135,7 @@ class Failover:
 
     async def close(self) -> None:
         connections, self._connections = self._connections, {}
-        for task in self._soon:
+        for task in self._background_writes:
             task.cancel()
         checks = [task for watchdog in self._watchdogs for task in watchdog.cancel()]
         if connections:
@@ -153,7 +153,7 @@ class Failover:
         self, endpoint: str, method: Method[Response], request: Message, timeout_s: float | None = None
     ) -> Response:
         """Send a request to this endpoint only."""
-        connections = self._in_order()
+        connections = self._ranked_connections()
         connection = next((c for c in connections if c.endpoint == endpoint), None)
         if connection is None:
             raise ValueError(f"{endpoint!r} is not an endpoint of this client")
@@ -219,7 +219,7 @@ class Failover:
         backoff_s = _BACKOFF_S_MIN
         while True:
             errors: list[Unavailable] = []
-            for connection in self._round(errors):
+            for connection in self._iter_round(errors):
                 moves = self._nearest.moves
                 try:
                     connecting = _connect(connection, deadline, errors)
@@ -235,19 +235,19 @@ class Failover:
                     self._avoid(connection.endpoint)
                     raise
                 else:
-                    self._stay_at(connection, moves)
+                    self._record_success(connection, moves)
                     return answer
             is_in_doubt = write is not None and write.unknown is not None
             backoff_s = await _back_off_or_raise(
                 errors, deadline, backoff_s, is_write=True, is_in_doubt=is_in_doubt
             )
 
-    def write_soon[Response: Message](self, method: Method[Response], request: Message) -> None:
+    def write_in_background[Response: Message](self, method: Method[Response], request: Message) -> None:
         """Send an idempotent write in the background, retrying until a server responds or `close`."""
-        if self.is_open and len(self._soon) < WRITES_SOON_MAX:
+        if self.is_open and len(self._background_writes) < BACKGROUND_WRITES_MAX:
             task = asyncio.create_task(self._write_until_done(method, request))
-            self._soon.add(task)
-            task.add_done_callback(self._soon.discard)
+            self._background_writes.add(task)
+            task.add_done_callback(self._background_writes.discard)
 
     async def _write_until_done[Response: Message](self, method: Method[Response], request: Message) -> None:
         while True:
@@ -276,12 +276,12 @@ class Failover:
 
         deadline = self.deadline(timeout_s)
         self._check_open()
-        read = self.first_answer(ask, timeout_s, silence_s)
+        read = self.hedged_read(ask, timeout_s, silence_s)
         if self._nearest.moves and REQUIRE_LEADER[0] not in metadata and method in (RANGE, TXN_READ):
             read = self._nearest.read_monotonically(read, ask, deadline)
         return await read
 
-    async def first_answer[Response: Message](
+    async def hedged_read[Response: Message](
         self,
         ask: Callable[[Connection, Deadline], Awaitable[Response]],
         timeout_s: float | None,
@@ -309,19 +309,19 @@ class Failover:
         backoff_s = _BACKOFF_S_MIN
         while True:
             errors: list[Unavailable] = []
-            for connection in self._round(errors):
-                has_begun = False
+            for connection in self._iter_round(errors):
+                has_started = False
                 try:
                     await _connect(connection, deadline, errors)
                     stream = connection.stream(method, request, silence_s, REQUIRE_LEADER)
                     async with aclosing(stream):
                         async for response in stream:
-                            has_begun = True
+                            has_started = True
                             yield response
                     return
                 except Unavailable as error:
                     self._avoid(connection.endpoint)
-                    if has_begun:
+                    if has_started:
                         raise
                     errors.append(error)
             backoff_s = await _back_off_or_raise(errors, deadline, backoff_s)
@@ -338,15 +338,15 @@ class Failover:
         applies until the first response. `more` generates further requests for each stream."""
         deadline = self.deadline(timeout_s)
         await self._race_once(deadline)
-        has_begun = False
+        has_started = False
         backoff_s = _BACKOFF_S_MIN
         while True:
             errors: list[Unavailable] = []
-            for connection in self._round(errors):
+            for connection in self._iter_round(errors):
                 has_responded, moves = False, self._nearest.moves
                 try:
                     await _connect(
-                        connection, Deadline(self._connect_timeout_s) if has_begun else deadline, errors
+                        connection, Deadline(self._connect_timeout_s) if has_started else deadline, errors
                     )
                     stream = connection.subscribe(
                         method,
@@ -357,16 +357,16 @@ class Failover:
                     )
                     async with aclosing(stream):
                         async for response in stream:
-                            has_responded = has_begun = True
+                            has_responded = has_started = True
                             backoff_s = _BACKOFF_S_MIN
-                            self._stay_at(connection, moves)
+                            self._record_success(connection, moves)
                             yield response
                 except Unavailable as error:
                     errors.append(error)
                     self._avoid(connection.endpoint)
                 if has_responded:
                     yield None
-            if has_begun:
+            if has_started:
                 await asyncio.sleep(backoff_s)
                 backoff_s = min(2 * backoff_s, _BACKOFF_S_MAX)
             else:
@@ -401,10 +401,10 @@ class Failover:
         async def attempt(connection: Connection) -> Response:
             await connection.connect(deadline)
             response = await ask(connection, deadline)
-            self._stay_at(connection, moves)
+            self._record_success(connection, moves)
             return response
 
-        waiting, moves = self._in_order(), self._nearest.moves
+        waiting, moves = self._ranked_connections(), self._nearest.moves
         running: dict[asyncio.Task[Response], Connection] = {}
         failed: dict[Connection, Unavailable] = {}
         try:
@@ -412,7 +412,7 @@ class Failover:
                 if waiting:
                     running[asyncio.create_task(attempt(waiting[0]))] = waiting[0]
                     del waiting[0]
-                silence_s = (hedge_after_s or self._connect_timeout_s) if waiting else _REPEAT_S
+                silence_s = (hedge_after_s or self._connect_timeout_s) if waiting else _READ_RETRY_INTERVAL_S
                 finished, _ = await asyncio.wait(
                     running, timeout=silence_s, return_when=asyncio.FIRST_COMPLETED
                 )
@@ -429,39 +429,40 @@ class Failover:
                         and not (isinstance(error, NoConnection) and each.has_failed)
                     ]
             errors += failed.values()
-            self._look_for_other_members(errors)
+            self._redial_sole_responder(errors)
             return None
         finally:
             for task in running:
                 task.cancel()
             await asyncio.gather(*running, return_exceptions=True)
 
-    def _round(self, errors: Sequence[Unavailable]) -> Iterator[Connection]:
+    def _iter_round(self, errors: Sequence[Unavailable]) -> Iterator[Connection]:
         """Yield each connection once, re-ranking the untried ones each time. The caller fills `errors`."""
         tried: list[Connection] = []
-        while untried := [each for each in self._in_order() if each not in tried]:
+        while untried := [each for each in self._ranked_connections() if each not in tried]:
             tried.append(untried[0])
             yield untried[0]
-        self._look_for_other_members(errors)
+        self._redial_sole_responder(errors)
 
-    def _look_for_other_members(self, errors: Sequence[Unavailable]) -> None:
-        """Have the watchdog redial an endpoint that is the only one to respond but cannot serve: its address
-        may also lead to a healthy member."""
+    def _redial_sole_responder(self, errors: Sequence[Unavailable]) -> None:
+        """If only one endpoint responded, and with an error, have the watchdog redial it. Its address may
+        also lead to another, healthy member."""
         server_errors = _server_errors(errors)
         if len(server_errors) == 1 and server_errors[0].endpoint in self._connections:
             self._connections[server_errors[0].endpoint].suspect()
 
     async def _race_once(self, deadline: Deadline) -> None:
         """Prefer the endpoint that connects first, if the client has `nearest` set."""
-        if self._is_race_due:
-            # If none connects, the call needs the rest of its time to determine the reason.
-            winner = await first_to_connect(self._in_order(), Deadline(deadline.left_s / 2))
-            if winner is not None and self._is_race_due:
+        if self._needs_race:
+            # Use only half of the timeout. If no endpoint connects, the call needs time to find out why.
+            winner = await first_to_connect(self._ranked_connections(), Deadline(deadline.left_s / 2))
+            if winner is not None and self._needs_race:
                 self._prefer(winner)
-            self._is_race_due = False
+            self._needs_race = False
 
-    def _stay_at(self, connection: Connection, moves: int) -> None:
-        """Prefer a connection that responded, unless it is slow or the call predates the latest move."""
+    def _record_success(self, connection: Connection, moves: int) -> None:
+        """Make a connection that responded the preferred one, unless it is slow or the client has switched to
+        a nearer endpoint since the call began. `moves` is the switch count at the start of the call."""
         if moves == self._nearest.moves and not connection.is_slow:
             self._preferred = connection.endpoint
             self._nearest.record_response(connection)
@@ -470,7 +471,7 @@ class Failover:
         connection.has_failed = False
         self._preferred = connection.endpoint
 
-    def _in_order(self) -> list[Connection]:
+    def _ranked_connections(self) -> list[Connection]:
         """Return the connections by preference: the last to respond first, slow or unreachable ones last.
         With `nearest`, those still connecting also come last."""
         self._check_open()

@@ -89,41 +89,41 @@ async def moved_keys(reader: HistoryReader, keys: KeyRange, after: int, through:
 
 async def _events(reader: HistoryReader, key: bytes, range_end: bytes) -> AsyncGenerator[HistoryEvent]:
     newest = await reader.newest_revision(key)
-    listed = resume_at = 1  # the revision of an empty store
+    listed_through = resume_at = 1  # the revision of an empty store
     reason, fragment, retried_at = "", False, 0
-    while listed < newest:
-        kept = await _oldest_kept(reader, key, min(resume_at, newest), newest)
-        if kept > listed:
-            yield HistoryEvent("COMPACTED", KeyValue(b"", b"", 0, kept, 0, 0), reason)
-            async for kv in reader.kvs(key, range_end, kept):
-                if kv.mod_revision > listed:
+    while listed_through < newest:
+        oldest_retained = await _oldest_retained_revision(reader, key, min(resume_at, newest), newest)
+        if oldest_retained > listed_through:
+            yield HistoryEvent("COMPACTED", KeyValue(b"", b"", 0, oldest_retained, 0, 0), reason)
+            async for kv in reader.kvs(key, range_end, oldest_retained):
+                if kv.mod_revision > listed_through:
                     yield HistoryEvent("PUT", kv)
-            listed = kept
+            listed_through = oldest_retained
         changes = reader.changes(
-            (key, range_end), listed, newest, response_bytes_max=RESPONSE_BYTES_MAX, fragment=fragment
+            (key, range_end), listed_through, newest, response_bytes_max=RESPONSE_BYTES_MAX, fragment=fragment
         )
         try:
             async with aclosing(changes):
                 async for kv in changes:
-                    listed = kv.mod_revision
+                    listed_through = kv.mod_revision
                     yield HistoryEvent("PUT" if kv.version else "DELETE", kv)
             return
         except HistoryCompacted as gap:
-            missed = max(listed + 1, gap.compact_revision - 1)
+            missed_revision = max(listed_through + 1, gap.compact_revision - 1)
             if not gap.reason:
-                resume_at, reason = missed, ""
-            elif missed == listed + 1 or gap.reason.endswith(_CAUGHT_UP_TEXT):
-                if missed <= newest:
-                    async for event in _read_revision(reader, (key, range_end), missed):
+                resume_at, reason = missed_revision, ""
+            elif missed_revision == listed_through + 1 or gap.reason.endswith(_CAUGHT_UP_TEXT):
+                if missed_revision <= newest:
+                    async for event in _read_revision(reader, (key, range_end), missed_revision):
                         yield event
-                listed, resume_at, reason = missed, missed, ""
-            elif retried_at != listed:  # the server may have cancelled it along with a watch that was ahead
-                retried_at = listed
+                listed_through, resume_at, reason = missed_revision, missed_revision, ""
+            elif retried_at != listed_through:  # retry once: it may be cancelled with a watch that was ahead
+                retried_at = listed_through
             else:  # cancelled twice at the same place: report a gap rather than retry forever
-                resume_at, reason = missed - 1, gap.reason
+                resume_at, reason = missed_revision - 1, gap.reason
         except RequestRefused as error:
             if error.message == COMPACTED_TEXT:
-                resume_at, reason = listed + 1, ""
+                resume_at, reason = listed_through + 1, ""
             elif is_too_large(error) and not fragment:
                 fragment = True
             else:
@@ -144,11 +144,11 @@ async def _read_revision(
                     yield HistoryEvent("DELETE", KeyValue(key, b"", 0, revision, 0, 0))
 
 
-async def _oldest_kept(reader: HistoryReader, key: bytes, low: int, high: int) -> int:
+async def _oldest_retained_revision(reader: HistoryReader, key: bytes, low: int, high: int) -> int:
     """Return the first revision from `low` to `high` that is not compacted. The API has no request for it."""
-    if await reader.is_kept(key, low):
+    if await reader.is_retained(key, low):
         return low
     while high - low > 1:
         middle = (low + high) // 2
-        low, high = (low, middle) if await reader.is_kept(key, middle) else (middle, high)
+        low, high = (low, middle) if await reader.is_retained(key, middle) else (middle, high)
     return high

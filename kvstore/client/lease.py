@@ -31,9 +31,9 @@ logger = logging.getLogger(__name__)
 RENEWALS_PER_TTL: Final = 3
 """The same renewal rate as in etcd's clients."""
 
-SILENCES_PER_TTL: Final = 10
-"""If a renewal gets no response within the TTL divided by this, another member is tried, so that a paused
-member does not cause the lease to expire."""
+HEDGE_DELAYS_PER_TTL: Final = 10
+"""If a renewal gets no response within 1/N of the TTL, another member is tried, so that a paused member does
+not cause the lease to expire."""
 
 RETRY_BACKOFF_S: Final = 0.2
 """The backoff after a failed renewal."""
@@ -41,7 +41,7 @@ RETRY_BACKOFF_S: Final = 0.2
 _BOOT_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """A clock that keeps running while the machine is suspended. Event loop clocks do not."""
 
-SLEEP_S_MIN: Final = 0.01
+SUSPEND_S_MIN: Final = 0.01
 """The threshold for detecting a suspend. A smaller clock difference is just the delay between readings."""
 
 REVOKE_S_MAX: Final = 4.0
@@ -49,12 +49,12 @@ REVOKE_S_MAX: Final = 4.0
 program continues, and the client keeps retrying in the background."""
 
 
-def slept_s() -> float:
+def suspended_s() -> float:
     """Return how long the machine has been suspended since it booted."""
     while True:
         now_s = time.monotonic()
         offset_s = time.clock_gettime(_BOOT_CLOCK) - now_s
-        if time.monotonic() - now_s < SLEEP_S_MIN / 2:  # otherwise the process was paused in between
+        if time.monotonic() - now_s < SUSPEND_S_MIN / 2:  # retry if paused between the readings
             return offset_s
 
 
@@ -100,36 +100,36 @@ class Lease:
         that the holder relies on. If it returns false, the lease counts as lost."""
         self.verifies_each_renewal = False
         """If True, `verify` is also called after each renewal. A call that fails or hangs is ignored."""
-        self._verifying: asyncio.Task[None] | None = None
+        self._verification_task: asyncio.Task[None] | None = None
 
     @property
     def is_held(self) -> bool:
         """Whether the lease definitely still exists. This is accurate immediately after a process pause or a
         suspend, and can be read from any thread."""
-        return self._left_s() > 0
+        return self._remaining_s() > 0
 
-    def _left_s(self) -> float:
+    def _remaining_s(self) -> float:
         end_s = self._expiry.when()
         assert end_s is not None
-        asleep_s = slept_s() - self._slept_s
-        return max(0.0, end_s - self._now_s() - (asleep_s if asleep_s > SLEEP_S_MIN else 0.0))
+        missed_s = suspended_s() - self._suspended_s
+        return max(0.0, end_s - self._now_s() - (missed_s if missed_s > SUSPEND_S_MIN else 0.0))
 
     async def __aenter__(self) -> Lease:
         self._now_s = asyncio.get_running_loop().time
         sent_s = await self._grant()
         if self._now_s() - sent_s > self.ttl_s / 2:  # a failover used up most of the TTL
-            sent_s, self._slept_s = self._now_s(), slept_s()
+            sent_s, self._suspended_s = self._now_s(), suspended_s()
             renewal = await self._calls.read(wire.LEASE_KEEP_ALIVE, rpc_pb2.LeaseKeepAliveRequest(ID=self.id))
             if not renewal.TTL:
                 sent_s = await self._grant()
         self._expiry = asyncio.timeout_at(sent_s + self.ttl_s)
         await self._expiry.__aenter__()
-        self._renewing = asyncio.create_task(self._renew())
+        self._renewal_task = asyncio.create_task(self._renew())
         return self
 
     async def _grant(self) -> float:
         """Grant a new lease and return the time from which its TTL counts."""
-        sent_s, self._slept_s = self._now_s(), slept_s()
+        sent_s, self._suspended_s = self._now_s(), suspended_s()
         lease_id = new_lease(LOCK_LEASES if self.is_revoked_if_lost else KEPT_ALIVE_LEASES)
         request = build(rpc_pb2.LeaseGrantRequest, TTL=self.ttl_s, ID=lease_id)
         response, _ = await self._calls.write(wire.LEASE_GRANT, request)
@@ -143,7 +143,7 @@ class Lease:
         exception: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        tasks = [task for task in (self._renewing, self._verifying) if task is not None]
+        tasks = [task for task in (self._renewal_task, self._verification_task) if task is not None]
         for task in tasks:
             task.cancel()
 
@@ -160,22 +160,22 @@ class Lease:
 
     async def _renew(self) -> None:
         request = rpc_pb2.LeaseKeepAliveRequest(ID=self.id)
-        calls, silence_s = self._calls, self.ttl_s / SILENCES_PER_TTL
+        calls, silence_s = self._calls, self.ttl_s / HEDGE_DELAYS_PER_TTL
         if calls.has_password:
             # Renew immediately: only a stream that has already renewed survives a password change.
             async with aclosing(RenewalStreams(request)) as streams:
-                await self._keep_alive(partial(calls.first_answer, streams.renew, self.ttl_s, silence_s), 0)
+                await self._keep_alive(partial(calls.hedged_read, streams.renew, self.ttl_s, silence_s), 0)
         else:
             renew = partial(calls.read, wire.LEASE_KEEP_ALIVE, request, self.ttl_s, silence_s=silence_s)
-            await self._keep_alive(renew, self._until_renewal_s())
+            await self._keep_alive(renew, self._renewal_delay_s())
 
     async def _keep_alive(
         self, renew: Callable[[], Awaitable[rpc_pb2.LeaseKeepAliveResponse]], delay_s: float
     ) -> None:
         """Call `renew` after `delay_s`, and then regularly until the lease is lost."""
-        while self._left_s():
+        while self._remaining_s():
             await asyncio.sleep(delay_s)
-            sent_s, sent_slept_s = self._now_s(), slept_s()
+            sent_s, sent_suspended_s = self._now_s(), suspended_s()
             try:
                 response = await renew()
                 if response.header.cluster_id != self._cluster_id and self.verify and not await self.verify():
@@ -185,40 +185,39 @@ class Lease:
                 logger.info("the lease %x is not renewed yet: %s", self.id, error)
                 delay_s = RETRY_BACKOFF_S
                 continue
-            if not response.TTL or not self._left_s():
+            if not response.TTL or not self._remaining_s():
                 break  # a late response does not count: another client may hold the lock by now
             self._expiry.reschedule(sent_s + response.TTL)
-            self._slept_s = sent_slept_s
-            delay_s = self._until_renewal_s()
-            is_verifying = self._verifying is not None and not self._verifying.done()
+            self._suspended_s = sent_suspended_s
+            delay_s = self._renewal_delay_s()
+            is_verifying = self._verification_task is not None and not self._verification_task.done()
             if self.verify and self.verifies_each_renewal and not is_verifying:
-                self._verifying = asyncio.create_task(self._lose_unless(self.verify))
-        self._lose()
+                self._verification_task = asyncio.create_task(self._run_verification(self.verify))
+        self._mark_lost()
 
-    async def _lose_unless(self, verify: Callable[[], Awaitable[object]]) -> None:
+    async def _run_verification(self, verify: Callable[[], Awaitable[object]]) -> None:
         try:
             if not await verify():
-                self._lose()
+                self._mark_lost()
         except ClientError as error:
             logger.info("the keys of the lease %x could not be checked: %s", self.id, error)
 
-    def _lose(self) -> None:
+    def _mark_lost(self) -> None:
         if not self._expiry.expired():
             self._expiry.reschedule(self._now_s())
 
-    def _until_renewal_s(self) -> float:
+    def _renewal_delay_s(self) -> float:
         """Return the time until the next renewal. It counts from when the last request was sent, so that a
         late response does not delay the next one."""
-        return max(0.0, self._left_s() - self.ttl_s * (1 - 1 / RENEWALS_PER_TTL))
+        return max(0.0, self._remaining_s() - self.ttl_s * (1 - 1 / RENEWALS_PER_TTL))
 
     async def _revoke(self) -> None:
-        """Revoke the lease unless it is abandoned."""
         if self.is_abandoned:
             return
         request = rpc_pb2.LeaseRevokeRequest(ID=self.id)
         if self._expiry.expired():
             if self.is_revoked_if_lost:
-                self._calls.write_soon(wire.LEASE_REVOKE, request)
+                self._calls.write_in_background(wire.LEASE_REVOKE, request)
             return
         try:
             await self._calls.write(wire.LEASE_REVOKE, request, min(self.ttl_s, REVOKE_S_MAX))
@@ -226,7 +225,7 @@ class Lease:
             return  # it no longer exists
         except ClientError as error:
             logger.info("the lease %x is not revoked yet: %s", self.id, error)
-            self._calls.write_soon(wire.LEASE_REVOKE, request)
+            self._calls.write_in_background(wire.LEASE_REVOKE, request)
 
 
 class RenewalStreams:
@@ -276,14 +275,14 @@ class _Stream:
         self._responses = connection.subscribe(
             LEASE_KEEP_ALIVE_STREAM, request, first_s, REQUIRE_LEADER, self._later_requests()
         )
-        self._reading: asyncio.Future[LeaseKeepAliveResponse] | None = None
+        self._pending_read: asyncio.Future[LeaseKeepAliveResponse] | None = None
 
     async def renew(self) -> LeaseKeepAliveResponse:
-        if self._reading is not None:
-            await shield(self._reading)
+        if self._pending_read is not None:
+            await shield(self._pending_read)
             self._is_due.set()
-        self._reading = asyncio.ensure_future(anext(self._responses))
-        return await shield(self._reading)
+        self._pending_read = asyncio.ensure_future(anext(self._responses))
+        return await shield(self._pending_read)
 
     async def _later_requests(self) -> AsyncGenerator[LeaseKeepAliveRequest]:
         while await self._is_due.wait():
@@ -291,7 +290,7 @@ class _Stream:
             yield self._request
 
     async def aclose(self) -> None:
-        if self._reading is not None:
-            self._reading.cancel()
-            await asyncio.gather(self._reading, return_exceptions=True)
+        if self._pending_read is not None:
+            self._pending_read.cancel()
+            await asyncio.gather(self._pending_read, return_exceptions=True)
         await self._responses.aclose()

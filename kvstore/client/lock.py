@@ -6,10 +6,10 @@ revision holds the lock, and every other client waits until the key before its o
 
 A client reads the queue inside a write: first the write that puts its key, then a no-op write after each
 wait. Unlike a read, a write waits until the deletion of the earlier keys meets the current ack policy.
-Otherwise a failover to another site could bring back the previous holder.
+Without that wait, a failover to another site could bring back the previous holder's key.
 
-A non-waiting client puts its key only if the queue is empty. Otherwise the key of a client that is about to
-give up could make the next client fail, even though the lock is free by then.
+A non-waiting client puts its key only if the queue is empty. If it joined the queue and then gave up, its
+short-lived key could make the next non-waiting client fail even though the lock is free.
 
 A lock alone protects nothing. Its holder may be paused for a minute right before it writes: meanwhile its
 lease expires, another client takes the lock, and both write. Each holder therefore has a *fencing token*,
@@ -100,7 +100,7 @@ class LockTimeout(Unavailable):
 
     def __init__(self, name: bytes, limit: str) -> None:
         kept = f", and kept it for {limit}" if limit else ""
-        super().__init__(f"others have {_text(name)}{kept}", code="DEADLINE_EXCEEDED")
+        super().__init__(f"others have {_display_name(name)}{kept}", code="DEADLINE_EXCEEDED")
 
     def __str__(self) -> str:
         return self.message
@@ -131,9 +131,9 @@ class Lock:
         self._lease = client.lease(ttl_s)
         self._lease.is_revoked_if_lost = self._lease.verifies_each_renewal = True
         self._lease_file = None if lease_file is None else LeaseFile(lease_file)
-        self._held = AsyncExitStack()
-        self._is_used = self._is_taken = False
-        self._has_seen_others = False
+        self._exit_stack = AsyncExitStack()
+        self._is_used = self._is_acquired = False
+        self._was_contended = False
         self.key = b""
         """The key that exists while the lock is held. A transaction can compare its create revision with
         `token`."""
@@ -144,7 +144,7 @@ class Lock:
     def is_held(self) -> bool:
         """Whether the lock is still held. This is accurate immediately after a process pause and can be read
         from any thread. A deleted key or revoked lease is detected at the next renewal."""
-        return self._is_taken and self._lease.is_held
+        return self._is_acquired and self._lease.is_held
 
     @property
     def lease_id(self) -> int:
@@ -163,17 +163,17 @@ class Lock:
                 "this lock object was already used: call client.lock() or elect() for each `with`"
             )
         self._is_used = True
-        self._has_seen_others = False
-        self._lease.verify = None  # a waiter is not first
+        self._was_contended = False
+        self._lease.verify = None  # the check would fail while we are still queued
         try:
-            await self._acquire_in_time()
+            await self._acquire_with_timeout()
         except BaseException:
             self._is_used = False
             raise
-        self._is_taken = True
+        self._is_acquired = True
         return self
 
-    async def _acquire_in_time(self) -> None:
+    async def _acquire_with_timeout(self) -> None:
         waiting = asyncio.timeout(self._timeout_s or None)  # with 0, each request has its own timeout
         try:
             async with waiting:
@@ -182,30 +182,30 @@ class Lock:
             if not waiting.expired():
                 raise
             limit = f"{self._timeout_s:g} s"
-            if self._has_seen_others:
+            if self._was_contended:
                 raise LockTimeout(self._prefix[:-1], limit) from None
             raise Unavailable(f"no answer within {limit}", code="DEADLINE_EXCEEDED") from None
 
     async def _acquire_key(self) -> None:
         async with AsyncExitStack() as stack:
             if self._lease_file is not None:
-                await self._revoke_previous(stack.enter_context(self._lease_file))
+                await self._revoke_stale_lease(stack.enter_context(self._lease_file))
             lease = await stack.enter_async_context(self._lease)
             if self._lease_file is not None:
                 self._lease_file.write(lease.id)
             self.key = self._prefix + b"%x" % lease.id
             queue = await (self._take_if_free() if self._timeout_s == 0 else self._enqueue())
-            while previous := self._previous(queue):
-                self._has_seen_others = True
+            while previous := self._predecessor(queue):
+                self._was_contended = True
                 await self._wait_for_deletion(previous, queue.header.revision)
-                queue = await self._read_in_write()
+                queue = await self._read_queue_with_acks()
             lease.verify = self._is_first
             # An ack policy can delay the response long after the read, and the key may be gone by then.
             if queue.ack is not None and not await self._is_first():
                 raise LeaseLost(lease.id)
-            self._held = stack.pop_all()
+            self._exit_stack = stack.pop_all()
 
-    async def _revoke_previous(self, file: LeaseFile) -> None:
+    async def _revoke_stale_lease(self, file: LeaseFile) -> None:
         """Revoke the lease of the dead process that used this file before."""
         if old_lease_id := file.read():
             with suppress(RequestRefused):  # it no longer exists
@@ -217,13 +217,13 @@ class Lock:
         exception: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self._is_taken = False
+        self._is_acquired = False
         try:
-            await self._held.__aexit__(exception_type, exception, traceback)
+            await self._exit_stack.__aexit__(exception_type, exception, traceback)
         finally:
             self._is_used = False
 
-    def _last_two(self, max_create_revision: int = 0) -> Range:
+    def _queue_tail_op(self, max_create_revision: int = 0) -> Range:
         """Return the operation that reads the last two keys of the queue, newest first."""
         return Range(
             *prefix_range(self._prefix),
@@ -233,14 +233,14 @@ class Lock:
             limit=2,
         )
 
-    def _if_missing(self, write: Put | Delete, read: Range) -> Txn:
+    def _write_if_key_missing(self, write: Put | Delete, read: Range) -> Txn:
         """Return a txn that executes `write` if our key does not exist, and then `read` in any case."""
         return Txn().when(Compare("VERSION", self.key, "=", 0)).then(write, read).otherwise(read)
 
     async def _enqueue(self) -> TxnResult:
         """Put our key, then read it and its predecessor."""
         put = Put(self.key, self._value, lease=self._lease.id)
-        written = await self._client.txn(self._if_missing(put, self._last_two()))
+        written = await self._client.txn(self._write_if_key_missing(put, self._queue_tail_op()))
         self.token = written.header.revision
         return written
 
@@ -249,23 +249,23 @@ class Lock:
         low, end = prefix_range(self._prefix)
         put = Put(self.key, self._value, lease=self._lease.id)
         is_free = Compare("VERSION", low, "=", 0, range_end=end)
-        written = await self._client.txn(Txn().when(is_free).then(put, self._last_two()))
+        written = await self._client.txn(Txn().when(is_free).then(put, self._queue_tail_op()))
         if not written.succeeded:
             await self._check_oldest()
             raise LockTimeout(self._prefix[:-1], "")
         self.token = written.header.revision
         return written
 
-    async def _read_in_write(self) -> TxnResult:
+    async def _read_queue_with_acks(self) -> TxnResult:
         """Read our key and its predecessor in a no-op write, retrying until it succeeds."""
-        no_change = self._if_missing(Delete(self.key), self._last_two(self.token))
+        no_change = self._write_if_key_missing(Delete(self.key), self._queue_tail_op(self.token))
         while True:
             try:
                 return await self._client._idempotent_txn(no_change)
             except PolicyUnmet, OutcomeUnknown, Unavailable:
                 await asyncio.sleep(RETRY_BACKOFF_S)
 
-    def _previous(self, queue: TxnResult) -> KeyValue | None:
+    def _predecessor(self, queue: TxnResult) -> KeyValue | None:
         """Return our key's predecessor in the txn result, if any. Raises LeaseLost if our key is missing."""
         match queue.responses[-1]:
             case RangeResult(kvs=[ours, *others]) if ours.key == self.key:
@@ -297,17 +297,17 @@ class Lock:
         for oldest in page:
             if not oldest.lease:
                 raise RequestRefused(
-                    f"the lock {_text(self._prefix[:-1])} would wait forever for the key "
-                    f"{_text(oldest.key)}, which has no lease: give one of them another name",
+                    f"the lock {_display_name(self._prefix[:-1])} would wait forever for the key "
+                    f"{_display_name(oldest.key)}, which has no lease: give one of them another name",
                     code="FAILED_PRECONDITION",
                 )
 
 
-def _text(name: bytes) -> str:
+def _display_name(name: bytes) -> str:
     return printable(name.decode(errors="replace"))
 
 
-def leader_among(prefix: bytes, kvs: Iterable[KeyValue]) -> KeyValue | None:
+def find_leader(prefix: bytes, kvs: Iterable[KeyValue]) -> KeyValue | None:
     """Return an election's oldest key if it belongs to a candidate. Any other key blocks all candidates."""
     oldest = min(kvs, key=lambda kv: kv.create_revision, default=None)
     return oldest if oldest and oldest.lease and oldest.key == prefix + b"%x" % oldest.lease else None
@@ -318,7 +318,7 @@ async def follow_leader(client: BasicClient, name: StrOrBytes) -> AsyncGenerator
     last, prefix = None, to_bytes("name", name) + b"/"
     async with aclosing(states(client, prefix)) as updates:
         async for candidates in updates:
-            leader = leader_among(prefix, candidates.kvs.values())
+            leader = find_leader(prefix, candidates.kvs.values())
             if leader is not None and leader != last:
                 last = leader
                 yield leader

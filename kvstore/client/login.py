@@ -135,8 +135,8 @@ class AuthenticatedConnection(Connection):
 
         def begin(token: Metadata) -> AsyncGenerator[Response]:
             # `more` can be iterated only once, so it is kept for the stream that the server accepts.
-            later = None if more is None else _after(accepted, more)
-            return subscribe(method, request, first_s, (*metadata, *token), later)
+            deferred = None if more is None else _yield_once_set(accepted, more)
+            return subscribe(method, request, first_s, (*metadata, *token), deferred)
 
         return self._responses(begin, first_s, metadata, accepted)
 
@@ -224,7 +224,7 @@ def _token_rejection(response: Message) -> str | None:
     return reason if reason.endswith((*TOKEN_REJECTED_TEXTS, PERMISSION_DENIED_TEXT)) else None
 
 
-async def _after(event: asyncio.Event, messages: AsyncIterator[Message]) -> AsyncGenerator[Message]:
+async def _yield_once_set(event: asyncio.Event, messages: AsyncIterator[Message]) -> AsyncGenerator[Message]:
     await event.wait()
     async for message in messages:
         yield message

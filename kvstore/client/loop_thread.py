@@ -43,18 +43,18 @@ class LoopThread:
 
     def __init__(self, client: AbstractAsyncContextManager[object]) -> None:
         self._client = client
-        self._begun: Future[None] = Future()
+        self._started: Future[None] = Future()
         self._coroutines: weakref.WeakSet[Coroutine[Any, Any, Any]] = weakref.WeakSet()
         self.is_ending = False
         """Whether `stop` was called."""
         self._lock = threading.RLock()
         """Prevents submitting work after the event loop stops, when it would never complete."""
-        self._is_program_ending = False
+        self._is_interpreter_exiting = False
         self._thread = threading.Thread(
             target=self._main, args=(threading.get_native_id(),), name="quorumlog client", daemon=True
         )
         self._thread.start()
-        self._begun.result()
+        self._started.result()
 
     def _main(self, starter_id: int) -> None:
         is_greenlet = threading.get_native_id() == starter_id
@@ -62,16 +62,16 @@ class LoopThread:
             with asyncio.Runner(loop_factory=lambda: _new_loop(is_greenlet=is_greenlet)) as runner:
                 runner.run(self._serve())
         except Exception as error:
-            if self._begun.done():
+            if self._started.done():
                 raise
-            self._begun.set_exception(error)
+            self._started.set_exception(error)
 
     async def _serve(self) -> None:
         async with self._client:
             self._loop = asyncio.get_running_loop()
-            self._end = asyncio.Event()
-            self._begun.set_result(None)
-            await self._end.wait()
+            self._stop_requested = asyncio.Event()
+            self._started.set_result(None)
+            await self._stop_requested.wait()
             await asyncio.sleep(0)  # let work submitted by other threads become tasks
             tasks = [task for task in asyncio.all_tasks() if task.get_coro() in self._coroutines]
             for work in tasks:
@@ -98,12 +98,12 @@ class LoopThread:
         """Run `work` and return its result. Cancel it if this thread is interrupted, e.g. by Ctrl-C."""
         future = self.begin(work)
         try:
-            return self.result_of(future)
+            return self.wait_for_result(future)
         except BaseException:
             future.cancel()
             raise
 
-    def result_of[Result](self, future: Future[Result]) -> Result:
+    def wait_for_result[Result](self, future: Future[Result]) -> Result:
         """Wait for a future returned by `begin`."""
         try:
             return future.result()
@@ -114,7 +114,7 @@ class LoopThread:
     def _block_if_exiting(self) -> None:
         """Block forever if the interpreter is exiting. The caller is then a daemon thread, which would only
         print an error."""
-        if self._is_program_ending:
+        if self._is_interpreter_exiting:
             threading.Event().wait()
 
     def set_event(self, event: asyncio.Event) -> None:
@@ -125,10 +125,10 @@ class LoopThread:
     def stop(self, *, is_program_ending: bool = False) -> None:
         """Cancel all calls and stop the thread."""
         if self.is_alive:
-            self._is_program_ending = is_program_ending
+            self._is_interpreter_exiting = is_program_ending
             with self._lock:
                 self.is_ending = True
-            self._loop.call_soon_threadsafe(self._end.set)
+            self._loop.call_soon_threadsafe(self._stop_requested.set)
             if self._thread is not threading.current_thread():  # a finalizer may call this on that thread
                 self._thread.join()
 
@@ -147,7 +147,7 @@ class BlockingContext[Item]:
         self._context = context
         self._abandon = abandon
         self._entered: Future[Item] = Future()
-        self._left = asyncio.Event()
+        self._exit_requested = asyncio.Event()
         self.is_ending = threading.Event()
         """Set when the context is cancelled, to signal the blocking code to stop."""
 
@@ -157,31 +157,31 @@ class BlockingContext[Item]:
             either: list[Future[Any]] = [self._running, self._entered]
             wait(either, return_when=FIRST_COMPLETED)
             if not self._entered.done():
-                self._thread.result_of(self._running)
+                self._thread.wait_for_result(self._running)
             return self._entered.result()
         except BaseException:
             if self._thread.is_alive:
-                self._thread.set_event(self._left)  # in case it has just been entered
+                self._thread.set_event(self._exit_requested)  # in case it has just been entered
                 self._running.cancel()
             raise
 
     def leave(self) -> None:
         """Leave the context. Raises whatever its `__aexit__` raises."""
         if self._thread.is_alive:
-            self._thread.set_event(self._left)
-            self._thread.result_of(self._running)
+            self._thread.set_event(self._exit_requested)
+            self._thread.wait_for_result(self._running)
 
     async def _run(self) -> None:
         async with self._context as entered:
             self._entered.set_result(entered)
             try:
-                await self._left.wait()
+                await self._exit_requested.wait()
             except asyncio.CancelledError:
                 self.is_ending.set()
                 try:
                     if not self._thread.is_ending:
-                        await self._left.wait()  # the other thread is still inside
+                        await self._exit_requested.wait()  # the other thread is still inside
                 finally:
-                    if not self._left.is_set():
+                    if not self._exit_requested.is_set():
                         self._abandon()
                 raise

@@ -42,7 +42,7 @@ def is_clearly_nearer(round_trip_s: float, current_s: float) -> bool:
     return round_trip_s <= min(current_s / 2, current_s - GAIN_S_MIN)
 
 
-def is_fit(status: StatusResponse, earlier: StatusResponse) -> bool:
+def is_healthy(status: StatusResponse, earlier: StatusResponse) -> bool:
     """Whether a member's status shows it healthy enough to replace the member that sent `earlier`."""
     own_alarm = f"memberID:{status.header.member_id} "
     return (
@@ -81,7 +81,7 @@ class NearestEndpoint:
         self._others: list[Connection] = []
         self._next_check = Deadline(0)
         self._task: asyncio.Task[None] | None = None
-        self._former: dict[Connection, None] = {}
+        self._previous_connections: dict[Connection, None] = {}
         """The connections that calls were moved away from while they were still serving."""
         self.moves = 0
 
@@ -118,14 +118,14 @@ class NearestEndpoint:
                 for (each, total_s), sample in zip(totals_s.items(), samples, strict=True)
                 if sample is not None
                 and is_clearly_nearer(sample.round_trip_s, latest.round_trip_s)
-                and is_fit(sample.status, earlier.status)
+                and is_healthy(sample.status, earlier.status)
                 and not each.is_slow
             }
             if not totals_s:
                 return
             earlier = latest
         self.moves += 1
-        self._former[current] = None
+        self._previous_connections[current] = None
         self._next_check = Deadline(MOVE_INTERVAL_S)
         self._prefer(min(totals_s, key=totals_s.__getitem__))
 
@@ -145,7 +145,7 @@ class NearestEndpoint:
     ) -> Any:
         """Return the response to a serializable `read` after a move. If a former member showed a later
         revision, query it with `ask` instead. If that fails, the read goes back in time, as in a failover."""
-        former = max(self._former, key=lambda each: each.revision)
+        former = max(self._previous_connections, key=lambda each: each.revision)
         seen = former.revision
 
         def ask_former() -> Awaitable[Any]:

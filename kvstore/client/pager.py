@@ -79,10 +79,10 @@ class Pager[Page: ("RangeResult", "RangeResponse")]:
         if self.has_more:
             self.key = page.kvs[-1].key + b"\0"
             if self._page_bytes:
-                self._fitting_keys = max(1, len(page.kvs) * self._page_bytes // size_of(page))
+                self._fitting_keys = max(1, len(page.kvs) * self._page_bytes // page_size_bytes(page))
 
 
-def size_of[Page: ("RangeResult", "RangeResponse")](page: Page) -> int:
+def page_size_bytes[Page: ("RangeResult", "RangeResponse")](page: Page) -> int:
     """Return the total size of a page's keys and values."""
     return sum(len(kv.key) + len(kv.value) for kv in page.kvs)
 

@@ -28,27 +28,27 @@ async def states(
     object is yielded each time, until the history is compacted."""
     while True:
         initial = await client.get_prefix(prefix)
-        keys = PrefixCache(initial.header, {kv.key: kv for kv in initial})
-        yield keys
+        cache = PrefixCache(initial.header, {kv.key: kv for kv in initial})
+        yield cache
         with suppress(HistoryCompacted):  # then read everything again
             start = initial.header.revision + 1
             changes = client.watch_prefix(prefix, start_revision=start, tell_stale=tell_stale)
             async with aclosing(changes) as events:
                 async for event in events:
                     if event.kind == "PUT":
-                        keys.kvs[event.kv.key] = event.kv
+                        cache.kvs[event.kv.key] = event.kv
                     elif event.kind == "DELETE":
-                        keys.kvs.pop(event.kv.key, None)
+                        cache.kvs.pop(event.kv.key, None)
                     else:
-                        keys.is_stale = event.kind == "STALE"
-                    keys.header = replace(keys.header, revision=event.revision)
+                        cache.is_stale = event.kind == "STALE"
+                    cache.header = replace(cache.header, revision=event.revision)
                     if not event.has_more:
-                        yield keys
+                        yield cache
 
 
 async def follow_prefix(client: BasicClient, prefix: StrOrBytes) -> AsyncGenerator[RangeResult]:
     """See `Client.follow_prefix`."""
     async with aclosing(states(client, to_bytes("prefix", prefix), tell_stale=True)) as updates:
-        async for keys in updates:
-            kvs = tuple(keys.kvs[key] for key in sorted(keys.kvs))
-            yield RangeResult(keys.header, kvs, more=False, count=len(kvs), is_stale=keys.is_stale)
+        async for cache in updates:
+            kvs = tuple(cache.kvs[key] for key in sorted(cache.kvs))
+            yield RangeResult(cache.header, kvs, more=False, count=len(kvs), is_stale=cache.is_stale)

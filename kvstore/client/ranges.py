@@ -19,7 +19,7 @@ from kvstore.client.errors import (
 )
 from kvstore.client.failover import Failover
 from kvstore.client.operations import Range
-from kvstore.client.pager import Pager, size_of
+from kvstore.client.pager import Pager, page_size_bytes
 from kvstore.client.results import KeyValue, RangeResult, header_from, key_value_from, range_from
 from kvstore.pb.rpc_pb2 import RangeResponse
 
@@ -44,7 +44,7 @@ async def read_pages(
     page = await _request(calls, operation, timeout_s)
     yield page
     if page.more:
-        pager = _pager_after(calls, page, operation, timeout_s)
+        pager = _continuation_pager(calls, page, operation, timeout_s)
         while pager.has_more:
             yield await pager.read(operation.limit)
 
@@ -80,17 +80,17 @@ async def read_up_to_limit(
     apply to all pages together."""
     deadline = calls.deadline(timeout_s)
     first = await _request(calls, operation, timeout_s)
-    if not _needs_rest(first, operation):
+    if not _is_short_page(first, operation):
         return range_from(first)
     try:
         async with asyncio.timeout(deadline.left_s):
             while True:
                 try:
-                    return await _with_rest(calls, first, operation, timeout_s, bytes_max)
+                    return await _read_remaining_pages(calls, first, operation, timeout_s, bytes_max)
                 except RequestRefused as error:
                     if error.message != COMPACTED_TEXT:
                         raise
-                # Start over. This fails if the compacted revision was the caller's choice.
+                # Restart from the first page. If the caller asked for the compacted revision, this raises.
                 first = await _request(calls, operation, timeout_s)
     except TimeoutError:
         raise Unavailable(
@@ -100,16 +100,16 @@ async def read_up_to_limit(
         ) from None
 
 
-async def _with_rest(
+async def _read_remaining_pages(
     calls: Failover, first: RangeResponse, operation: Range, timeout_s: float | None, bytes_max: int
 ) -> RangeResult:
     """Return the page `first`, extended by the following pages up to the operation's limit."""
     kvs: list[KeyValue] = []
     page, size_bytes = first, 0
-    pager = _pager_after(calls, first, operation, timeout_s)
+    pager = _continuation_pager(calls, first, operation, timeout_s)
     while True:
         kvs += map(key_value_from, page.kvs)
-        size_bytes += size_of(page)
+        size_bytes += page_size_bytes(page)
         if size_bytes > bytes_max:
             sizes = f"{size_bytes} vs. {bytes_max}"
             raise RequestRefused(f"{RESPONSE_TOO_LARGE} ({sizes})", code="RESOURCE_EXHAUSTED")
@@ -118,10 +118,9 @@ async def _with_rest(
         page = await pager.read(operation.limit - len(kvs))
 
 
-def _pager_after(
+def _continuation_pager(
     calls: Failover, first: RangeResponse, operation: Range, timeout_s: float | None
 ) -> Pager[RangeResponse]:
-    """Return a pager for the keys that follow the page `first`."""
 
     async def read_range(key: bytes, range_end: bytes, *, limit: int, revision: int) -> RangeResponse:
         next_page = replace(operation, key=key, range_end=range_end, limit=limit, revision=revision)
@@ -143,7 +142,7 @@ async def _read_next_page(calls: Failover, operation: Range, timeout_s: float | 
     return await _request(calls, replace(operation, serializable=False), timeout_s)
 
 
-def _needs_rest(page: RangeResponse, operation: Range) -> bool:
+def _is_short_page(page: RangeResponse, operation: Range) -> bool:
     """Whether `page` ended before the limit, and the read can resume after its last key."""
     is_in_key_order = operation.sort_target == "KEY" and operation.sort_order in ("NONE", "ASCEND")
     return is_in_key_order and page.more and 0 < len(page.kvs) < operation.limit

@@ -13,7 +13,7 @@ from kvstore.client.errors import ClientError
 from kvstore.client.interface import BasicClient
 from kvstore.client.lease import LeaseLost
 from kvstore.client.prefix_cache import states
-from kvstore.registry import ServiceInstance, check_name, instances_from, prefix_of
+from kvstore.registry import ServiceInstance, check_name, parse_instances, prefix_of
 from quorumlog.cancellation import despite_cancellation
 
 logger = logging.getLogger(__name__)
@@ -36,11 +36,11 @@ class Registration:
 
     async def __aenter__(self) -> Registration:
         registered = asyncio.get_running_loop().create_future()
-        self._keeping = asyncio.create_task(self._keep(registered))
+        self._task = asyncio.create_task(self._keep_registered(registered))
         try:
             await registered
         except BaseException:
-            await self._end()
+            await self._stop()
             raise
         return self
 
@@ -50,15 +50,15 @@ class Registration:
         exception: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        await self._end()
+        await self._stop()
 
-    async def _end(self) -> None:
-        self._keeping.cancel()
-        await despite_cancellation(lambda: asyncio.wait([self._keeping]))
-        if not self._keeping.cancelled():
-            self._keeping.result()
+    async def _stop(self) -> None:
+        self._task.cancel()
+        await despite_cancellation(lambda: asyncio.wait([self._task]))
+        if not self._task.cancelled():
+            self._task.result()
 
-    async def _keep(self, registered: asyncio.Future[None]) -> None:
+    async def _keep_registered(self, registered: asyncio.Future[None]) -> None:
         """Keep the instance registered until cancelled. Only the first attempt may fail."""
         try:
             while True:
@@ -97,7 +97,7 @@ async def follow(client: BasicClient, name: str) -> AsyncGenerator[tuple[Service
     last = None
     async with aclosing(states(client, prefix_of(name))) as updates:
         async for registered in updates:
-            instances = instances_from((kv.key, kv.value) for kv in registered.kvs.values())
+            instances = parse_instances((kv.key, kv.value) for kv in registered.kvs.values())
             if instances != last:
                 last = instances
                 yield instances

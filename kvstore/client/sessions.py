@@ -8,8 +8,8 @@ are never retried blindly.
 A write in an evicted session could not be retried. A write therefore only uses a session that was used
 recently, or whose birth index a member recently confirmed to be above the eviction floor.
 
-After an attempt with an unknown outcome, only the stored response settles the call. The rejection of a later
-attempt implies nothing about the earlier attempt.
+After an attempt with an unknown outcome, only the session's stored response shows what happened. If a later
+attempt is rejected, the earlier one may still have been applied.
 """
 
 from __future__ import annotations
@@ -60,11 +60,11 @@ class Sessions:
     """A client's pool of idle sessions."""
 
     def __init__(self) -> None:
-        self._opened = SessionsOpenResponse()
+        self._open_response = SessionsOpenResponse()
         """The latest Sessions/Open response. Its birth index is 0 if the cluster has no sessions."""
-        self._recheck = Deadline(0)
+        self._refresh_deadline = Deadline(0)
         """The time at which that response must be refreshed."""
-        self._opening: dict[Connection, asyncio.Future[ClientError | None]] = {}
+        self._pending_opens: dict[Connection, asyncio.Future[ClientError | None]] = {}
         """The in-flight Open requests. Each resolves to its error, or to None."""
         self._idle: list[Session] = []
 
@@ -74,7 +74,7 @@ class Sessions:
             session = self._idle.pop()
         else:
             await self.refresh(connection, deadline)
-            if not self._opened.birth_index:
+            if not self._open_response.birth_index:
                 return None
             session = self._confirmed_session()
         session.sequence += 1
@@ -82,16 +82,16 @@ class Sessions:
 
     def _confirmed_session(self) -> Session:
         """Return an idle session that cannot have been evicted, or else a new one."""
-        cluster_id, birth_index = self._opened.header.cluster_id, self._opened.birth_index
+        cluster_id, birth_index = self._open_response.header.cluster_id, self._open_response.birth_index
         while self._idle:
             session = self._idle.pop()
-            if session.cluster_id == cluster_id and session.birth_index > self._opened.floor:
+            if session.cluster_id == cluster_id and session.birth_index > self._open_response.floor:
                 return session
         return Session(cluster_id, birth_index, f"{cluster_id:016x}{birth_index:016x}{os.urandom(8).hex()}")
 
     async def refresh(self, connection: Connection, deadline: Deadline) -> None:
         """Refresh the birth index from the member if it is due. A burst of writes shares one request."""
-        while not self._recheck.left_s and (opening := self._opening.get(connection)):
+        while not self._refresh_deadline.left_s and (opening := self._pending_opens.get(connection)):
             await asyncio.wait([opening], timeout=deadline.left_s)
             if not opening.done():
                 text = f"no answer within {deadline.limit_s:g} s"
@@ -100,35 +100,35 @@ class Sessions:
                 raise type(failure)(
                     failure.message, code=failure.code, endpoint=failure.endpoint, is_write=True
                 )
-        if self._recheck.left_s:
+        if self._refresh_deadline.left_s:
             return
-        self._opening[connection], failure = asyncio.get_running_loop().create_future(), None
+        self._pending_opens[connection], failure = asyncio.get_running_loop().create_future(), None
         try:
             await self._open(connection, deadline)
         except ClientError as error:
             error.is_write, failure = True, error
             raise
         finally:
-            self._opening.pop(connection).set_result(failure)
+            self._pending_opens.pop(connection).set_result(failure)
 
     async def _open(self, connection: Connection, deadline: Deadline) -> None:
         try:
             opened = await connection.call(wire.SESSIONS_OPEN, _OPEN_REQUEST, deadline, wire.REQUIRE_LEADER)
         except RequestRefused as error:
-            if error.message == LOGIN_FAILED_TEXT:  # the write would only try the password again
+            if error.message == LOGIN_FAILED_TEXT:  # the write would fail the same way
                 raise
-            self._opened = SessionsOpenResponse()
-            self._recheck = Deadline(UNSUPPORTED_RECHECK_S if error.code == "UNIMPLEMENTED" else 0)
+            self._open_response = SessionsOpenResponse()
+            self._refresh_deadline = Deadline(UNSUPPORTED_RECHECK_S if error.code == "UNIMPLEMENTED" else 0)
         else:
-            self._opened = opened
-            self._recheck = Deadline(FRESH_S if opened.birth_index else DISABLED_RECHECK_S)
+            self._open_response = opened
+            self._refresh_deadline = Deadline(FRESH_S if opened.birth_index else DISABLED_RECHECK_S)
 
     def release(self, session: Session) -> None:
         self._idle.append(session)
 
     def discard_all(self) -> None:
         """Discard all sessions after a server rejected one."""
-        self._idle, self._opened, self._recheck = [], SessionsOpenResponse(), Deadline(0)
+        self._idle, self._open_response, self._refresh_deadline = [], SessionsOpenResponse(), Deadline(0)
 
 
 class SessionWrite[Response: Message]:
@@ -180,7 +180,7 @@ class SessionWrite[Response: Message]:
                 return await self._send(connection, session)
             except OutcomeUnknown as error:
                 self.unknown = error
-                raise _retry_after(error) from None
+                raise _as_retryable(error) from None
             except RequestRefused as error:
                 refusal = error
             if refusal.is_stored:
@@ -195,10 +195,11 @@ class SessionWrite[Response: Message]:
                 raise refusal
             self._sessions.discard_all()
             self._session = None
-        raise _retry_after(refusal)
+        raise _as_retryable(refusal)
 
     def end(self) -> None:
-        """Release the session. Its next write prevents this write from being applied late."""
+        """Return the session to the pool. Once the session's next write is applied, a delayed attempt of this
+        write can no longer take effect."""
         if self._session is not None:
             self._sessions.release(self._session)
 
@@ -233,12 +234,12 @@ class IdempotentWrite[Response: Message]:
             if error.code == "RESOURCE_EXHAUSTED":  # etcd is full
                 raise
             self.unknown = error
-            raise _retry_after(error) from None
+            raise _as_retryable(error) from None
         except RequestRefused as refusal:
             if self.unknown is None:
                 raise
             raise self.unknown from refusal
 
 
-def _retry_after(error: ClientError) -> Unavailable:
+def _as_retryable(error: ClientError) -> Unavailable:
     return Unavailable(error.message, code=error.code, endpoint=error.endpoint, is_write=True)

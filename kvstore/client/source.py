@@ -22,7 +22,7 @@ class Source(NamedTuple):
         return self.cluster_id if 0 < revision <= self.revision else 0
 
 
-async def source_of(calls: Failover) -> Source:
+async def fetch_source(calls: Failover) -> Source:
     """Fetch the cluster's source from a member. etcd reports none. Raises ClientError."""
     try:
         response = await calls.read(HISTORY_SOURCE, HistorySourceRequest(), None)

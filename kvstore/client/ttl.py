@@ -78,12 +78,14 @@ class TtlLeases:
             yield
         except RequestRefused as error:
             await self._revoke(self._granted)
-            if error.message != LEASE_NOT_FOUND_TEXT or await self._may_lack_named_lease():
+            if error.message != LEASE_NOT_FOUND_TEXT or await self._is_explicit_lease_missing():
                 raise
             raise _LatePut(_LATE_TEXT, code="UNAVAILABLE", endpoint=error.endpoint, is_write=True) from None
         except Unavailable:
             for each in self._granted:
-                self._calls.write_soon(wire.LEASE_REVOKE, rpc_pb2.LeaseRevokeRequest(ID=self._leases[each]))
+                self._calls.write_in_background(
+                    wire.LEASE_REVOKE, rpc_pb2.LeaseRevokeRequest(ID=self._leases[each])
+                )
             raise
 
     def leased_put(self, put: Put) -> Put:
@@ -126,11 +128,12 @@ class TtlLeases:
                 with suppress(RequestRefused):  # already expired
                     await self._calls.write(wire.LEASE_REVOKE, request, self._timeout_s)
 
-    async def _may_lack_named_lease(self) -> bool:
-        """Return whether a lease that the caller specified in another put of the txn may be missing."""
-        named = {put.lease for put in _puts(self._txn) if put.lease}
+    async def _is_explicit_lease_missing(self) -> bool:
+        """Return whether a lease that the caller passed in another put of the txn is missing. Also return
+        True if that cannot be determined."""
+        explicit_ids = {put.lease for put in _puts(self._txn) if put.lease}
         try:
-            statuses = [await self._status(lease_id) for lease_id in named]
+            statuses = [await self._status(lease_id) for lease_id in explicit_ids]
         except ClientError:
             return True
         return any(status.TTL < 0 for status in statuses)

@@ -30,7 +30,7 @@ from typing import ClassVar, Final, Literal, NamedTuple
 
 from kvstore import registry
 from kvstore.client.auth import Auth
-from kvstore.client.changes import SCAN_PAGE_KEYS, SCAN_TIMEOUT_S, HistoryReader, changed_keys, narrowed
+from kvstore.client.changes import SCAN_PAGE_KEYS, SCAN_TIMEOUT_S, HistoryReader, changed_keys, narrow_ranges
 from kvstore.client.errors import (
     COMPACTED_TEXT,
     FUTURE_REVISION_TEXT,
@@ -60,7 +60,8 @@ _TXN_BYTES_MAX: Final = 1536 * 1024
 _WRITE_BYTES: Final = 32
 """The approximate request overhead of a comparison and a put, excluding the key and value."""
 _ATTEMPTS_MAX: Final = 20
-"""The number of races that one txn may lose. Another client may keep putting a key with the same value."""
+"""The maximum number of attempts per txn. Without a limit, a client that keeps rewriting a key with the same
+value would make the undo retry forever."""
 
 type UndoProgress = Callable[[Literal["checking", "writing"], int, int], None]
 """A callback that receives the stage, the number of keys done in it, and the total (0 while unknown)."""
@@ -172,7 +173,7 @@ class _Write(NamedTuple):
     key: bytes
     before: KeyValue | None
     """The key's state before the revision."""
-    left_revision: int
+    mod_revision_then: int
     """The key's `mod_revision` right after the revision; 0 if absent."""
     mod_revision: int
     """The `mod_revision` that the key must still have; 0 if it must be absent."""
@@ -214,7 +215,7 @@ class Undo:
         self._is_restricted = False
         self._range: KeyRange | None = None
         """The key range to restore to a revision; None when reversing a single revision."""
-        self._has_read_moves = False
+        self._has_loaded_moved_keys = False
         self._moved: set[bytes] | None = None
         """The keys in the range that a txn may have moved; None if unknown, so any key may have moved."""
         self._unrestorable = UndoKeys()
@@ -225,19 +226,20 @@ class Undo:
         self._total = 0
         """The number of keys to write, according to the first pass."""
         self._result = UndoResult()
-        self._unmet: PolicyUnmet | None = None
-        """The error of the last txn. Members that acknowledge a txn have all earlier ones too."""
+        self._policy_error: PolicyUnmet | None = None
+        """Set if the last txn did not meet the ack policy. Only the last txn matters, because a member that
+        acknowledges it also has all earlier ones."""
 
     async def reverse(self, revision: int, prefix: bytes, user: str) -> UndoResult:
         _check_revision(revision)
         self._after, self._through = revision - 1, revision
-        return await self._run(self._ranges_of_revision(prefix, user))
+        return await self._run(self._search_ranges(prefix, user))
 
     async def return_to(self, revision: int, keys: KeyRange) -> UndoResult:
         _check_revision(revision)
         self._after, self._through = revision, await self._newest_revision(keys[0], at_least=revision)
         self._range = keys
-        return await self._run(self._narrowed([keys]))
+        return await self._run(self._narrow([keys]))
 
     async def _run(self, search: Awaitable[Sequence[KeyRange]]) -> UndoResult:
         try:
@@ -246,18 +248,18 @@ class Undo:
             if not self._dry_run:
                 await self._write_all(ranges, writes)
         except ClientError as error:
-            cause = self._compacted() if error.message == COMPACTED_TEXT else error
+            cause = self._compacted_error() if error.message == COMPACTED_TEXT else error
             # AppliedWithFault does not indicate whether the txn's comparisons held.
             if self._result.txns or isinstance(error, AppliedWithFault):
                 raise UndoIncomplete(cause, self._result) from cause
             if cause is error:
                 raise
             raise cause from error
-        if self._unmet is not None:
-            raise UndoPolicyUnmet(self._unmet, self._result) from self._unmet
+        if self._policy_error is not None:
+            raise UndoPolicyUnmet(self._policy_error, self._result) from self._policy_error
         return self._result
 
-    async def _ranges_of_revision(self, prefix: bytes, user: str) -> Sequence[KeyRange]:
+    async def _search_ranges(self, prefix: bytes, user: str) -> Sequence[KeyRange]:
         """Return the ranges to search for the keys that the revision changed."""
         ranges = [prefix_range(prefix)]
         try:
@@ -277,7 +279,7 @@ class Undo:
         await self._newest_revision(ranges[0][0], at_least=self._through)
         if self._through == 1:  # the revision of an empty store
             return []
-        subranges = await self._narrowed(ranges)
+        subranges = await self._narrow(ranges)
         if self._is_restricted and not self._skip_changed:
             if await has_unreadable_keys(self._calls, self._through, max(self._timeout_s, SCAN_TIMEOUT_S)):
                 raise UndoConflict(self._through, UndoResult(is_restricted=True))
@@ -290,12 +292,12 @@ class Undo:
             raise RequestRefused(text, code="OUT_OF_RANGE")
         return newest
 
-    async def _narrowed(self, ranges: Sequence[KeyRange]) -> Sequence[KeyRange]:
-        if not await self._reader.is_kept(ranges[0][0], self._after):
-            raise self._compacted()
-        return await narrowed(self._reader, ranges, self._after, self._through)
+    async def _narrow(self, ranges: Sequence[KeyRange]) -> Sequence[KeyRange]:
+        if not await self._reader.is_retained(ranges[0][0], self._after):
+            raise self._compacted_error()
+        return await narrow_ranges(self._reader, ranges, self._after, self._through)
 
-    def _compacted(self) -> RequestRefused:
+    def _compacted_error(self) -> RequestRefused:
         return RequestRefused(
             f"the state before revision {self._after + 1} is compacted: only a backup can bring it back",
             code="OUT_OF_RANGE",
@@ -304,16 +306,16 @@ class Undo:
     async def _check(self, ranges: Sequence[KeyRange]) -> list[_Write] | None:
         """Classify all keys. Return the writes if they fit in one txn. Raises UndoConflict."""
         self._result = UndoResult(is_restricted=self._is_restricted)
-        first: list[_Write] = []
+        first_page: list[_Write] = []
         async with aclosing(self._pages(ranges)) as pages:
             async for page in pages:
-                first = first or page
+                first_page = first_page or page
                 self._record(page)
                 if self._has_login:
                     await self._check_permission(page)
         self._raise_on_conflict()
         self._total = self._result.undone
-        return first if len(first) == self._total else None
+        return first_page if len(first_page) == self._total else None
 
     async def _check_permission(self, writes: Sequence[_Write]) -> None:
         """Raise PermissionDenied unless the user may write all these keys."""
@@ -370,38 +372,38 @@ class Undo:
             if key.startswith(RESERVED_PREFIX):
                 result.reserved._add(key)
         before_kvs, current_kvs = await self._reader.read(keys, self._after), await self._reader.read(keys, 0)
-        rewritten = [key for key, now in current_kvs.items() if run[key] not in (0, now.mod_revision)]
+        rewritten = [key for key, current in current_kvs.items() if run[key] not in (0, current.mod_revision)]
         after_kvs = current_kvs | await self._reader.read(rewritten, self._through)
         has_ended = {
             lease: await self._client.lease_status(lease, timeout_s=self._timeout_s) is None
             for lease in {kv.lease for kv in before_kvs.values() if kv.lease}
         }
         for key in keys:
-            before, now = before_kvs.get(key), current_kvs.get(key)
+            before, current = before_kvs.get(key), current_kvs.get(key)
             is_lease_gone = before is not None and has_ended.get(before.lease, False)
-            if _content(now) == _content(before):
+            if _content(current) == _content(before):
                 result.already_undone._add(key)
-            elif is_lease_gone and now is None and await self._has_expired(key):
+            elif is_lease_gone and current is None and await self._has_expired(key):
                 result.lease_ended._add(key)
-            elif self._range and _is_left_to_holder(before, now, is_lease_gone=is_lease_gone):
+            elif self._range and _belongs_to_holder(before, current, is_lease_gone=is_lease_gone):
                 result.held._add(key)
-            elif bool(now) != bool(run[key]) or _content(now) != _content(after_kvs.get(key)):
+            elif bool(current) != bool(run[key]) or _content(current) != _content(after_kvs.get(key)):
                 result.changed._add(key)
             else:
-                self._has_values_to_remove |= now is not None
+                self._has_values_to_remove |= current is not None
                 if is_lease_gone:
                     self._unrestorable._add(key)
                     result.lease_ended._add(key)
                 else:
-                    mod_revision = now.mod_revision if now else 0
-                    writes.append(_Write(key, before, run[key], mod_revision, _detaches(before, now)))
+                    mod_revision = current.mod_revision if current else 0
+                    writes.append(_Write(key, before, run[key], mod_revision, _detaches(before, current)))
         return writes
 
     async def _has_expired(self, key: bytes) -> bool:
         """Return whether an absent key whose former lease ended did expire, rather than being moved."""
-        if self._range and not self._has_read_moves:
+        if self._range and not self._has_loaded_moved_keys:
             self._moved = await moved_keys(self._reader, self._range, self._after, self._through)
-            self._has_read_moves = True
+            self._has_loaded_moved_keys = True
         return self._moved is not None and key not in self._moved
 
     async def _write(self, writes: Sequence[_Write]) -> None:
@@ -420,7 +422,9 @@ class Undo:
                 if error.message != LEASE_NOT_FOUND_TEXT:
                     raise
             remaining = [
-                each for write in writes for each in await self._classify({write.key: write.left_revision})
+                each
+                for write in writes
+                for each in await self._classify({write.key: write.mod_revision_then})
             ]
             attempts += len(remaining) == len(writes)
             if attempts == _ATTEMPTS_MAX:
@@ -436,15 +440,15 @@ class Undo:
         )
         ack: AckReport | None
         try:
-            done = await self._client.txn(txn, timeout_s=self._timeout_s)
+            response = await self._client.txn(txn, timeout_s=self._timeout_s)
         except PolicyUnmet as error:
             if not await self._has_succeeded(writes, error):
                 return False
-            revision, ack, self._unmet = error.revision, error.ack, error
+            revision, ack, self._policy_error = error.revision, error.ack, error
         else:
-            if not done.succeeded:
+            if not response.succeeded:
                 return False
-            revision, ack, self._unmet = done.header.revision, done.ack, None
+            revision, ack, self._policy_error = response.header.revision, response.ack, None
         self._record(writes)
         result = self._result
         result.txns, result.revision, result.ack = result.txns + 1, revision, ack
@@ -458,8 +462,8 @@ class Undo:
         if revision := error.revision:
             with suppress(ClientError):
                 for write in writes:
-                    left = await self._reader.read([write.key], revision)
-                    if _content(left.get(write.key)) != _content(write.before):
+                    kvs = await self._reader.read([write.key], revision)
+                    if _content(kvs.get(write.key)) != _content(write.before):
                         return False
                 return True
         raise error
@@ -490,18 +494,18 @@ def _check_revision(revision: int) -> None:
         raise ValueError("revision must be at least 1")
 
 
-def _is_left_to_holder(before: KeyValue | None, now: KeyValue | None, *, is_lease_gone: bool) -> bool:
-    """Return whether restoring `before` would take a key from its holder or revive a released lock. A holder
-    has no claim to a key if it overwrote ordinary data that would otherwise still exist."""
-    if now is None:
+def _belongs_to_holder(before: KeyValue | None, current: KeyValue | None, *, is_lease_gone: bool) -> bool:
+    """Return whether restoring `before` would take a key from its holder or revive a released lock. The
+    exception is a holder that overwrote an ordinary key whose lease, if any, is still alive."""
+    if current is None:
         return before is not None and is_released_by_delete(before)
     was_ordinary = before is not None and not is_held(before) and not is_lease_gone
-    return is_held(now) and _detaches(before, now) and not was_ordinary
+    return is_held(current) and _detaches(before, current) and not was_ordinary
 
 
-def _detaches(before: KeyValue | None, now: KeyValue | None) -> bool:
+def _detaches(before: KeyValue | None, current: KeyValue | None) -> bool:
     """Return whether restoring `before` would detach a key from its lease."""
-    return now is not None and now.lease not in (0, before.lease if before else 0)
+    return current is not None and current.lease not in (0, before.lease if before else 0)
 
 
 def _content(kv: KeyValue | None) -> tuple[bytes, int] | None:

@@ -15,7 +15,7 @@ from typing import Final, Literal
 from kvstore.client import connection as wire
 from kvstore.client.arguments import StrOrBytes, build, to_bytes
 from kvstore.client.connection import Connection, Deadline
-from kvstore.client.errors import TOKEN_REJECTED_CODES, ClientError, RequestRefused, refusal_for
+from kvstore.client.errors import TOKEN_REJECTED_CODES, ClientError, RequestRefused, refusal_class
 from kvstore.client.failover import Failover
 from kvstore.client.results import KeyValue, key_value_from
 from kvstore.pb import kv_pb2, rpc_pb2
@@ -79,7 +79,7 @@ async def watch(
     timeout_s: float | None = None,
 ) -> AsyncGenerator[WatchEvent]:
     """See `Client.watch`."""
-    wanted = build(
+    create = build(
         rpc_pb2.WatchCreateRequest,
         key=to_bytes("key", key),
         range_end=to_bytes("range_end", range_end),
@@ -89,11 +89,11 @@ async def watch(
         progress_notify=True,  # keeps the resume revision from being compacted while idle
     )
     events: list[WatchEvent] = []
-    gap = _Gap(wanted)
+    gap = _Gap(create)
 
     def next_request() -> rpc_pb2.WatchRequest:
         events.clear()  # the fragments of an incomplete revision, which is sent again
-        return rpc_pb2.WatchRequest(create_request=wanted)
+        return rpc_pb2.WatchRequest(create_request=create)
 
     more = gap.ask_progress if tell_stale else None
     async with aclosing(calls.subscribe(wire.WATCH, next_request, timeout_s, more)) as responses:
@@ -101,27 +101,27 @@ async def watch(
             if response is None:
                 if tell_stale and not gap.is_open:
                     gap.is_open = True
-                    yield _notice("STALE", wanted.start_revision - 1)
+                    yield _notice("STALE", create.start_revision - 1)
                 continue
             if response.watch_id == PROBE_ID:
-                if gap.is_closed_by(wanted.start_revision - 1):
-                    yield _notice("CURRENT", wanted.start_revision - 1)
+                if gap.is_closed_by(create.start_revision - 1):
+                    yield _notice("CURRENT", create.start_revision - 1)
                 continue
             raise_if_canceled(response)
             if response.created:
-                wanted.start_revision = wanted.start_revision or response.header.revision + 1
+                create.start_revision = create.start_revision or response.header.revision + 1
                 continue
             if response.watch_id == PROGRESS_ID:
                 if gap.is_closed_by(response.header.revision):
-                    yield _notice("CURRENT", wanted.start_revision - 1)
+                    yield _notice("CURRENT", create.start_revision - 1)
                 continue
-            events += map(_event_from, response.events)
+            events += map(_parse_event, response.events)
             if response.fragment:
                 continue
             received = tuple(events)
             events.clear()
             last = received[-1].revision if received else response.header.revision
-            wanted.start_revision = max(wanted.start_revision, last + 1)
+            create.start_revision = max(create.start_revision, last + 1)
             for position, event in enumerate(received, 1):
                 has_more = position < len(received) and received[position].revision == event.revision
                 yield replace(event, has_more=True) if has_more else event
@@ -130,13 +130,13 @@ async def watch(
 class _Gap:
     """The period from the failure of a stream until the next stream has caught up."""
 
-    def __init__(self, wanted: rpc_pb2.WatchCreateRequest) -> None:
-        """Start without a gap. `wanted` is the watch request, whose `start_revision` the caller advances. The
+    def __init__(self, create: rpc_pb2.WatchCreateRequest) -> None:
+        """Start without a gap. `create` is the watch request, whose `start_revision` the caller advances. The
         user has permission to read its first key."""
-        self._wanted = wanted
-        self._key = wanted.key or b"\0"
+        self._create = create
+        self._key = create.key or b"\0"
         self.is_open = False
-        self._needed = 0
+        self._target_revision = 0
         """The revision that the watch must reach to have caught up."""
 
     async def ask_progress(self, connection: Connection) -> AsyncGenerator[rpc_pb2.WatchRequest]:
@@ -151,9 +151,9 @@ class _Gap:
         while self.is_open:
             with suppress(ClientError):
                 response = await connection.call(wire.RANGE, read, Deadline(PROGRESS_S), wire.REQUIRE_LEADER)
-                self._needed = response.header.revision
+                self._target_revision = response.header.revision
                 yield rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest())
-                if was_ignored and 0 < self._needed < self._wanted.start_revision:
+                if was_ignored and 0 < self._target_revision < self._create.start_revision:
                     yield rpc_pb2.WatchRequest(create_request={"key": self._key, "watch_id": PROBE_ID})
                     yield rpc_pb2.WatchRequest(cancel_request={"watch_id": PROBE_ID})
                 was_ignored = True
@@ -161,9 +161,9 @@ class _Gap:
 
     def is_closed_by(self, revision: int) -> bool:
         """Close the gap if the watch has caught up by reaching `revision`. Return whether it did."""
-        if not self.is_open or not 0 < self._needed <= revision:
+        if not self.is_open or not 0 < self._target_revision <= revision:
             return False
-        self.is_open, self._needed = False, 0
+        self.is_open, self._target_revision = False, 0
         return True
 
 
@@ -178,9 +178,9 @@ def raise_if_canceled(response: rpc_pb2.WatchResponse) -> None:
     if response.canceled:
         # etcd formats some reasons as "rpc error: code = ... desc = REASON".
         reason = response.cancel_reason.rpartition(" desc = ")[2] or "the server cancelled the watch"
-        raise refusal_for(reason)(reason, code=TOKEN_REJECTED_CODES.get(reason, "CANCELLED"))
+        raise refusal_class(reason)(reason, code=TOKEN_REJECTED_CODES.get(reason, "CANCELLED"))
 
 
-def _event_from(message: kv_pb2.Event) -> WatchEvent:
+def _parse_event(message: kv_pb2.Event) -> WatchEvent:
     prev_kv = key_value_from(message.prev_kv) if message.HasField("prev_kv") else None
     return WatchEvent("DELETE" if message.type else "PUT", key_value_from(message.kv), prev_kv, False)

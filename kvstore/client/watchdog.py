@@ -30,16 +30,18 @@ PROBE_INTERVAL_S: Final = 0.2
 """The delay before repeating a failed probe, and before trying another connection."""
 REDIALS: Final = 4
 """The number of new connections per round if there is no other endpoint; otherwise one is tried. Each dials a
-single address of the host, because a member that is not serving is idle and would win every race."""
+single address of the host. Racing the addresses would always pick the member that is not serving, because it
+is idle."""
 ROUNDS: Final = 3
 """The number of probe rounds per check. Each round starts new probes in case the network has recovered.
 Earlier probes keep running: on an overloaded machine, none might finish within one round."""
 DOWNLOAD_BYTES_MIN: Final = 2048
-"""More than the probe responses of one check. A connection that receives this much is merely busy."""
+"""A connection that receives this much during a check, more than the probes' responses, is merely busy."""
 UPLOAD_BYTES_MIN: Final = 4096
 """Requests of this total size may delay a probe on a slow link."""
 UPLOAD_BYTES_PER_S_MIN: Final = 32 * 1024
-"""The upload rate below which a connection is presumed dead, but only once."""
+"""A connection that uploads more slowly than this is presumed dead. This happens only once until it responds
+again, so that a slow upload is not restarted forever."""
 
 
 class Watchdog:
@@ -84,11 +86,11 @@ class Watchdog:
                 self._silent_since_s = now_s()
             if silent_s and (connection.is_awaited or (connection.calls and silent_s >= IDLE_S)):
                 silent_s = 0.0
-                async with AsyncExitStack() as dialled:
-                    await self._check(dialled)
+                async with AsyncExitStack() as exit_stack:
+                    await self._check(exit_stack)
                 connection.is_suspect = False
 
-    async def _check(self, dialled: AsyncExitStack) -> None:
+    async def _check(self, exit_stack: AsyncExitStack) -> None:
         """Find a serving connection and move the calls to it, unless the watched connection also serves."""
         connection = self._connection
         answers, received_bytes = connection.answers, connection.received_bytes
@@ -99,25 +101,25 @@ class Watchdog:
                 or connection.received_bytes - received_bytes >= DOWNLOAD_BYTES_MIN
             )
 
-        serving = await self._find_serving(dialled)
+        serving = await self._find_serving(exit_stack)
         # One last chance: after an election, the members do not all resume serving at the same time.
         if serving is None or serving is connection or await connection.serves(self._timeout_s / 4):
             return
-        if is_working() or await self._is_behind_upload(dialled) or is_working():
+        if is_working() or await self._is_behind_upload(exit_stack) or is_working():
             return
         self._answers_at_failover = answers
         if serving.endpoint == connection.endpoint:
-            connection.take_channel_of(serving)
+            connection.adopt_channel(serving)
         else:
             self._prefer(serving)
             connection.abandon()
 
-    async def _find_serving(self, dialled: AsyncExitStack) -> Connection | None:
+    async def _find_serving(self, exit_stack: AsyncExitStack) -> Connection | None:
         """Return the first connection that passes a probe. The watched one has a head start."""
         watched, round_s = self._connection, 2 * self._timeout_s
 
         async def probe(connection: Connection | None, repeat_until: Deadline) -> Connection:
-            connection = connection or self._redial(dialled, races_addresses=False)
+            connection = connection or self._redial(exit_stack, races_addresses=False)
             while not await connection.serves(ROUNDS * round_s):
                 await asyncio.sleep(PROBE_INTERVAL_S)  # poll: a new leader is not announced
                 if not repeat_until.left_s:
@@ -136,12 +138,12 @@ class Watchdog:
                 return await first_success([probe_all] * ROUNDS, round_s)
         return None
 
-    async def _is_behind_upload(self, dialled: AsyncExitStack) -> bool:
+    async def _is_behind_upload(self, exit_stack: AsyncExitStack) -> bool:
         """Whether the probes may only be queued behind large requests. A new connection has no queue."""
         connection = self._connection
         if connection.request_bytes < UPLOAD_BYTES_MIN and ngrpc.WHY_GRPCIO is None:
             return False  # with grpcio, they may also be behind a download
-        fresh = self._redial(dialled)
+        fresh = self._redial(exit_stack)
         if not await fresh.serves(self._timeout_s):
             return False
         if connection.answers == self._answers_at_failover:
@@ -150,7 +152,7 @@ class Watchdog:
         is_overdue = silent_s > connection.request_bytes / UPLOAD_BYTES_PER_S_MIN
         return fresh.member_id == connection.member_id and not is_overdue
 
-    def _redial(self, dialled: AsyncExitStack, *, races_addresses: bool = True) -> Connection:
+    def _redial(self, exit_stack: AsyncExitStack, *, races_addresses: bool = True) -> Connection:
         fresh = self._connection.redial(races_addresses=races_addresses)
-        dialled.push_async_callback(fresh.close)
+        exit_stack.push_async_callback(fresh.close)
         return fresh

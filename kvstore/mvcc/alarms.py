@@ -30,7 +30,7 @@ def unpack_alarms(record: bytes) -> frozenset[Alarm]:
     return frozenset(map(Alarm._make, _ALARM.iter_unpack(record)))
 
 
-def alarms_in(state: Overlay) -> frozenset[Alarm]:
+def read_alarms(state: Overlay) -> frozenset[Alarm]:
     return unpack_alarms(state.get(META_ALARMS) or b"")
 
 
@@ -42,13 +42,13 @@ def apply(state: Overlay, request: AlarmRequest) -> AlarmResponse:
     if request.action not in (AlarmRequest.ACTIVATE, AlarmRequest.DEACTIVATE) or request.alarm not in TYPES:
         raise INVALID_ALARM.error()
     alarm = Alarm(request.memberID, request.alarm)
-    before = alarms_in(state)
-    after = before | {alarm} if request.action == AlarmRequest.ACTIVATE else before - {alarm}
-    if len(after) > ALARMS_MAX:
+    old_alarms = read_alarms(state)
+    new_alarms = old_alarms | {alarm} if request.action == AlarmRequest.ACTIVATE else old_alarms - {alarm}
+    if len(new_alarms) > ALARMS_MAX:
         raise TOO_MANY_ALARMS.error()
-    state.set(META_ALARMS, b"".join(_ALARM.pack(*each) for each in sorted(after)) or None)
+    state.set(META_ALARMS, b"".join(_ALARM.pack(*each) for each in sorted(new_alarms)) or None)
     response = AlarmResponse()
     response.header.revision = state.base_revision
-    if alarm in before | after:
+    if alarm in old_alarms | new_alarms:
         response.alarms.add(memberID=alarm.member_id, alarm=alarm.type)
     return response

@@ -21,7 +21,7 @@ Only a pass over much of the history first scans the index, to save seeks (kvsto
 
 A read at R >= C is unaffected: whatever an event <= C removes is shadowed by that event. But a watch from C
 needs the deletes at C itself. So the cursor also records whether the pass has removed any of them from the
-history (`events_begin`), and kvstore.mvcc.kept_deletes has these.
+history (`events_begin`), and kvstore.mvcc.kept_deletes keeps a copy of those removed.
 """
 
 from __future__ import annotations
@@ -48,16 +48,16 @@ from kvstore.mvcc.predecessors import Predecessors
 from kvstore.mvcc.stubs import file_bytes
 
 SLICE_EVENTS_MAX = 512
-"""Maximum events per slice. Only first versions, which remove nothing, hit this before the record limit."""
+"""Maximum events per slice. The record limit is usually reached first, unless the events create keys."""
 SLICE_RECORDS_MAX = 256
 """Records removed in a slice, two for a new version and four for a tombstone. Each pair takes at most one
 seek: 2 ms in all on a slow machine."""
 SLICE_BYTES_MAX = 256 * 1024
 """Maximum event bytes read per slice. At least one event is read, bounded by the request size limit."""
 LAST_SLICE_FACTOR = 8
-"""A slice may grow by this factor to finish the puts of the compact revision. A cursor within that revision
-cannot record that its events are all retained, so a state that keeps no deletes would refuse watches from
-it."""
+"""A slice may grow by this factor so that it does not stop in the middle of the compact revision. A cursor
+there cannot record that the revision's events are all retained, so a state without kept deletes would have to
+refuse watches that start at it."""
 
 NOTHING_SWEPT = pack_revision(0, 0)
 
@@ -87,7 +87,7 @@ def swept_end(compact_revision: int) -> bytes:
     return NOTHING_SWEPT if compact_revision <= 0 else pack_revision(compact_revision, SUB_MAX - 1)
 
 
-def swept_whole(compact_revision: int) -> bytes:
+def swept_end_intact(compact_revision: int) -> bytes:
     """Return the cursor of a finished sweep that has kept all events of the compact revision itself."""
     return NOTHING_SWEPT if compact_revision <= 0 else pack_revision(compact_revision, SUB_MAX)
 
@@ -95,7 +95,7 @@ def swept_whole(compact_revision: int) -> bytes:
 def events_begin(swept: bytes, compact_revision: int) -> int:
     """Return the oldest revision whose events are all in the history."""
     has_begun = compact_revision > 0 and swept >= pack_revision(compact_revision, 0)
-    return compact_revision + (has_begun and swept < swept_whole(compact_revision))
+    return compact_revision + (has_begun and swept < swept_end_intact(compact_revision))
 
 
 def sweep_slice(
@@ -110,11 +110,11 @@ def sweep_slice(
     """Remove the next few superseded records in one atomic batch, with the progress in it. Before a long
     sweep, the first slices only fill `predecessors`.
 
-    `through`: the packed revision after which key tombstones are still unwritten; empty if none are.
+    If given, `through` is the packed revision to stop at, since later key tombstones are still unwritten.
     Call this from the applying thread: a write between the reads here and the batch would be overlooked.
     """
-    end = through or swept_whole(compact_revision)
-    if (scanned := _scan_first(db, predecessors, swept, end)) is not None:
+    end = through or swept_end_intact(compact_revision)
+    if (scanned := _scan_index_slice(db, predecessors, swept, end)) is not None:
         return scanned
     start, stop = (EVENT + each + b"\x00" for each in (swept, end))
     with (
@@ -132,14 +132,14 @@ def sweep_slice(
                 outdated = kept_deletes.outdated(db, compact_revision, SLICE_RECORDS_MAX)
                 if len(outdated) == SLICE_RECORDS_MAX:  # defer the events: see LAST_SLICE_FACTOR
                     superseded, end = _Superseded(seeker, predecessors, swept, compact_revision), swept
-                elif not superseded.is_whole:
+                elif not superseded.is_intact:
                     end = swept_end(compact_revision)
                 superseded.records += outdated
     garbage_bytes = bytes_in_files(db, superseded.records)
     batch = db.write_batch()
     for record in superseded.records:
         batch.delete(record)
-    if keeps_deletes and not superseded.loses_put and end != swept_whole(compact_revision):
+    if keeps_deletes and not superseded.loses_put and end != swept_end_intact(compact_revision):
         kept_deletes.keep(db, batch, compact_revision, swept, end, superseded.deletes)
     batch.put(META_SWEPT, end)
     batch.write()
@@ -149,7 +149,7 @@ def sweep_slice(
     return result._replace(garbage_bytes=garbage_bytes, has_deletes=superseded.has_deletes)
 
 
-def _scan_first(db: Any, predecessors: Predecessors, swept: bytes, end: bytes) -> SweptSlice | None:
+def _scan_index_slice(db: Any, predecessors: Predecessors, swept: bytes, end: bytes) -> SweptSlice | None:
     """Begin or continue a scan of the index, as one slice. Return None if none is due."""
     if predecessors.begin_scan(db, swept, end):
         return SweptSlice(swept, 0, [], begins_scan=True)
@@ -173,14 +173,14 @@ class _Superseded:
     def __init__(self, seeker: Any, predecessors: Predecessors, swept: bytes, compact_revision: int) -> None:
         self._seeker = seeker
         self._predecessors = predecessors
-        self._bound = pack_revision(max(compact_revision, 0), 0)
+        self._compact_start = pack_revision(max(compact_revision, 0), 0)
         self.through = swept
         """The packed revision of the last event that was read."""
         self.events = 0
         self.records: list[bytes] = []
         self.value_bytes = 0
         self.has_deletes = False
-        self.is_whole = swept < self._bound
+        self.is_intact = swept < self._compact_start
         """Whether all events of the compact revision are known to be retained."""
         self.deletes: list[bytes] = []
         """The deletes of the compact revision, as `kept_deletes.keep` takes them."""
@@ -199,7 +199,7 @@ class _Superseded:
             self.value_bytes += put_bytes
             if not is_full:
                 return False
-            if not self.is_whole or self.through < self._bound:
+            if not self.is_intact or self.through < self._compact_start:
                 break
         return True
 
@@ -207,10 +207,10 @@ class _Superseded:
         """Add the tombstone's own records. Return the size of the version that it deleted."""
         self.records += prefix + revision, EVENT + revision
         self.has_deletes = True
-        if revision >= self._bound:
-            self.is_whole = False
+        if revision >= self._compact_start:
+            self.is_intact = False
             self.deletes.append(revision + key_of_event(tombstone))
-            self.loses_put |= predecessor >= self._bound
+            self.loses_put |= predecessor >= self._compact_start
         self._seeker.seek(EVENT + predecessor)
         deleted_bytes = len(self._seeker.value()) if self._seeker.valid() else 0
         self.value_bytes += deleted_bytes + len(tombstone)
@@ -261,6 +261,6 @@ def _seek_predecessor(index: Any, prefix: bytes, revision: bytes) -> bytes:
     index.seek(record)
     assert index.valid() and index.key() == record, "an event is not in the index"
     index.prev()
-    before: bytes = index.key() if index.valid() else b""
-    assert before.startswith(prefix), "an event replaced a version that is not in the index"
-    return before[len(prefix) :]
+    previous: bytes = index.key() if index.valid() else b""
+    assert previous.startswith(prefix), "an event replaced a version that is not in the index"
+    return previous[len(prefix) :]

@@ -36,7 +36,7 @@ with the versions before them. So
     once a compaction covers the delete     step 3 writes none, and only removes these versions
     while the disk is full                  step 3 waits for such a compaction, or for space
 
-The state is then the same as if each slice of tombstones had been written and removed at once.
+Either way, the state is the same as if each slice of tombstones had been written and removed at once.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ SLICE_BYTES_MAX = 256 * 1024
 TOMBSTONE_BYTES = 48
 """The overhead of the two records of a key tombstone, besides the key."""
 
-EVENTS_WALKED_MAX = 4096
+SCANNED_EVENTS_MAX = 4096
 """Maximum number of events to scan for live keys under the newest range tombstone. With more events, the
 range itself is scanned, deleted records included."""
 
@@ -109,7 +109,7 @@ def delete(state: Overlay, request: DeleteRangeRequest) -> Sliced[DeleteRangeRes
         yield from delete_range(state, request, response)
         return response
     start, stop = span.latest()
-    live_records = yield from _few_live(state, start, stop)
+    live_records = yield from _find_small_delete(state, start, stop)
     if live_records is None:
         revision = state.base_revision + 1
         state.delete_range(RangeTombstone(start, stop, revision, 0, is_deferred=True, unwritten_from=start))
@@ -144,21 +144,21 @@ def delete_range(
                 budget.charge(len(span.key) + len(stored) + ITEM_BYTES)
                 fill_kv(response.prev_kvs.add(), span.key, stored)
     elif not span.is_empty:
-        worked = 0
+        work_bytes = 0
         for item in (state if request.prev_kv else state.without_values()).live_items(*span.latest()):
             if item is None:
                 yield
                 continue
             record, stored = item
             count += 1
-            worked += len(stored) + RECORD_COST_BYTES
+            work_bytes += len(stored) + RECORD_COST_BYTES
             if request.prev_kv:
                 budget.charge(len(record) + len(stored) + ITEM_BYTES)
                 fill_kv(response.prev_kvs.add(), record[1:], stored)
             if count <= LARGE_DELETE_KEYS:
                 keys.append(record[1:])
-            if worked >= SLICE_BYTES:
-                worked = 0
+            if work_bytes >= SLICE_BYTES:
+                work_bytes = 0
                 yield
     if count > LARGE_DELETE_KEYS:
         _delete_many(state, span, count)
@@ -174,17 +174,17 @@ def delete_keys(state: Overlay, keys: Iterable[bytes]) -> None:
         stored = state.head(LATEST + key)
         if stored is not None and (lease_id := unpack_header(stored)[3]):
             state.leave_lease(lease_id, key)
-        at = pack_revision(revision, state.sub)
-        state.change(LATEST + key, None, at, tombstone_event(key), index_prefix(key) + at)
+        position = pack_revision(revision, state.sub)
+        state.change(LATEST + key, None, position, tombstone_event(key), index_prefix(key) + position)
 
 
 def delete_leased(state: Overlay, lease_id: int, first: bytes) -> None:
     """Delete all keys attached to a lease, starting at `first`, as the only change of a revision. None of
     them may be pending."""
-    names = leased_meta(lease_id)
-    last = state.last(names, names[:-1] + b"0")  # "0" follows "/"
+    index_start = leased_meta(lease_id)
+    last = state.last(index_start, index_start[:-1] + b"0")  # "0" follows "/"
     assert last is not None, "a lease with many keys has none"
-    start, stop = LATEST + first, LATEST + last[0][len(names) :] + b"\x00"
+    start, stop = LATEST + first, LATEST + last[0][len(index_start) :] + b"\x00"
     revision = state.base_revision + 1
     state.delete_range(
         RangeTombstone(start, stop, revision, 0, is_deferred=True, unwritten_from=start, lease_id=lease_id)
@@ -202,14 +202,14 @@ def _delete_many(state: Overlay, span: Span, count: int) -> None:
     pending = state.pending_in(start, stop)
     pending_keys = [record[1:] for record in pending if state.pending[record] is not None]
     delete_keys(state, pending_keys)
-    rest = count - len(pending_keys)
-    if rest:  # an empty range tombstone would have the same record key as the next one
+    remaining = count - len(pending_keys)
+    if remaining:  # an empty range tombstone would have the same record key as the next one
         revision = state.base_revision + 1
-        state.delete_range(RangeTombstone(start, stop, revision, state.sub, rest, frozenset(pending)))
-        state.sub += rest
+        state.delete_range(RangeTombstone(start, stop, revision, state.sub, remaining, frozenset(pending)))
+        state.sub += remaining
 
 
-def _few_live(state: Overlay, start: bytes, stop: bytes) -> Sliced[list[bytes] | None]:
+def _find_small_delete(state: Overlay, start: bytes, stop: bytes) -> Sliced[list[bytes] | None]:
     """Return the live `c` records in [start, stop), or None if there are too many for a small delete."""
     assert not state.pending, "what is pending is not in the history"
     records: list[bytes] = []
@@ -221,7 +221,7 @@ def _few_live(state: Overlay, start: bytes, stop: bytes) -> Sliced[list[bytes] |
         record, stored_bytes = item
         records.append(record)
         # The decision must not depend on whether this member stores the value inline or in a file.
-        size += stored_bytes if stored_bytes > HEADER_BYTES else state.size_of(record)
+        size += stored_bytes if stored_bytes > HEADER_BYTES else state.record_size(record)
         if len(records) > LARGE_DELETE_KEYS or size > SEARCHED_BYTES_MAX:
             return None
         slice_bytes += stored_bytes + RECORD_COST_BYTES
@@ -241,24 +241,24 @@ def _live_records(state: Overlay, start: bytes, stop: bytes) -> Iterator[tuple[b
     deferred = [each for each in overlaps if each.is_deferred and not each.lease_id]
     if deferred:
         newest = deferred[-1]
-        written = yield from _written_since(state, newest, max(start, newest.start), min(stop, newest.stop))
+        written = yield from _written_keys(state, newest, max(start, newest.start), min(stop, newest.stop))
         if written is not None:
-            yield from _scanned(state, start, newest.start)
+            yield from _scan_live_records(state, start, newest.start)
             for record in written:
                 stored = state.get(record)
                 if stored is not None:
                     yield record, len(stored)
             start = max(start, newest.stop)
-    yield from _scanned(state, start, stop)
+    yield from _scan_live_records(state, start, stop)
 
 
-def _scanned(state: Overlay, start: bytes, stop: bytes) -> Iterator[tuple[bytes, int] | None]:
+def _scan_live_records(state: Overlay, start: bytes, stop: bytes) -> Iterator[tuple[bytes, int] | None]:
     if start < stop:
         for item in state.live_items(start, stop):
             yield None if item is None else (item[0], len(item[1]))
 
 
-def _written_since(
+def _written_keys(
     state: Overlay, deleted: RangeTombstone, start: bytes, stop: bytes
 ) -> Sliced[list[bytes] | None]:
     """Return, as `c` records in order, the keys in [start, stop) that were written since `deleted`; None if
@@ -266,11 +266,11 @@ def _written_since(
     written: set[bytes] = set()
     read_bytes = 0
     events = state.items(*_events_between(deleted.revision, state.base_revision))
-    for walked, (_, event) in enumerate(events, 1):
+    for event_count, (_, event) in enumerate(events, 1):
         read_bytes += len(event)
-        if walked > EVENTS_WALKED_MAX or read_bytes > SEARCHED_BYTES_MAX:
+        if event_count > SCANNED_EVENTS_MAX or read_bytes > SEARCHED_BYTES_MAX:
             return None
-        if walked % SLICE_KEYS_MAX == 0:
+        if event_count % SLICE_KEYS_MAX == 0:
             yield
         record = LATEST + key_of_event(event)
         if start <= record < stop:
@@ -284,12 +284,12 @@ def _events_between(after: int, through: int) -> tuple[bytes, bytes]:
 
 def tombstones_bytes(view: View, key: bytes, range_end: bytes) -> Sliced[int]:
     """Return the size of the tombstones for all keys in a range, including already deleted keys."""
-    total = worked = 0
+    total = work_bytes = 0
     for record, stored in view.without_values().items(*request_span(key, range_end).latest()):
         total += 2 * len(record) + TOMBSTONE_BYTES
-        worked += len(stored) + RECORD_COST_BYTES
-        if worked >= SLICE_BYTES:
-            worked = 0
+        work_bytes += len(stored) + RECORD_COST_BYTES
+        if work_bytes >= SLICE_BYTES:
+            work_bytes = 0
             yield
     return total
 
@@ -314,9 +314,9 @@ def write_tombstones(db: Any, deleted: RangeTombstone, earlier: Sequence[RangeTo
             read_bytes += len(stored)
             if record not in deleted.excluded and not (earlier and is_deleted(earlier, record, stored)):
                 key = record[1:]
-                at = pack_revision(deleted.revision, sub)
-                batch.put(EVENT + at, tombstone_event(key))
-                batch.put(index_prefix(key) + at, INDEX_TOMBSTONE)
+                position = pack_revision(deleted.revision, sub)
+                batch.put(EVENT + position, tombstone_event(key))
+                batch.put(index_prefix(key) + position, INDEX_TOMBSTONE)
                 written += 2 * len(key) + 64
                 sub += 1
             if scanned >= SLICE_KEYS_MAX or read_bytes >= SLICE_BYTES_MAX:
@@ -336,13 +336,13 @@ def write_deferred_slice(
 
     `is_compacted`: a compaction covers the delete, and history is swept up to the first missing tombstone.
     The next sweep would remove each tombstone again, with the version before it. So only remove that version.
-    `is_kept`: the delete is at the compact revision itself, so keep its events (kvstore.mvcc.kept_deletes).
+    `is_kept`: the delete is at the compact revision, so keep its events (kvstore.mvcc.kept_deletes).
 
     Returns the updated range tombstone and the slice's result, whose sweep cursor is valid only if
     `is_compacted`. The tombstones of older deletes must all be written. Call this from the applying thread.
     """
     prefix = b""
-    count = passed = worked_bytes = 0
+    count = visited = worked_bytes = 0
     removed: list[bytes] = []
     deletes: list[bytes] = []
     batch = db.write_batch()
@@ -353,47 +353,49 @@ def write_deferred_slice(
         for version in versions:
             if version is not None:
                 prefix = version.prefix
-                passed += 1
+                visited += 1
                 if version.is_put:
-                    at = pack_revision(deleted.revision, deleted.sub + deleted.count + count)
+                    position = pack_revision(deleted.revision, deleted.sub + deleted.count + count)
                     count += 1
                     if is_compacted:
-                        deletes.append(at + index_key(prefix))
+                        deletes.append(position + index_key(prefix))
                         event = event_of_index(version.record)
                         size_bytes = len(view.head(event) or b"")
                         removed += version.record, event
-                        # an old state may have written the tombstone ahead
-                        if view.get(EVENT + at) is not None:
-                            removed += prefix + at, EVENT + at
+                        # an older state may already hold this tombstone, written ahead of its revision
+                        if view.get(EVENT + position) is not None:
+                            removed += prefix + position, EVENT + position
                     else:
                         tombstone = tombstone_event(index_key(prefix))
                         size_bytes = len(tombstone) + len(prefix) + TOMBSTONE_BYTES
-                        batch.put(EVENT + at, tombstone)
-                        batch.put(prefix + at, INDEX_TOMBSTONE)
+                        batch.put(EVENT + position, tombstone)
+                        batch.put(prefix + position, INDEX_TOMBSTONE)
                     worked_bytes += size_bytes
-            elif not passed:
+            elif not visited:
                 continue
-            if version is None or passed >= SLICE_KEYS_MAX or worked_bytes >= SLICE_BYTES_MAX:
-                following = LATEST + index_key(prefix) + b"\x00"
-                unwritten_from = following if following < deleted.stop else b""
+            if version is None or visited >= SLICE_KEYS_MAX or worked_bytes >= SLICE_BYTES_MAX:
+                next_record = LATEST + index_key(prefix) + b"\x00"
+                unwritten_from = next_record if next_record < deleted.stop else b""
                 break
         else:
             unwritten_from = b""
     assert not unwritten_from or deleted.unwritten_from < unwritten_from, "a slice has come no further"
-    rest = deleted._replace(count=deleted.count + count, unwritten_from=unwritten_from)
-    batch.put(*rest.meta())
+    updated = deleted._replace(count=deleted.count + count, unwritten_from=unwritten_from)
+    batch.put(*updated.meta())
     if is_kept:
-        kept_deletes.keep(db, batch, deleted.revision, deleted.written_through, rest.written_through, deletes)
+        kept_deletes.keep(
+            db, batch, deleted.revision, deleted.written_through, updated.written_through, deletes
+        )
     if is_compacted:
-        batch.put(META_SWEPT, rest.written_through)
+        batch.put(META_SWEPT, updated.written_through)
         for record in removed:
             batch.delete(record)
     value_bytes, written_bytes = (worked_bytes, 0) if is_compacted else (0, worked_bytes)
     done = SweptSlice(
-        rest.written_through, 0, removed, value_bytes, written_bytes, bytes_in_files(db, removed)
+        updated.written_through, 0, removed, value_bytes, written_bytes, bytes_in_files(db, removed)
     )
     batch.write()
-    return rest, done
+    return updated, done
 
 
 def _versions_before(view: SnapshotView, deleted: RangeTombstone) -> Generator[Version | None]:
@@ -408,14 +410,14 @@ def count_deleted(view: SnapshotView, deleted: RangeTombstone) -> Sliced[int]:
     view = view.without_values()
     start = deleted.unwritten_from  # earlier keys are already in `deleted.count`
     rewritten_keys: set[bytes] = set()
-    worked = 0
+    work_bytes = 0
     for _, event in view.items(*_events_between(deleted.revision, view.revision)):
         key = key_of_event(event)
         if start <= LATEST + key < deleted.stop:
             rewritten_keys.add(key)
-        worked += len(event) + RECORD_COST_BYTES
-        if worked >= SLICE_BYTES:
-            worked = 0
+        work_bytes += len(event) + RECORD_COST_BYTES
+        if work_bytes >= SLICE_BYTES:
+            work_bytes = 0
             yield
     overlaps = overlapping(view.range_tombstones, start, deleted.stop)
     older = [each for each in overlaps if each.revision < deleted.revision]
@@ -426,14 +428,14 @@ def count_deleted(view: SnapshotView, deleted: RangeTombstone) -> Sliced[int]:
     for record, stored in view.items(start, deleted.stop):
         is_older = unpack_header(stored)[1] < deleted.revision
         count += is_older and not (older and is_deleted(older, record, stored))
-        worked += len(stored) + RECORD_COST_BYTES
-        if worked >= SLICE_BYTES:
-            worked = 0
+        work_bytes += len(stored) + RECORD_COST_BYTES
+        if work_bytes >= SLICE_BYTES:
+            work_bytes = 0
             yield
     # These keys were not counted yet: their `c` record is newer than the delete, or missing.
-    for passed, key in enumerate(rewritten_keys, 1):
+    for visited, key in enumerate(rewritten_keys, 1):
         count += version_at(view, key, deleted.revision - 1) is not None
-        if passed % SLICE_KEYS_MAX == 0:
+        if visited % SLICE_KEYS_MAX == 0:
             yield
     return count
 
@@ -453,7 +455,7 @@ def remove_deleted_slice(
         return _remove_leased_slice(db, deleted, later)
     removed: list[bytes] = []
     scanned = read_bytes = value_bytes = 0
-    rest: RangeTombstone | None = None
+    remaining: RangeTombstone | None = None
     batch = db.write_batch()
     with db.raw.iterator(
         start=deleted.start, stop=deleted.stop, verify_checksums=True, fill_cache=False
@@ -472,10 +474,10 @@ def remove_deleted_slice(
                     removed.append(name)
             if scanned >= SLICE_KEYS_MAX or read_bytes >= SLICE_BYTES_MAX:
                 start = record + b"\x00"
-                rest = deleted._replace(start=start) if start < deleted.stop else None
+                remaining = deleted._replace(start=start) if start < deleted.stop else None
                 break
-    _write_removal(batch, deleted, rest)
-    return rest, removed, value_bytes
+    _write_removal(batch, deleted, remaining)
+    return remaining, removed, value_bytes
 
 
 def _remove_leased_slice(
@@ -484,16 +486,16 @@ def _remove_leased_slice(
     """Like `remove_deleted_slice`, for the keys of a lease. Also removes their entries in the lease's key
     index, unless the revocation of a `later` lease with the same id still needs them."""
     removed: list[bytes] = []
-    rest: RangeTombstone | None = None
+    remaining: RangeTombstone | None = None
     batch = db.write_batch()
     read_bytes = value_bytes = 0
-    names = leased_meta(deleted.lease_id)
-    start, stop = (names + bound[len(LATEST) :] for bound in (deleted.start, deleted.stop))
+    index_start = leased_meta(deleted.lease_id)
+    start, stop = (index_start + bound[len(LATEST) :] for bound in (deleted.start, deleted.stop))
     with db.iterator(
         start=start, stop=stop, include_value=False, verify_checksums=True, fill_cache=False
     ) as index_records:
-        for passed, name in enumerate(index_records, 1):
-            record = LATEST + name[len(names) :]
+        for visited, name in enumerate(index_records, 1):
+            record = LATEST + name[len(index_start) :]
             stored = db.raw.get(record, b"", verify_checksums=True)
             read_bytes += len(stored)
             _, revision, _, lease_id = unpack_header(stored or bytes(HEADER_BYTES))
@@ -505,18 +507,18 @@ def _remove_leased_slice(
             if is_detached and not is_lease_index_needed(later, deleted.lease_id, record):
                 batch.delete(name)
                 removed.append(name)
-            if passed >= SLICE_KEYS_MAX or read_bytes >= SLICE_BYTES_MAX:
-                following = record + b"\x00"
-                rest = deleted._replace(start=following) if following < deleted.stop else None
+            if visited >= SLICE_KEYS_MAX or read_bytes >= SLICE_BYTES_MAX:
+                next_record = record + b"\x00"
+                remaining = deleted._replace(start=next_record) if next_record < deleted.stop else None
                 break
-    _write_removal(batch, deleted, rest)
-    return rest, removed, value_bytes
+    _write_removal(batch, deleted, remaining)
+    return remaining, removed, value_bytes
 
 
-def _write_removal(batch: Any, deleted: RangeTombstone, rest: RangeTombstone | None) -> None:
-    """Write a removal batch, updating the range tombstone to `rest` or deleting it."""
-    if rest is not None:
-        batch.put(*rest.meta())
+def _write_removal(batch: Any, deleted: RangeTombstone, remaining: RangeTombstone | None) -> None:
+    """Write a removal batch, updating the range tombstone to `remaining` or deleting it."""
+    if remaining is not None:
+        batch.put(*remaining.meta())
     else:
         batch.delete(deleted.meta()[0])
     batch.write()

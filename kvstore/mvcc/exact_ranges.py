@@ -21,7 +21,7 @@ ADDED_MAX: Final = 65_536
 class ExactRanges:
     def __init__(self, db: Any) -> None:
         self._db = db
-        self._ranges, self._added = IntervalSet(), 0
+        self._ranges, self._range_count = IntervalSet(), 0
 
     def covers(self, start: bytes, stop: bytes) -> bool:
         """Return whether LevelDB has no record in [start, stop), or was once seen to have none."""
@@ -29,9 +29,9 @@ class ExactRanges:
             return True
         with self._db.raw.raw_iterator(verify_checksums=True) as iterator:
             iterator.seek(start)
-            following: bytes = iterator.key() if iterator.valid() else stop
-        if self._added >= ADDED_MAX:
-            self._ranges, self._added = IntervalSet(), 0
-        self._ranges.add(start, following)
-        self._added += 1
-        return stop <= following
+            next_record: bytes = iterator.key() if iterator.valid() else stop
+        if self._range_count >= ADDED_MAX:
+            self._ranges, self._range_count = IntervalSet(), 0
+        self._ranges.add(start, next_record)
+        self._range_count += 1
+        return stop <= next_record

@@ -1,10 +1,10 @@
 """Checksums of the state, used to compare members. They are comparable only with each other: etcd's values
 depend on its file format and cannot be reproduced here.
 
-Each member removes compacted history at its own pace. So the hash covers only what a finished sweep retains
-(kvstore.mvcc.compaction), whether or not the rest is still there, and the tombstones of large deletes,
-written or not (kvstore.mvcc.history). Two members that have applied the same log have the same hash at every
-moment.
+Each member removes compacted history at its own pace. The hash therefore covers only the records that a
+finished sweep retains (kvstore.mvcc.compaction), even if others are still on disk. It also covers the key
+tombstones of large deletes, even if they are not written yet (kvstore.mvcc.history). Two members that have
+applied the same log have the same hash at every moment.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from kvstore.mvcc.keys import (
     unpack_revision,
 )
 from kvstore.mvcc.range_tombstones import is_deleted_since
-from kvstore.mvcc.scans import Scan, in_slices, one_by_one
+from kvstore.mvcc.scans import Scan, flatten_scan, in_slices
 from kvstore.mvcc.sessions import HEAD_BYTES
 from kvstore.mvcc.view import SnapshotView
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced
@@ -72,55 +72,55 @@ def hash_all(view: SnapshotView) -> Sliced[int]:
     return (yield from _hash_events(view, view.revision, crc))
 
 
-def _hash(scan: Scan, found: int) -> Sliced[int]:
+def _hash(scan: Scan, crc: int) -> Sliced[int]:
     for records in scan:
         for record, value in records:
-            found = crc32(value, crc32(record, found))
+            crc = crc32(value, crc32(record, crc))
         yield
-    return found
+    return crc
 
 
-def _hash_index(view: SnapshotView, found: int) -> Sliced[int]:
-    """Extend the CRC `found` with the retained `k` records. Whether a version is superseded depends on the
+def _hash_index(view: SnapshotView, crc: int) -> Sliced[int]:
+    """Extend the CRC `crc` with the retained `k` records. Whether a version is superseded depends on the
     next version of the same key."""
     bound = pack_revision(max(view.compact_revision, 0) + 1, 0)
     end = pack_revision(view.revision + 1, 0)
     last = b""
     for records in index_records(view):
         for record, flag in records:
-            at = record[-REVISION_BYTES:]
-            if at >= end:
+            packed_revision = record[-REVISION_BYTES:]
+            if packed_revision >= end:
                 continue  # written ahead by an unfinished large delete (kvstore.mvcc.deletes)
-            if last and not (at < bound and record[:-REVISION_BYTES] == last[:-REVISION_BYTES]):
-                found = crc32(last, found)
+            if last and not (packed_revision < bound and record[:-REVISION_BYTES] == last[:-REVISION_BYTES]):
+                crc = crc32(last, crc)
             last = b""
             if flag != INDEX_TOMBSTONE:
                 last = record
-            elif at >= bound:
-                found = crc32(record + flag, found)
+            elif packed_revision >= bound:
+                crc = crc32(record + flag, crc)
         yield
-    return crc32(last, found)
+    return crc32(last, crc)
 
 
-def _hash_events(view: SnapshotView, revision: int, found: int) -> Sliced[int]:
-    """Extend the CRC `found` with the retained `r` records up to `revision`."""
+def _hash_events(view: SnapshotView, revision: int, crc: int) -> Sliced[int]:
+    """Extend the CRC `crc` with the retained `r` records up to `revision`."""
     bound = b"" if view.is_swept else EVENT + pack_revision(view.compact_revision + 1, 0)
-    worked = 0
-    for item in one_by_one(event_records(view, revision)):
+    work_bytes = 0
+    for item in flatten_scan(event_records(view, revision)):
         if item is None:
             yield
             continue
         record, event = item
-        is_bound = record < bound
-        if not (is_bound and _is_superseded(view, record, event)):
-            found = crc32(event, crc32(record, found))
-        if is_bound:
-            worked += SUPERSEDED_COST_BYTES
-        worked += len(event) + RECORD_COST_BYTES
-        if worked >= SLICE_BYTES:
-            worked = 0
+        may_be_superseded = record < bound
+        if not (may_be_superseded and _is_superseded(view, record, event)):
+            crc = crc32(event, crc32(record, crc))
+        if may_be_superseded:
+            work_bytes += SUPERSEDED_COST_BYTES
+        work_bytes += len(event) + RECORD_COST_BYTES
+        if work_bytes >= SLICE_BYTES:
+            work_bytes = 0
             yield
-    return found
+    return crc
 
 
 def _is_superseded(view: SnapshotView, record: bytes, event: bytes) -> bool:
@@ -129,8 +129,8 @@ def _is_superseded(view: SnapshotView, record: bytes, event: bytes) -> bool:
     if flags == EVENT_TOMBSTONE:
         return True
     key = key_of_event(event)
-    at = record[len(EVENT) :]
-    main, _ = unpack_revision(at)
+    packed_revision = record[len(EVENT) :]
+    main, _ = unpack_revision(packed_revision)
     name = LATEST + key
     latest = view.get(name)
     if latest is not None:
@@ -144,4 +144,4 @@ def _is_superseded(view: SnapshotView, record: bytes, event: bytes) -> bool:
         return True
     prefix = index_prefix(key)
     bound = prefix + pack_revision(view.compact_revision + 1, 0)
-    return next(iter(view.keys(prefix + at + b"\x00", bound)), None) is not None
+    return next(iter(view.keys(prefix + packed_revision + b"\x00", bound)), None) is not None

@@ -1,13 +1,13 @@
 """Historical reads: which keys existed at a revision, and all records of history in their order.
 
 The key tombstones of a deferred delete are written after it has taken effect (kvstore.mvcc.deletes). Until
-then they are missing among the records, and its range tombstone stands for them. Callers of this module see
-no difference:
+then they are missing among the records, and its range tombstone stands for them. This module hides that from
+its callers:
 
     at a revision             `alive_at` and `lookup` ignore a version that the range tombstone deletes
     the records themselves    `index_records` and `event_records` yield the tombstones as if already written
 
-    The latter costs a scan of the keys whose tombstones are unwritten, once for each of the two families.
+    Each of the last two functions has to scan the keys whose tombstones are unwritten.
 
 Every revision after the first has an event, except those that a restore has skipped. Such a *gap* stands for
 whatever the old cluster wrote after its state was saved, so nothing may be read in it or watched across it.
@@ -43,7 +43,7 @@ from kvstore.mvcc.keys import (
     unpack_revision,
 )
 from kvstore.mvcc.range_tombstones import RangeTombstone, is_deleted_since
-from kvstore.mvcc.scans import Record, Scan, in_slices, one_by_one
+from kvstore.mvcc.scans import Record, Scan, flatten_scan, in_slices
 from kvstore.mvcc.view import View
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced
 
@@ -59,7 +59,7 @@ LEASED_CHUNK = 32
 EVENTS_BYTES = 1024 * 1024
 """After reading this much, `events_after` stops at the next revision boundary."""
 
-FOUND_BYTES_MAX = 64 * 1024 * 1024
+RESULT_BYTES_MAX = 64 * 1024 * 1024
 """Maximum result size of `events_after`: a few hundred thousand deletes."""
 
 COUNT_CHUNK = 1024
@@ -84,13 +84,13 @@ def versions_at(view: View, start: bytes, stop: bytes, revision: int) -> Generat
     """Yield every key with `k` records in [start, stop), in order. None is a yield point, before which all
     earlier keys have been yielded. Unwritten tombstones are ignored."""
     bound = pack_revision(revision + 1, 0)
-    walked = 0
+    visited_records = 0
     while True:
         prefix = newest = flag = b""
         versions = 0
         for record, value in view.items(start, stop):
-            walked += 1
-            if not walked % VERSIONS_CHUNK:
+            visited_records += 1
+            if not visited_records % VERSIONS_CHUNK:
                 yield None
             if record[:-REVISION_BYTES] != prefix:
                 if prefix:
@@ -172,15 +172,15 @@ def versions_with_lease(view: View, deleted: RangeTombstone) -> Generator[Versio
     tombstone on. The version is a put if the key was still attached just before the delete. None at yield
     points."""
     view, revision = view.without_values(), deleted.revision - 1
-    names = leased_meta(deleted.lease_id)
-    start, stop = (names + bound[len(LATEST) :] for bound in (deleted.unwritten_from, deleted.stop))
-    for passed, name in enumerate(view.keys(start, stop), 1):
-        key = name[len(names) :]
+    index_start = leased_meta(deleted.lease_id)
+    start, stop = (index_start + bound[len(LATEST) :] for bound in (deleted.unwritten_from, deleted.stop))
+    for visited, name in enumerate(view.keys(start, stop), 1):
+        key = name[len(index_start) :]
         record = version_at(view, key, revision)
         if record is not None and unpack_header(stored_at(view, record, key))[3] != deleted.lease_id:
             record = None
         yield Version(index_prefix(key), record or b"", INDEX_PUT)
-        if passed % LEASED_CHUNK == 0:
+        if visited % LEASED_CHUNK == 0:
             yield None
 
 
@@ -195,7 +195,8 @@ def event_records(view: View, revision: int, after: int = 0) -> Scan:
             break
         if deleted.revision <= after:
             continue
-        # Skip tombstones that an old state may have at these sub-revisions, written ahead before a crash.
+        # Stop at the first unwritten sub-revision. An older state may hold tombstones beyond it, which were
+        # written ahead of their revision before a crash.
         yield from view.scan(start, EVENT + pack_revision(deleted.revision, deleted.sub + deleted.count))
         yield from in_slices(_unwritten_events(view, deleted))
         start = EVENT + pack_revision(deleted.revision + 1, 0)
@@ -238,11 +239,11 @@ def events_after(
     if after < view.revision and (end := gap_end(view, after + 1)):
         raise RevisionSkipped(end)
     matches: list[Record] = []
-    read_bytes = worked = found_bytes = through = found_earlier = 0
+    read_bytes = work_bytes = match_bytes = through = complete_matches = 0
     main = b""
-    records = one_by_one(event_records(view.without_values(), view.revision, after))
+    records = flatten_scan(event_records(view.without_values(), view.revision, after))
     if after < view.compact_revision:
-        records = _merged(records, kept_deletes.events(view))
+        records = _merge_sorted(records, kept_deletes.events(view))
     for item in records:
         if item is None:
             yield
@@ -252,22 +253,22 @@ def events_after(
             revision = unpack_revision(record, len(EVENT))[0]
             if read_bytes >= EVENTS_BYTES or 0 < through < revision - 1:
                 return matches, through
-            main, through, found_earlier = record[: len(EVENT) + 8], revision, len(matches)
+            main, through, complete_matches = record[: len(EVENT) + 8], revision, len(matches)
         key = key_of_event(event)
         if (wanted := is_wanted(key)) and len(event) == EVENT_HEAD_BYTES + len(key) + HEADER_BYTES:
             event = view.get(record) or event  # its value is in a file, or empty
         cost = len(event) + RECORD_COST_BYTES
         read_bytes += cost
-        worked += cost
+        work_bytes += cost
         if wanted:
             matches.append((record, event))
-            found_bytes += cost
-            if found_bytes > FOUND_BYTES_MAX:
-                if found_earlier:
-                    return matches[:found_earlier], through - 1
+            match_bytes += cost
+            if match_bytes > RESULT_BYTES_MAX:
+                if complete_matches:
+                    return matches[:complete_matches], through - 1
                 raise RevisionTooLarge(through, matches)
-        if worked >= SLICE_BYTES:
-            worked = 0
+        if work_bytes >= SLICE_BYTES:
+            work_bytes = 0
             yield
     return matches, through or view.revision
 
@@ -275,15 +276,15 @@ def events_after(
 def index_records(view: View) -> Scan:
     scan = view.scan(INDEX, INDEX_END)
     for deleted in view.unwritten(LATEST, LATEST_END):
-        scan = in_slices(_merged(one_by_one(scan), _unwritten_index(view, deleted)))
+        scan = in_slices(_merge_sorted(flatten_scan(scan), _unwritten_index(view, deleted)))
     return scan
 
 
-def _unwritten(view: View, deleted: RangeTombstone) -> Iterator[tuple[bytes, bytes] | None]:
+def _unwritten_tombstones(view: View, deleted: RangeTombstone) -> Iterator[tuple[bytes, bytes] | None]:
     """Yield the unwritten key tombstones of a range tombstone, each as the key's index prefix and the
     tombstone's packed revision."""
     sub = deleted.sub + deleted.count
-    for prefix in _deleted_by(view, deleted):
+    for prefix in _deleted_key_prefixes(view, deleted):
         if prefix is None:
             yield None
         else:
@@ -291,7 +292,7 @@ def _unwritten(view: View, deleted: RangeTombstone) -> Iterator[tuple[bytes, byt
             sub += 1
 
 
-def _deleted_by(view: View, deleted: RangeTombstone) -> Iterator[bytes | None]:
+def _deleted_key_prefixes(view: View, deleted: RangeTombstone) -> Iterator[bytes | None]:
     """Yield the index prefixes of the keys whose tombstones are unwritten."""
     if deleted.lease_id:
         for version in versions_with_lease(view, deleted):
@@ -303,12 +304,12 @@ def _deleted_by(view: View, deleted: RangeTombstone) -> Iterator[bytes | None]:
 
 
 def _unwritten_events(view: View, deleted: RangeTombstone) -> Iterator[Record | None]:
-    for tombstone in _unwritten(view, deleted):
+    for tombstone in _unwritten_tombstones(view, deleted):
         yield None if tombstone is None else (EVENT + tombstone[1], tombstone_event(index_key(tombstone[0])))
 
 
 def _unwritten_index(view: View, deleted: RangeTombstone) -> Iterator[Record | None]:
-    for tombstone in _unwritten(view, deleted):
+    for tombstone in _unwritten_tombstones(view, deleted):
         yield None if tombstone is None else (tombstone[0] + tombstone[1], INDEX_TOMBSTONE)
 
 
@@ -316,19 +317,19 @@ _END: Final = b"\xff", b""
 """Sorts after every record."""
 
 
-def _merged(records: Iterator[Record | None], more: Iterator[Record | None]) -> Iterator[Record | None]:
-    following = next(more, _END)
+def _merge_sorted(records: Iterator[Record | None], more: Iterator[Record | None]) -> Iterator[Record | None]:
+    next_extra = next(more, _END)
     for record in records:
         if record is not None:
-            while following is None or following < record:
-                yield following
-                following = next(more, _END)
-            if following == record:  # an old state may have written the tombstone ahead (`event_records`)
-                following = next(more, _END)
+            while next_extra is None or next_extra < record:
+                yield next_extra
+                next_extra = next(more, _END)
+            if next_extra == record:  # an old state may have written the tombstone ahead (`event_records`)
+                next_extra = next(more, _END)
         yield record
-    while following is not _END:
-        yield following
-        following = next(more, _END)
+    while next_extra is not _END:
+        yield next_extra
+        next_extra = next(more, _END)
 
 
 def count_all(scan: Scan) -> Sliced[int]:

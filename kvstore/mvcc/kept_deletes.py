@@ -1,19 +1,19 @@
 """Keeps the deletes of the compact revision for watches, until the next compaction.
 
-A client reads, and watches from the revision of the response. On a quiet store that may be the compact
-revision, so its events must survive the sweep (kvstore.mvcc.compaction), as they do in etcd. Its puts do
-anyway. Its tombstones cannot stay in the history, which is hashed and must be equal on all members. So
-the sweep moves them, without the values that they have deleted:
+Clients typically read, then watch from the revision of the response. On a quiet store that may be the compact
+revision, so its events must survive the sweep (kvstore.mvcc.compaction), as they do in etcd. Its puts survive
+anyway. Its tombstones cannot stay in the history, which is hashed and must be equal on all members. The sweep
+therefore moves them to these records, which omit the deleted values:
 
     prefix | main | sub | key    a delete
     prefix | sweep cursor        the marker: every event of the compact revision up to here is retained
 
-The prefix is that of lease 0, which does not exist, in the index of leased keys. These records are not
-hashed. A state of format 2 keeps no deletes.
+The records are stored in the index of leased keys, under the unused lease id 0. These records are not hashed.
+A state of format 2 keeps no deletes.
 
-The marker moves in the same batch as the cursor, so a crash cannot part them, and snapshots and backups carry
-both. In a state that was swept without keeping them, the marker is missing or behind. A watch from the
-compact revision then ends as compacted, rather than miss a delete (etcd #18089).
+The marker is written in the same batch as the sweep cursor, so the two agree after a crash, and snapshots and
+backups carry both. In a state that was swept without keeping the deletes, the marker is missing or behind. A
+watch from the compact revision then ends as compacted, rather than miss a delete (etcd #18089).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from typing import Any
 from kvstore.mvcc.keys import EVENT, META_KEPT_DELETES, REVISION_BYTES, pack_revision, tombstone_event
 from kvstore.mvcc.view import View
 
-_KEY_AT = len(META_KEPT_DELETES) + REVISION_BYTES
+_KEY_OFFSET = len(META_KEPT_DELETES) + REVISION_BYTES
 
 
 def keep(
@@ -54,8 +54,8 @@ def events(view: View) -> Iterator[tuple[bytes, bytes]]:
     """Yield the deletes of the compact revision that the sweep has moved, as `r` records."""
     start, stop = (META_KEPT_DELETES + pack_revision(view.compact_revision + step, 0) for step in (0, 1))
     for record in view.keys(start, stop):
-        if key := record[_KEY_AT:]:
-            yield EVENT + record[len(META_KEPT_DELETES) : _KEY_AT], tombstone_event(key)
+        if key := record[_KEY_OFFSET:]:
+            yield EVENT + record[len(META_KEPT_DELETES) : _KEY_OFFSET], tombstone_event(key)
 
 
 def outdated(db: Any, compact_revision: int, limit: int) -> list[bytes]:

@@ -208,7 +208,6 @@ def stored_of_event(event: bytes, key: bytes) -> bytes:
 
 
 def member_meta(member_id: int) -> bytes:
-    """Return the record key for a member's published attributes."""
     return META_MEMBER + META_NUMBER.pack(member_id)
 
 
@@ -222,7 +221,7 @@ def leased_meta(lease_id: int, key: bytes = b"") -> bytes:
     return META_LEASED + LEASE_ID.pack(lease_id) + b"/" + key
 
 
-def is_own(record: bytes) -> bool:
+def is_cluster_specific(record: bytes) -> bool:
     """Return whether a record is specific to this cluster or its members, and so excluded from backups."""
     is_named = record in (META_FORMAT, META_POSITION, META_BASE, META_ALARMS)
     return is_named or record.startswith((META_MEMBER, META_SESSIONS))

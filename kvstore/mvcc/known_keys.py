@@ -16,8 +16,8 @@ Unless it is complete, LevelDB is read instead, with the same results (but see e
 holds the records that were last read or written: up to 4,096 of at most 2 KiB, then it is cleared.
 
 A wrong entry would make the members' states diverge. So any code that changes an indexed record in LevelDB
-must call `record_write`. The engine then reports the stubs that it has written. Changes that are still in a
-delayed batch are not reflected here.
+must call `record_write`. The storage engine reports the stubs that it writes separately. Changes that are
+still in a delayed batch are not reflected here.
 """
 
 from __future__ import annotations
@@ -52,31 +52,30 @@ def known_keys(*, is_empty: bool) -> KnownKeys | None:
     if accelerated.key_index is None:
         return None
     limit_bytes = index_limit_bytes()
-    known: KnownKeys = accelerated.key_index.KnownKeys(limit_bytes, partial(_warn_of_overflow, limit_bytes))
+    known: KnownKeys = accelerated.key_index.KnownKeys(limit_bytes, partial(_log_overflow, limit_bytes))
     if is_empty:
         known.finish_learning()
     return known
 
 
 def index_limit_bytes() -> int:
-    """Return the size at which the index is dropped."""
     return min(max(memory_limit_bytes() // MEMORY_SHARE, SMALL_INDEX_BYTES), INDEX_BYTES_MAX)
 
 
 def load_batch(known: KnownKeys, view: SnapshotView, start: bytes, stop: bytes) -> bytes:
     """Add the first few records in [start, stop) to the index, and return where to continue. `view` must show
     what LevelDB holds right now."""
-    worked = 0
+    work_bytes = 0
     for record, stored in view.keeping_stubs().items(start, stop):
         learn = known.learn_stub if is_stub(record, stored) else known.learn
         learn(record, stored)
-        worked += len(stored) + RECORD_COST_BYTES
-        if worked >= SLICE_BYTES:
+        work_bytes += len(stored) + RECORD_COST_BYTES
+        if work_bytes >= SLICE_BYTES:
             return record + b"\x00"
     return stop
 
 
-def _warn_of_overflow(limit_bytes: int) -> None:
+def _log_overflow(limit_bytes: int) -> None:
     logger.warning(
         "the index of keys has outgrown %d MiB, and is dropped. Requests stay correct, but counts, locks and "
         "puts are slower until this member is restarted with fewer keys",

@@ -64,7 +64,7 @@ ADVANCE_MS_MAX: Final = 600
 TTL_S_MAX: Final = 9_000_000_000
 """As in etcd."""
 
-KEYS_AT_ONCE: Final = 128
+SLICE_KEYS: Final = 128
 """How many keys of a lease are handled between two yield points."""
 
 TTL_EXPONENT_MAX: Final = 23
@@ -136,16 +136,16 @@ def apply(state: Overlay, command: LeaseCommand, counts: LeaseCounts) -> Sliced[
     elif kind == "revoke":
         if state.get(lease_meta(command.revoke)) is None:
             raise LEASE_NOT_FOUND.error()
-        yield from _end(state, command.revoke)
+        yield from _delete_lease(state, command.revoke)
         counts.revoked += 1
         return state.revision
     elif kind == "time":
-        _move_clock(state, command.time.from_ms, command.time.to_ms)
+        _advance_clock(state, command.time.from_ms, command.time.to_ms)
     elif kind == "expire":
         for lease_id in command.expire.ids:
-            lease = _find(state, lease_id)
+            lease = _get_lease(state, lease_id)
             if lease is not None and lease.is_expired(clock_ms(state)):
-                yield from _end(state, lease_id)
+                yield from _delete_lease(state, lease_id)
                 state.end_command()  # each expired lease gets its own revision
                 counts.revoked += 1
                 counts.expired += 1
@@ -164,7 +164,7 @@ def is_quick(command: LeaseCommand) -> bool:
     return command.WhichOneof("command") in ("grant", "renew", "time")
 
 
-def deletes_many(view: View, command: LeaseCommand) -> bool:
+def needs_range_tombstone(view: View, command: LeaseCommand) -> bool:
     """Whether a command may revoke a lease with so many keys that it needs a range tombstone."""
     ended = [command.revoke] if command.revoke else command.expire.ids
     return any(
@@ -176,20 +176,20 @@ def deletes_many(view: View, command: LeaseCommand) -> bool:
 def keys_of(view: View, lease_id: int) -> Sliced[list[bytes]]:
     """Return the keys attached to this lease, in order."""
     keys: list[bytes] = []
-    for passed, key in enumerate(_indexed_keys(view, lease_id), 1):
+    for visited, key in enumerate(_indexed_keys(view, lease_id), 1):
         if has_lease(view, key, lease_id):
             keys.append(key)
-        if passed % KEYS_AT_ONCE == 0:
+        if visited % SLICE_KEYS == 0:
             yield
     return keys
 
 
-def bounds_of(view: View, lease_id: int) -> Span | None:
+def key_bounds(view: View, lease_id: int) -> Span | None:
     """Return a range that includes all keys attached to this lease; None if its key index is empty."""
-    names = leased_meta(lease_id)
-    last = view.last(names, names[:-1] + b"0")  # "0" follows "/"
+    prefix = leased_meta(lease_id)
+    last = view.last(prefix, prefix[:-1] + b"0")  # "0" follows "/"
     return (
-        None if last is None else Span(next(_indexed_keys(view, lease_id)), last[0][len(names) :] + b"\x00")
+        None if last is None else Span(next(_indexed_keys(view, lease_id)), last[0][len(prefix) :] + b"\x00")
     )
 
 
@@ -204,9 +204,9 @@ def has_keys_outside(view: View, lease_id: int, start: bytes, end: bytes) -> boo
 def _indexed_keys(view: View, lease_id: int, start: bytes = b"", end: bytes = b"") -> Iterator[bytes]:
     """Yield the keys of [start, end) in this lease's index, in order, including stale entries. An empty `end`
     means unbounded."""
-    names = leased_meta(lease_id)
-    stop = names + end if end else names[:-1] + b"0"  # "0" follows "/"
-    return (name[len(names) :] for name in view.keys(names + start, stop))
+    index_start = leased_meta(lease_id)
+    stop = index_start + end if end else index_start[:-1] + b"0"  # "0" follows "/"
+    return (name[len(index_start) :] for name in view.keys(index_start + start, stop))
 
 
 def has_lease(view: View, key: bytes, lease_id: int) -> bool:
@@ -214,7 +214,7 @@ def has_lease(view: View, key: bytes, lease_id: int) -> bool:
     return stored is not None and unpack_header(stored)[3] == lease_id
 
 
-def _find(state: Overlay, lease_id: int) -> Lease | None:
+def _get_lease(state: Overlay, lease_id: int) -> Lease | None:
     stored = state.get(lease_meta(lease_id))
     return None if stored is None else Lease.unpacked(stored)
 
@@ -226,26 +226,26 @@ def _grant(state: Overlay, lease_id: int, ttl_s: int) -> None:
         raise LEASE_TTL_TOO_LARGE.error()
     if state.get(lease_meta(lease_id)) is not None:
         raise LEASE_EXISTS.error()
-    _write(state, lease_id, ttl_s)
+    _restart_ttl(state, lease_id, ttl_s)
 
 
 def _renew(state: Overlay, lease_id: int) -> int:
-    lease = _find(state, lease_id)
+    lease = _get_lease(state, lease_id)
     if lease is None:
         return 0
-    _write(state, lease_id, lease.ttl_s)
+    _restart_ttl(state, lease_id, lease.ttl_s)
     return lease.ttl_s
 
 
-def _write(state: Overlay, lease_id: int, ttl_s: int) -> None:
+def _restart_ttl(state: Overlay, lease_id: int, ttl_s: int) -> None:
     """Restart the TTL of a lease."""
     state.set_lease(lease_meta(lease_id), Lease.started(ttl_s, clock_ms(state)).packed())
 
 
-def _end(state: Overlay, lease_id: int) -> Sliced[None]:
+def _delete_lease(state: Overlay, lease_id: int) -> Sliced[None]:
     """Delete a lease and its keys. If there are many, the rest of the work follows in the background."""
     keys: list[bytes] = []
-    for passed, key in enumerate(_indexed_keys(state, lease_id), 1):
+    for visited, key in enumerate(_indexed_keys(state, lease_id), 1):
         if not has_lease(state, key, lease_id):
             state.leave_lease(lease_id, key)
         elif len(keys) < deletes.LARGE_DELETE_KEYS:
@@ -253,14 +253,14 @@ def _end(state: Overlay, lease_id: int) -> Sliced[None]:
         else:
             deletes.delete_leased(state, lease_id, keys[0])
             break
-        if passed % KEYS_AT_ONCE == 0:
+        if visited % SLICE_KEYS == 0:
             yield
     else:
         deletes.delete_keys(state, keys)
     state.set_lease(lease_meta(lease_id), None)
 
 
-def _move_clock(state: Overlay, from_ms: int, to_ms: int) -> None:
+def _advance_clock(state: Overlay, from_ms: int, to_ms: int) -> None:
     if from_ms == clock_ms(state) and from_ms < to_ms <= from_ms + ADVANCE_MS_MAX:
         state.set_lease(META_LEASE_CLOCK, META_NUMBER.pack(to_ms))
 

@@ -8,7 +8,7 @@ two ways to serve a page, and remembers enough for each that the next page does 
     from history            Without the index, or if the events would cost more than the range's history. Only
                             the keys between the nearest earlier page and this one are counted.
 
-The cached data describes fixed revisions, so no write invalidates them.
+The cached entries describe fixed revisions, so no write invalidates them.
 """
 
 from __future__ import annotations
@@ -63,9 +63,9 @@ class KeyDiff(NamedTuple):
             key = key_of_event(event)
             if first <= key and (not end or key < end):
                 if not (stored := stored_of_event(event, key)):
-                    size_bytes += _add(key, deleted, opposite=created)
+                    size_bytes += _add_to_diff(key, deleted, opposite=created)
                 elif unpack_header(stored)[2] == 1:  # the key's first version
-                    size_bytes += _add(key, created, opposite=deleted)
+                    size_bytes += _add_to_diff(key, created, opposite=deleted)
             units += 1 + len(event) // EVENT_UNIT_BYTES
             if units > self.units_left or size_bytes > DIFF_BYTES_MAX:
                 return None
@@ -102,11 +102,11 @@ class KeyDiff(NamedTuple):
         yield from chain.from_iterable(map(from_history, reversed(deleted)))
 
 
-def _add(key: bytes, keys: list[bytes], opposite: list[bytes]) -> int:
+def _add_to_diff(key: bytes, keys: list[bytes], opposite: list[bytes]) -> int:
     """Add a key to one side of a diff, or cancel it against the other. Return the change of size in bytes."""
-    at = bisect_left(opposite, key)
-    if at < len(opposite) and opposite[at] == key:
-        del opposite[at]
+    index = bisect_left(opposite, key)
+    if index < len(opposite) and opposite[index] == key:
+        del opposite[index]
         return -len(key) - KEY_OVERHEAD_BYTES
     insort(keys, key)
     return len(key) + KEY_OVERHEAD_BYTES
@@ -137,7 +137,7 @@ class PageCache:
             diff = diff._replace(span=span)
         diff = yield from diff.advanced(view)
         if (has_more or name in self._diffs) and _has_short_bounds(span):
-            _remember(self._diffs, name, diff, DIFFS_MAX)
+            _cache_put(self._diffs, name, diff, DIFFS_MAX)
         return diff
 
     def nearest_count(self, revision: int, span: Span) -> tuple[bytes, int] | None:
@@ -153,16 +153,16 @@ class PageCache:
 
     def record_count(self, revision: int, span: Span, count: int) -> None:
         if _has_short_bounds(span):
-            _remember(self._counts, (revision, span), count, COUNTS_MAX)
+            _cache_put(self._counts, (revision, span), count, COUNTS_MAX)
 
 
 def _has_short_bounds(span: Span) -> bool:
     return max(len(span.key), len(span.end or b"")) <= BOUND_BYTES_MAX
 
 
-def _remember[Name, Fact](cache: dict[Name, Fact], name: Name, fact: Fact, count_max: int) -> None:
+def _cache_put[Key, Value](cache: dict[Key, Value], name: Key, value: Value, count_max: int) -> None:
     """Insert a cache entry, evicting the least recently inserted one if the cache is full."""
     cache.pop(name, None)
-    cache[name] = fact
+    cache[name] = value
     if len(cache) > count_max:
         del cache[next(iter(cache))]

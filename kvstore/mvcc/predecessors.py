@@ -6,9 +6,10 @@ records. If a large share of the history is to be swept, it first scans the whol
 version follows its predecessor, and keeps the pairs in memory.
 
 The pairs are only a cache: the scan writes nothing, and the sweep seeks whatever it does not find here. A
-pair stays valid until the sweep reaches its event, since a put is removed only for the event that follows it.
-There are two exceptions: a tombstone removes itself, and a deferred delete comes between two versions later.
-In both cases the next version is the key's first since a delete, whose predecessor the sweep never looks up.
+pair normally stays valid until the sweep reaches its event, because a put is removed only when the event that
+follows it is swept. A pair goes stale if its predecessor is a tombstone, which removes itself, or if a
+deferred delete later writes a tombstone between the two versions. In both cases the event re-creates the key,
+and the sweep never looks up the predecessor of a key's first version.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ SCAN_SLICE_BYTES = 128 * 1024
 PAIRS_BYTES_MAX = 32 * 1024 * 1024
 """Enough for a million pairs. Pairs for later revisions are left to the next scan."""
 GROUP_BYTES_MAX = 1024 * 1024
-"""A group is unpacked in one step, which takes a few milliseconds at this size. Only large deletes exceed
-it, and their seeks are in order."""
+"""A group is unpacked in one step, which takes a few milliseconds at this size. Only large deletes exceed it.
+Their remaining predecessors are found by seeks, which run in key order."""
 
 _RECORD_COST_BYTES: Final = 32
 _PAIR: Final = Struct(f"{REVISION_BYTES}s{REVISION_BYTES}s")
@@ -108,7 +109,6 @@ class Predecessors:
         self._size_bytes += added_bytes
 
     def _drop_last_groups(self) -> None:
-        """Free memory by dropping the last eighth of the groups."""
         names = sorted(self._groups)
         kept = len(names) * 7 // 8
         for name in names[kept:]:

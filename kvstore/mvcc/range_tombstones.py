@@ -21,7 +21,7 @@ from kvstore.mvcc.keys import (
 )
 
 RANGE_TOMBSTONES_MAX = 64
-"""Every read checks all range tombstones, so at this limit possible range deletes wait for the sweeper."""
+"""Every read checks all range tombstones. At this limit, range deletes wait for the sweeper to remove one."""
 
 _LENGTH = Struct(">I")
 _DEFERRED = 2**31
@@ -61,8 +61,8 @@ class RangeTombstone(NamedTuple):
     @property
     def written_through(self) -> bytes:
         """The revision, packed, just before the next key tombstone."""
-        following = pack_revision(self.revision, self.sub + self.count)
-        return (int.from_bytes(following) - 1).to_bytes(REVISION_BYTES)
+        next_revision = pack_revision(self.revision, self.sub + self.count)
+        return (int.from_bytes(next_revision) - 1).to_bytes(REVISION_BYTES)
 
     def meta(self) -> tuple[bytes, bytes]:
         """Return the metadata record, which is stored until the deleted records are removed."""
@@ -71,18 +71,18 @@ class RangeTombstone(NamedTuple):
         if not self.is_deferred:
             return name, _LENGTH.pack(size) + self.start + self.stop
         progress = _PROGRESS.pack(self.count, len(self.unwritten_from)) + self.unwritten_from
-        bits = _DEFERRED
+        flags = _DEFERRED
         if self.lease_id:
-            bits |= _HAS_LEASE
+            flags |= _HAS_LEASE
             progress = LEASE_ID.pack(self.lease_id) + progress
-        return name, _LENGTH.pack(bits | size) + progress + self.start + self.stop
+        return name, _LENGTH.pack(flags | size) + progress + self.start + self.stop
 
 
 def unpack_range_tombstone(record: bytes, value: bytes) -> RangeTombstone:
     """The inverse of `meta`, for the fields that are persisted. Raises struct.error for invalid data."""
     revision, sub = unpack_revision(record, len(META_RANGE_TOMBSTONE))
     (size,) = _LENGTH.unpack_from(value)
-    at = _LENGTH.size
+    offset = _LENGTH.size
     count = lease_id = 0
     unwritten_from = b""
     is_deferred = bool(size & _DEFERRED)
@@ -90,13 +90,13 @@ def unpack_range_tombstone(record: bytes, value: bytes) -> RangeTombstone:
         size -= _DEFERRED
         if size & _HAS_LEASE:
             size -= _HAS_LEASE
-            (lease_id,) = LEASE_ID.unpack_from(value, at)
-            at += LEASE_ID.size
-        count, from_bytes = _PROGRESS.unpack_from(value, at)
-        at += _PROGRESS.size
-        unwritten_from = value[at : at + from_bytes]
-        at += from_bytes
-    start, stop = value[at : at + size], value[at + size :]
+            (lease_id,) = LEASE_ID.unpack_from(value, offset)
+            offset += LEASE_ID.size
+        count, from_bytes = _PROGRESS.unpack_from(value, offset)
+        offset += _PROGRESS.size
+        unwritten_from = value[offset : offset + from_bytes]
+        offset += from_bytes
+    start, stop = value[offset : offset + size], value[offset + size :]
     return RangeTombstone(
         start,
         stop,

@@ -63,8 +63,8 @@ ITEM_BYTES = 64
 
 
 class Budget:
-    """The remaining size limit of one response. All ranges of a txn share one budget: otherwise a hundred of
-    them, each below the limit, would exhaust the memory of every member that applies the txn, and again at
+    """The remaining size limit of one response. All ranges of a txn share one budget. With a budget each, a
+    hundred ranges could exhaust the memory of every member that applies the txn, and would do so again at
     each replay."""
 
     __slots__ = ("_left_bytes", "share")
@@ -112,7 +112,8 @@ def range_over(
     check_revision(view, request.revision)
     span = request_span(request.key, request.range_end)
     revision = request.revision if 0 < request.revision < view.revision else 0
-    # Only for reads: the effect of a command never changes (kvstore.commands).
+    # Only reads reject a revision that a restore skipped. Commands cannot, because their effect must never
+    # change (kvstore.commands).
     if revision and isinstance(view, SnapshotView) and gap_end(view, revision):
         raise COMPACTED.error()
     if span.is_empty:
@@ -120,66 +121,66 @@ def range_over(
     order, target = request.sort_order, request.sort_target
     if order == RangeRequest.ASCEND and target == RangeRequest.KEY:
         order = RangeRequest.NONE
-    wanted = _filter(request)
+    predicate = _revision_filter(request)
     limit = max(request.limit, 0)
-    cut_first = order == RangeRequest.NONE and wanted is None
+    limit_before_sort = order == RangeRequest.NONE and predicate is None
     if target != RangeRequest.KEY and order == RangeRequest.NONE:
         order = RangeRequest.ASCEND
     sorts = order != RangeRequest.NONE
     by_value = sorts and target == RangeRequest.VALUE
     # A query for the newest of a million keys must not load a million values.
-    late_values = sorts and not by_value and limit > 0 and not request.keys_only
+    defer_values = sorts and not by_value and limit > 0 and not request.keys_only
     if page_bytes:
-        cut_first = cut_first or not sorts
+        limit_before_sort = limit_before_sort or not sorts
     elif revision:  # the set of txns that fail as too large must never change (kvstore.commands)
-        late_values = False
-    headers_only = late_values or (request.keys_only and not by_value)
-    fetch = min(limit + 1, ALL) if cut_first and limit else ALL
+        defer_values = False
+    headers_only = defer_values or (request.keys_only and not by_value)
+    fetch_limit = min(limit + 1, ALL) if limit_before_sort and limit else ALL
     scanned = view.without_values() if headers_only else view
     pages = pages or PageCache()
-    parts, needed = [], fetch if wanted is None else ALL
+    parts, needed = [], fetch_limit if predicate is None else ALL
     for visible in span.without(hidden):
-        parts.append((yield from _find(scanned, visible, revision, request.limit, pages, needed)))
+        parts.append((yield from _plan(scanned, visible, revision, request.limit, pages, needed)))
     if request.count_only:
-        return RangeResult([], (yield from _total(view, parts, revision, pages)), False, view.revision)
+        return RangeResult([], (yield from _total_count(view, parts, revision, pages)), False, view.revision)
     candidates = chain.from_iterable([part.items for part in parts])
-    items, count, is_short = yield from _collect(
-        candidates, share, 0 if sorts else page_bytes, fetch, headers_only, wanted
+    items, count, is_truncated = yield from _collect(
+        candidates, share, 0 if sorts else page_bytes, fetch_limit, headers_only, predicate
     )
-    if is_short or (len(items) == fetch and span.end is not None):
-        count = yield from _total(view, parts, revision, pages)
+    if is_truncated or (len(items) == fetch_limit and span.end is not None):
+        count = yield from _total_count(view, parts, revision, pages)
     if sorts:
         items = yield from _sort(items, target, order == RangeRequest.DESCEND, limit + 1 if limit else 0)
-    more = is_short or (bool(limit) and len(items) > limit)
+    more = is_truncated or (bool(limit) and len(items) > limit)
     if more:
         del items[limit:]
-        if not sorts and wanted is None and not span.overlaps(hidden):
+        if not sorts and predicate is None and not span.overlaps(hidden):
             rest = Span(items[-1][0] + b"\x00", span.end)
             pages.record_count(revision or view.revision, rest, count - len(items))
-    if late_values:
-        items, _, is_short = yield from _collect(
-            in_slices(_with_values(view, items, revision)), share, page_bytes
+    if defer_values:
+        items, _, is_truncated = yield from _collect(
+            in_slices(_load_values(view, items, revision)), share, page_bytes
         )
-        more = more or is_short
+        more = more or is_truncated
     elif request.keys_only and by_value:
         items = [(key, stored[:HEADER_BYTES]) for key, stored in items]
     return RangeResult(items, count, more, view.revision)
 
 
-def _filter(request: RangeRequest) -> Callable[[bytes], bool] | None:
+def _revision_filter(request: RangeRequest) -> Callable[[bytes], bool] | None:
     """Return a predicate for the min/max revision bounds (0: no bound), or None if there are none."""
     mod_low, mod_high = request.min_mod_revision, request.max_mod_revision
     create_low, create_high = request.min_create_revision, request.max_create_revision
     if not (mod_low or mod_high or create_low or create_high):
         return None
 
-    def wanted(stored: bytes) -> bool:
+    def predicate(stored: bytes) -> bool:
         create, mod, _, _ = unpack_header(stored)
         if (mod_high and mod > mod_high) or (mod_low and mod < mod_low):
             return False
         return not ((create_high and create > create_high) or (create_low and create < create_low))
 
-    return wanted
+    return predicate
 
 
 # -- finding ------------------------------------------------------------------------------------------
@@ -194,11 +195,11 @@ class _Part(NamedTuple):
     """None if the index cannot provide the count."""
 
 
-def _find(view: View, span: Span, revision: int, limit: int, pages: PageCache, needed: int) -> Sliced[_Part]:
+def _plan(view: View, span: Span, revision: int, limit: int, pages: PageCache, needed: int) -> Sliced[_Part]:
     """Choose how to read `span` as of `revision` (0: now); see kvstore.mvcc.pages."""
     count = None if span.end is None else view.count(*span.latest())
     if count is None or not revision:
-        return _Part(span, _stored(view, span, revision, needed), count)
+        return _Part(span, _scan_span(view, span, revision, needed), count)
     # A command replayed after a crash may see events that its own deletes wrote ahead.
     if isinstance(view, SnapshotView):
         units = max(count, min(limit, PAGE_UNITS_MAX))
@@ -206,47 +207,47 @@ def _find(view: View, span: Span, revision: int, limit: int, pages: PageCache, n
         if diff is not None:
             items = in_slices(diff.old_items(view, span.key, needed), needed)
             return _Part(span, items, count - diff.growth(span.key))
-    return _Part(span, _stored(view, span, revision, needed), None)
+    return _Part(span, _scan_span(view, span, revision, needed), None)
 
 
 def _collect(
     candidates: Scan,
     share: ResponseShare | None,
     page_bytes: int,
-    fetch: int = ALL,
+    fetch_limit: int = ALL,
     headers_only: bool = False,
-    wanted: Callable[[bytes], bool] | None = None,
+    predicate: Callable[[bytes], bool] | None = None,
 ) -> Sliced[tuple[list[Item], int, bool]]:
-    """Return the first `fetch` items that are `wanted`, the number of candidates read, and whether the page
-    was truncated. A truncated page has at least one item, and more items follow it."""
+    """Return the first `fetch_limit` items that match `predicate`, the number of candidates read, and whether
+    the page was truncated. A truncated page has at least one item, and more items follow it."""
     items: list[Item] = []
-    count = collected = 0
+    count = collected_bytes = 0
     bytes_max = page_bytes or RESPONSE_BYTES_MAX
     for chunk in candidates:
         count += len(chunk)
-        if wanted is not None:
-            chunk = [item for item in chunk if wanted(item[1])]
-        del chunk[fetch - len(items) :]
+        if predicate is not None:
+            chunk = [item for item in chunk if predicate(item[1])]
+        del chunk[fetch_limit - len(items) :]
         if headers_only:
             chunk = [(key, stored[:HEADER_BYTES]) for key, stored in chunk]
         sizes = [len(key) + len(stored) + ITEM_BYTES for key, stored in chunk]
         fitting = len(chunk)
-        if collected + sum(sizes) > bytes_max:
+        if collected_bytes + sum(sizes) > bytes_max:
             if not page_bytes:
                 raise RESPONSE_TOO_LARGE.error()
-            fitting = max(bisect_right([*accumulate(sizes)], bytes_max - collected), 0 if items else 1)
+            fitting = max(bisect_right([*accumulate(sizes)], bytes_max - collected_bytes), 0 if items else 1)
         size_bytes = sum(sizes[:fitting])
         if share is not None and not share.try_grow(size_bytes):
             raise TOO_MANY_REQUESTS.error()
-        collected += size_bytes
+        collected_bytes += size_bytes
         items += chunk[:fitting]
-        if fitting < len(chunk) or len(items) == fetch:
+        if fitting < len(chunk) or len(items) == fetch_limit:
             return items, count, fitting < len(chunk)
         yield
     return items, count, False
 
 
-def _stored(view: View, span: Span, revision: int, needed: int) -> Scan:
+def _scan_span(view: View, span: Span, revision: int, needed: int) -> Scan:
     """Scan (key, stored) as of `revision` (0: now)."""
     if span.end is None:
         stored = lookup(view, span.key, revision)
@@ -256,10 +257,10 @@ def _stored(view: View, span: Span, revision: int, needed: int) -> Scan:
         for records in view.latest(*span.latest(), needed):
             yield [(record[1:], stored) for record, stored in records]
     else:
-        yield from in_slices(_from_history(view, span, revision), needed)
+        yield from in_slices(_scan_history(view, span, revision), needed)
 
 
-def _from_history(view: View, span: Span, revision: int) -> Iterator[Item | None]:
+def _scan_history(view: View, span: Span, revision: int) -> Iterator[Item | None]:
     for version in alive_at(view, *span.latest(), revision):
         if version is None:
             yield None
@@ -268,7 +269,7 @@ def _from_history(view: View, span: Span, revision: int) -> Iterator[Item | None
         yield key, stored_at(view, version, key)
 
 
-def _total(view: View, parts: list[_Part], revision: int, pages: PageCache) -> Sliced[int]:
+def _total_count(view: View, parts: list[_Part], revision: int, pages: PageCache) -> Sliced[int]:
     """Return the number of keys in all parts. Scan only what neither the index nor earlier pages counted."""
     total, as_of = 0, revision or view.revision
     for span, _, count in parts:
@@ -316,8 +317,8 @@ def _sort_key(target: int) -> Callable[[Item], Any]:
     return lambda item: item[0]
 
 
-def _sort(items: list[Item], target: int, descending: bool, wanted_max: int) -> Sliced[list[Item]]:
-    """Return `items`, which come in key order, sorted; only the first `wanted_max` of them if not 0.
+def _sort(items: list[Item], target: int, descending: bool, count_max: int) -> Sliced[list[Item]]:
+    """Return `items`, which come in key order, sorted; only the first `count_max` of them if not 0.
 
     Runs are sorted and then merged: one sort of a million items would block the loop for a second.
     """
@@ -333,9 +334,9 @@ def _sort(items: list[Item], target: int, descending: bool, wanted_max: int) -> 
     if len(runs) <= 1:
         return runs[0] if runs else []
     merged: Iterator[Item] = merge(*runs, key=key, reverse=descending)
-    if wanted_max:
+    if count_max:
         # A client's limit may be the largest integer, and islice accepts no larger one.
-        merged = islice(merged, min(wanted_max, len(items)))
+        merged = islice(merged, min(count_max, len(items)))
     result: list[Item] = []
     while True:
         run = list(islice(merged, COUNT_CHUNK))
@@ -345,7 +346,7 @@ def _sort(items: list[Item], target: int, descending: bool, wanted_max: int) -> 
         yield
 
 
-def _with_values(view: View, items: list[Item], revision: int) -> Iterator[Item]:
+def _load_values(view: View, items: list[Item], revision: int) -> Iterator[Item]:
     """Yield header-only `items` with their values as of `revision` (0: now)."""
     for key, _ in items:
         stored = lookup(view, key, revision)

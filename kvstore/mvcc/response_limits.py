@@ -33,7 +33,7 @@ WAITING_READS_MAX: Final = 4096
 """Further reads get `too many requests`. Whenever memory is freed, all waiting reads are checked."""
 
 
-def _budget_for(size_bytes: int) -> int:
+def _budget_bytes(size_bytes: int) -> int:
     return RESPONSES_BYTES_MAX + (HEADROOM_BYTES if size_bytes <= MEDIUM_BYTES else 0)
 
 
@@ -113,7 +113,7 @@ class ResponseShare:
     async def _wait(self) -> None:
         """Free this share, and wait until memory is reserved for a retry. Raises ApiError."""
         waiting = self._memory.waiting
-        if self._size_bytes > _budget_for(self._size_bytes):
+        if self._size_bytes > _budget_bytes(self._size_bytes):
             raise RESPONSE_TOO_LARGE.error()
         self._shrink()
         if self.reserve_for_retry():  # other reads may have freed memory since the attempt failed
@@ -127,7 +127,7 @@ class ResponseShare:
             waiting.pop(self, None)
 
     def _free_bytes(self) -> int:
-        return _budget_for(self._size_bytes) - self._memory.taken_bytes
+        return _budget_bytes(self._size_bytes) - self._memory.taken_bytes
 
     def _take(self, size_bytes: int) -> None:
         self._memory.taken_bytes += size_bytes

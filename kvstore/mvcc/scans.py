@@ -58,7 +58,7 @@ def drained(records: list[Record]) -> Scan:
         yield first
 
 
-def one_by_one(scan: Scan) -> Iterator[Record | None]:
+def flatten_scan(scan: Scan) -> Iterator[Record | None]:
     """Yield the records of a scan, and None for each empty list."""
     for records in scan:
         yield from records

@@ -63,7 +63,7 @@ _KINDS: Final[dict[type, int]] = {message: kind for kind, message in _MESSAGES.i
 _NUMBER: Final = Struct(">Bq")
 
 
-def in_sessions(tags: Sequence[bytes], command: bytes) -> bytes:
+def wrap_in_session(tags: Sequence[bytes], command: bytes) -> bytes:
     """Return the command that applies `command` at most once. A batch has one tag for each request."""
     wrapped = SessionCommand(tags=b"".join(tags), command=command)
     return encode_command(CommandKind.SESSION, wrapped.SerializeToString())
@@ -108,10 +108,10 @@ class Sessions:
 
     def are_new(self, tags: Sequence[bytes], index: int) -> bool:
         """Whether all these writes, in log entry `index`, are new and should be executed."""
-        records, floor, present = self._records, self._floor, META_NUMBER.pack(index)
+        records, floor, current_index = self._records, self._floor, META_NUMBER.pack(index)
         for tag in tags:
             stored = records.get(META_SESSION + tag[:ID_BYTES])
-            if not (floor < tag[:8] < present if stored is None else tag[16:24] > stored[:8]):
+            if not (floor < tag[:8] < current_index if stored is None else tag[16:24] > stored[:8]):
                 return False
         return len(tags) == 1 or len({tag[:ID_BYTES] for tag in tags}) == len(tags)
 
@@ -145,8 +145,8 @@ class Sessions:
         while self._large_bytes > LARGE_RESPONSES_BYTES_MAX:
             oldest, size_bytes = self._large.popitem(last=False)
             self._large_bytes -= size_bytes
-            self._records[oldest] = without = self._records[oldest][:HEAD_BYTES] + bytes([_NOT_STORED])
-            state.set(oldest, without)
+            self._records[oldest] = stripped = self._records[oldest][:HEAD_BYTES] + bytes([_NOT_STORED])
+            state.set(oldest, stripped)
 
     def _evict(self, state: Overlay) -> None:
         name, _ = self._records.popitem(last=False)

@@ -85,8 +85,8 @@ def put(state: Overlay, request: PutRequest) -> PutResponse | None:
     if lease:
         state.set(leased_meta(lease, key), b"")
     stored = pack_header(create, revision, version, lease) + value
-    at = pack_revision(revision, state.sub)
-    state.change(latest, stored, at, put_event(key, stored), index_prefix(key) + at)
+    packed_revision = pack_revision(revision, state.sub)
+    state.change(latest, stored, packed_revision, put_event(key, stored), index_prefix(key) + packed_revision)
     if old is None or not request.prev_kv:
         return None
     response = PutResponse()
@@ -107,9 +107,9 @@ def plain_txn(state: Overlay, request: TxnRequest) -> PlainOutcome | None:
     """
     if not is_plain(request):
         return None
-    before = state.base_revision
-    if not all(_holds_for_key(state, compare) for compare in request.compare):
-        return PlainOutcome(before, bytes([False]))
+    previous_revision = state.base_revision
+    if not all(_evaluate_key(state, compare) for compare in request.compare):
+        return PlainOutcome(previous_revision, bytes([False]))
     outcomes = bytearray([True])
     for op in request.success:
         if op.request_put.key:
@@ -120,7 +120,7 @@ def plain_txn(state: Overlay, request: TxnRequest) -> PlainOutcome | None:
         else:
             delete_keys(state, (op.request_delete_range.key,))
             outcomes.append(DELETED)
-    return PlainOutcome(before, bytes(outcomes))
+    return PlainOutcome(previous_revision, bytes(outcomes))
 
 
 def is_plain(request: TxnRequest) -> bool:
@@ -150,12 +150,12 @@ def is_plain(request: TxnRequest) -> bool:
 
 def txn(state: Overlay, request: TxnRequest) -> Sliced[TxnResponse]:
     """Apply a txn that may write. Raises ApiError, in which case nothing has changed."""
-    chosen = yield from _choose(state, request)
-    _check_branch(state, request, iter(chosen))
+    branch_path = yield from _choose_branches(state, request)
+    _check_branch(state, request, iter(branch_path))
     response = TxnResponse()
     state.begin()
     try:
-        yield from _run(state, request, response, iter(chosen), state, Budget())
+        yield from _run_branch(state, request, response, iter(branch_path), state, Budget())
     except Exception:
         state.rollback()
         raise
@@ -219,29 +219,29 @@ def value_reads(request: object) -> Iterator[RangeRequest]:
 
 def read_txn(view: View, request: TxnRequest, share: ResponseShare | None = None) -> Sliced[TxnResponse]:
     """Run a read-only txn (`validation.is_read_only`). `share`: as in `range_over`. Raises ApiError."""
-    chosen = yield from _choose(view, request)
-    _check_branch(view, request, iter(chosen))
+    branch_path = yield from _choose_branches(view, request)
+    _check_branch(view, request, iter(branch_path))
     response = TxnResponse()
-    yield from _run(view, request, response, iter(chosen), None, Budget(share))
+    yield from _run_branch(view, request, response, iter(branch_path), None, Budget(share))
     response.header.revision = view.revision
     return response
 
 
-def _choose(view: View, request: TxnRequest) -> Sliced[list[bool]]:
+def _choose_branches(view: View, request: TxnRequest) -> Sliced[list[bool]]:
     """Return the branch taken by the txn and, in order, by each nested txn that will run.
 
     All comparisons use the state before the txn, so a branch's writes cannot affect a nested comparison.
     """
     succeeded = True
     for compare in request.compare:
-        holds = yield from _holds(view, compare)
+        holds = yield from _evaluate(view, compare)
         if not holds:
             succeeded = False
             break
     path = [succeeded]
     for op in _branch(request, succeeded):
         if op.HasField("request_txn"):
-            path += yield from _choose(view, op.request_txn)
+            path += yield from _choose_branches(view, op.request_txn)
     return path
 
 
@@ -249,17 +249,17 @@ def _branch(request: TxnRequest, succeeded: bool) -> Sequence[RequestOp]:
     return request.success if succeeded else request.failure
 
 
-def _holds(view: View, compare: Compare) -> Sliced[bool]:
+def _evaluate(view: View, compare: Compare) -> Sliced[bool]:
     """True if the comparison holds for every key of its range.
 
     A missing key compares as 0. However, every value comparison fails for it, even NOT_EQUAL: on the wire an
     empty value and no value look the same.
     """
     if not compare.range_end:
-        return _holds_for_key(view, compare)
+        return _evaluate_key(view, compare)
     result = yield from range_over(view, RangeRequest(key=compare.key, range_end=compare.range_end))
     if not result.items:
-        return _holds_for(compare, None)
+        return _evaluate_stored(compare, None)
     for position, (_, stored) in enumerate(result.items, 1):
         if not _compare(compare, stored):
             return False
@@ -268,13 +268,13 @@ def _holds(view: View, compare: Compare) -> Sliced[bool]:
     return True
 
 
-def _holds_for_key(view: View, compare: Compare) -> bool:
+def _evaluate_key(view: View, compare: Compare) -> bool:
     read = view.get if compare.target == Compare.VALUE else view.head
-    return _holds_for(compare, read(LATEST + compare.key))
+    return _evaluate_stored(compare, read(LATEST + compare.key))
 
 
-def _holds_for(compare: Compare, stored: bytes | None) -> bool:
-    """Like `_holds`, for one key. `stored`: None if the key is missing."""
+def _evaluate_stored(compare: Compare, stored: bytes | None) -> bool:
+    """Like `_evaluate`, for one key. `stored`: None if the key is missing."""
     if stored is None:
         return compare.target != Compare.VALUE and _compare(compare, bytes(HEADER_BYTES))
     return _compare(compare, stored)
@@ -339,7 +339,7 @@ def _ops_on_path(request: TxnRequest, path: Iterator[bool]) -> Iterator[RequestO
             yield op
 
 
-def _run(
+def _run_branch(
     view: View,
     request: TxnRequest,
     response: TxnResponse,
@@ -360,7 +360,7 @@ def _run(
             result: RangeResult = yield from range_over(view, op.request_range, share=budget.share)
             yield from fill_response(op_response.response_range, result, budget)
         elif kind == "request_txn":
-            yield from _run(view, op.request_txn, op_response.response_txn, path, state, budget)
+            yield from _run_branch(view, op.request_txn, op_response.response_txn, path, state, budget)
         elif state is None:
             raise AssertionError("a txn that only reads has a write in it")
         elif kind == "request_put":

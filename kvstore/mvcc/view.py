@@ -58,11 +58,11 @@ from kvstore.mvcc.scans import ALL, SLICE_RECORDS, Record, Scan, filtered, in_sl
 from kvstore.mvcc.stubs import STUB_MIN, head_of, whole_bytes
 from kvstore.slices import SLICE_BYTES
 
-DELETED_AT_ONCE_MAX = 256
+SKIPPED_PER_SLICE_MAX = 256
 """Deleted records that a scan skips before a yield point."""
 
-SOUGHT_MIN = 16
-SOUGHT_MAX = 1024
+SEEK_BATCH_MIN = 16
+SEEK_BATCH_MAX = 1024
 """How many records a scan takes from the index at a time, and reads one by one."""
 SLOW_STEP_S = 100e-6
 """An iterator step that takes this long has skipped hundreds of deleted or overwritten records."""
@@ -219,7 +219,6 @@ class SnapshotView:
         """Whether all history compacted at `compact_revision` has been physically removed."""
 
     def ignore_index(self) -> None:
-        """Bypass the index from now on, and read only LevelDB."""
         self._known_keys = None
 
     def _index(self, record: bytes) -> KnownKeys | None:
@@ -258,7 +257,7 @@ class SnapshotView:
         value = self._get_raw(record)
         return None if value is None else head_of(record, value)
 
-    def size_of(self, record: bytes) -> int:
+    def record_size(self, record: bytes) -> int:
         """Return the size of a whole record, without reading a value file; 0 if there is none."""
         return whole_bytes(record, self._get_raw(record) or b"")
 
@@ -281,15 +280,15 @@ class SnapshotView:
     def latest(self, start: bytes, stop: bytes, needed: int = ALL) -> Scan:
         if not self.may_hide(start, stop):
             return self.scan(start, stop, needed)
-        return self._live(self._items(start, stop), start, stop, needed)
+        return self._scan_live(self._items(start, stop), start, stop, needed)
 
     def latest_backwards(self, start: bytes, stop: bytes, needed: int = ALL) -> Scan:
         """Like `latest`, in reverse order. Call no other method of this view while iterating."""
-        return self._live(self._items_backwards(start, stop), start, stop, needed)
+        return self._scan_live(self._items_backwards(start, stop), start, stop, needed)
 
-    def _live(self, items: Iterator[Record], start: bytes, stop: bytes, needed: int) -> Scan:
+    def _scan_live(self, items: Iterator[Record], start: bytes, stop: bytes, needed: int) -> Scan:
         live = _without_deleted(items, overlapping(self.range_tombstones, start, stop), {})
-        return in_slices((item and self._expanded(item) for item in live), needed)
+        return in_slices((item and self._expand_item(item) for item in live), needed)
 
     def count(self, start: bytes, stop: bytes) -> int | None:
         index = self._index(start)
@@ -302,25 +301,26 @@ class SnapshotView:
         return overlapping_unwritten(self.range_tombstones, start, stop)
 
     def scan(self, start: bytes, stop: bytes, needed: int = ALL) -> Scan:
-        return self._stored(start, stop, self._expand, needed)
+        return self._scan_stored(start, stop, self._expand, needed)
 
     def items(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
-        return map(self._expanded, self._items(start, stop))
+        return map(self._expand_item, self._items(start, stop))
 
-    def _expanded(self, item: Record) -> Record:
+    def _expand_item(self, item: Record) -> Record:
         return item if item[1] < STUB_MIN else (item[0], self._expand(*item))
 
     def _items(self, start: bytes, stop: bytes) -> Iterator[Record]:
-        return chain.from_iterable(self._stored(start, stop, _keep_stub, needed=1))
+        return chain.from_iterable(self._scan_stored(start, stop, _keep_stub, needed=1))
 
-    def _stored(self, start: bytes, stop: bytes, expand: Expand, needed: int) -> Scan:
-        """Scan LevelDB. In indexed ranges, seek a few records, step while that is cheap, and repeat."""
+    def _scan_stored(self, start: bytes, stop: bytes, expand: Expand, needed: int) -> Scan:
+        """Scan LevelDB. In indexed ranges, seek to the first few records directly, then iterate. Go back to
+        seeking whenever an iterator step is slow because it skips many dead records."""
         is_indexed, last = _is_indexed(start, stop), stop
-        passed = 0
-        seeks = seeks_left = SOUGHT_MIN
+        visited = 0
+        seeks = seeks_left = SEEK_BATCH_MIN
         while True:
             count_max = (
-                min(needed - passed, SLICE_RECORDS) if passed < needed else min(3 * passed, READ_AHEAD_MAX)
+                min(needed - visited, SLICE_RECORDS) if visited < needed else min(3 * visited, READ_AHEAD_MAX)
             )
             names = []
             if is_indexed and (index := self._index(start)) is not None:
@@ -328,20 +328,20 @@ class SnapshotView:
                     return
                 [last] = index.records(start, stop, 1, backwards=True)
             if names and seeks_left:
-                records, _ = _slice(zip(names, map(self._sought, names), strict=True), last, stop, expand)
+                records, _ = _read_slice(zip(names, map(self._seek, names), strict=True), last, stop, expand)
                 seeks_left -= len(records)
             else:
-                items = self._stepped(names[0] if names else start, count_max)
-                records, is_slow = _slice(items, last, stop, expand, bool(names))
+                items = self._iterate_from(names[0] if names else start, count_max)
+                records, is_slow = _read_slice(items, last, stop, expand, bool(names))
                 if is_slow:
-                    seeks = seeks_left = min(2 * seeks, SOUGHT_MAX)
+                    seeks = seeks_left = min(2 * seeks, SEEK_BATCH_MAX)
             if not records:
                 # plyvel 1.5.1 checks LevelDB's status only after reading another record. Corruption in the
                 # very last block looks like an early end, which would silently truncate a copy or hash of the
                 # state. This seek repeats the last step and raises the error.
                 self._points.seek(start)
                 return
-            reached, passed = records[-1][0], passed + len(records)
+            reached, visited = records[-1][0], visited + len(records)
             if reached >= stop:
                 records.pop()
             if records:
@@ -350,22 +350,22 @@ class SnapshotView:
                 return
             start = reached + b"\x00"
 
-    def _stepped(self, start: bytes, count_max: int) -> Iterator[Record]:
+    def _iterate_from(self, start: bytes, count_max: int) -> Iterator[Record]:
         """Iterate from `start`. Valid until the next call, which re-seeks, so scans may interleave."""
         self._scans.seek(start)
         return islice(self._scans, count_max)
 
     def _items_backwards(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
         while _is_indexed(start, stop) and (index := self._index(start)) is not None:
-            records = index.records(start, stop, SOUGHT_MIN, backwards=True)
+            records = index.records(start, stop, SEEK_BATCH_MIN, backwards=True)
             for record in records:
-                yield record, self._sought(record)
-            if len(records) < SOUGHT_MIN:
+                yield record, self._seek(record)
+            if len(records) < SEEK_BATCH_MIN:
                 return
             stop = records[-1]
-        yield from _backwards(self._points, start, stop)
+        yield from _iterate_backwards(self._points, start, stop)
 
-    def _sought(self, record: bytes) -> bytes:
+    def _seek(self, record: bytes) -> bytes:
         """Return the value of a record that is in the index."""
         points = self._points
         points.seek(record)
@@ -393,7 +393,7 @@ class SnapshotView:
 
     def last(self, start: bytes, stop: bytes) -> tuple[bytes, bytes] | None:
         item = next(self._items_backwards(start, stop), None)
-        return item and self._expanded(item)
+        return item and self._expand_item(item)
 
     def close(self) -> None:
         """Release the tables and value files that this view pins. Idempotent."""
@@ -444,7 +444,8 @@ class Overlay:
         known_keys: KnownKeys | None = None,
         exact_ranges: ExactRanges | None = None,
     ) -> None:
-        """`known_keys`: None to always read LevelDB. `exact_ranges`: where it is usable while loading."""
+        """Without `known_keys`, every read goes to LevelDB. `exact_ranges` lists the ranges in which the
+        index can already be used while it is loading."""
         self._exact_ranges = exact_ranges
         self.db = db
         self._has_values = True
@@ -503,7 +504,7 @@ class Overlay:
         value = self.db.raw.get(record, verify_checksums=True)
         return None if value is None else head_of(record, value)
 
-    def size_of(self, record: bytes) -> int:
+    def record_size(self, record: bytes) -> int:
         """Return the size of a whole record that is not pending, without reading a value file."""
         return whole_bytes(record, self.db.raw.get(record, b"", verify_checksums=True))
 
@@ -536,7 +537,7 @@ class Overlay:
         index = self._index(start, stop)
         if index is None or self.may_hide(start, stop):
             return None
-        changed = self._changed(start, stop)
+        changed = self._pending_keys(start, stop)
         added = sum((self.pending[each] is not None) - (index.head(each) is not None) for each in changed)
         return index.count(start, stop) + added
 
@@ -547,8 +548,8 @@ class Overlay:
         return overlapping_unwritten(self.range_tombstones, start, stop)
 
     def items(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
-        stored = self._stored(start, stop)
-        changed = self._changed(start, stop)
+        stored = self._scan_stored(start, stop)
+        changed = self._pending_keys(start, stop)
         return self._merge(stored, changed) if changed else stored
 
     def _index(self, start: bytes, stop: bytes) -> KnownKeys | None:
@@ -559,18 +560,18 @@ class Overlay:
             return known
         return None
 
-    def _stored(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def _scan_stored(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield LevelDB's records in [start, stop). The sweeper may remove deleted records meanwhile."""
         while (index := self._index(start, stop)) is not None:
-            records = index.records(start, stop, SOUGHT_MAX)
+            records = index.records(start, stop, SEEK_BATCH_MAX)
             for record in records:
                 value = index.read(self.db, record) if self._has_values else self._stored_head(record)
                 if value is not None:
                     yield record, value
-            if len(records) < SOUGHT_MAX:
+            if len(records) < SEEK_BATCH_MAX:
                 return
             start = records[-1] + b"\x00"
-            if index.count(start, stop) > SOUGHT_MAX:  # stepping is faster
+            if index.count(start, stop) > SEEK_BATCH_MAX:  # stepping is faster
                 break
         if self._has_values:
             yield from self.db.iterator(start=start, stop=stop, verify_checksums=True)
@@ -582,9 +583,9 @@ class Overlay:
         return (record for record, _ in self.items(start, stop))
 
     def last(self, start: bytes, stop: bytes) -> tuple[bytes, bytes] | None:
-        changed = self._changed(start, stop)
+        changed = self._pending_keys(start, stop)
         with self.db.raw.raw_iterator(verify_checksums=True) as iterator:
-            for record, value in _backwards(iterator, start, stop):
+            for record, value in _iterate_backwards(iterator, start, stop):
                 while changed and changed[-1] > record:
                     newest = changed.pop()
                     pending = self.pending[newest]
@@ -619,7 +620,7 @@ class Overlay:
             if pending is not None:
                 yield record, pending
 
-    def _changed(self, start: bytes, stop: bytes) -> list[bytes]:
+    def _pending_keys(self, start: bytes, stop: bytes) -> list[bytes]:
         """Return the pending records in [start, stop), sorted: a copy, so that writes do not disturb a
         scan."""
         if len(self._order) < len(self.pending):
@@ -661,7 +662,7 @@ class Overlay:
 
     def pending_in(self, start: bytes, stop: bytes) -> list[bytes]:
         """Return the pending records in [start, stop), including deletes."""
-        return self._changed(start, stop)
+        return self._pending_keys(start, stop)
 
     def delete_range(self, tombstone: RangeTombstone) -> None:
         """Add a range tombstone, which hides the LevelDB records in its range."""
@@ -693,10 +694,9 @@ class Overlay:
             raise
 
     def rollback(self) -> None:
-        """Undo every change since `begin`."""
         assert self._journal is not None, "rollback without begin"
-        for record, known, value in reversed(self._journal):
-            if known:
+        for record, was_pending, value in reversed(self._journal):
+            if was_pending:
                 self.pending[record] = value
             else:
                 del self.pending[record]
@@ -717,26 +717,26 @@ def _keep_stub(record: bytes, value: bytes) -> bytes:
     return value
 
 
-def _slice(
+def _read_slice(
     items: Iterable[Record], last: bytes, stop: bytes, expand: Expand, is_timed: bool = False
 ) -> tuple[list[Record], bool]:
     """Take up to `SLICE_BYTES` of `items`, stopping after the first record >= `last`, and expand those before
     `stop`. If `is_timed`, also stop at a slow step. Return the records, and whether a step was slow."""
     records = []
-    left_bytes, due_s = SLICE_BYTES, inf
+    left_bytes, deadline_s = SLICE_BYTES, inf
     for item in items:
         record, value = item
         if value >= STUB_MIN and record < stop:
             item = record, value = record, expand(record, value)
-            due_s = inf  # a value file read does not count as a slow step
+            deadline_s = inf  # a value file read does not count as a slow step
         records.append(item)
         left_bytes -= len(record) + len(value)
         if left_bytes <= 0 or record >= last:
             break
         if is_timed:
-            if (now_s := perf_counter()) > due_s:
+            if (now_s := perf_counter()) > deadline_s:
                 return records, True
-            due_s = now_s + SLOW_STEP_S
+            deadline_s = now_s + SLOW_STEP_S
     return records, False
 
 
@@ -745,19 +745,19 @@ def _without_deleted(
     range_tombstones: Sequence[RangeTombstone],
     pending: Container[bytes],
 ) -> Iterator[tuple[bytes, bytes] | None]:
-    passed = read_bytes = 0
+    visited = read_bytes = 0
     for item in items:
         if item[0] in pending or not is_deleted(range_tombstones, *item):
             yield item
             continue
-        passed += 1
+        visited += 1
         read_bytes += len(item[1])
-        if passed >= DELETED_AT_ONCE_MAX or read_bytes >= SLICE_BYTES:
-            passed = read_bytes = 0
+        if visited >= SKIPPED_PER_SLICE_MAX or read_bytes >= SLICE_BYTES:
+            visited = read_bytes = 0
             yield None
 
 
-def _backwards(iterator: Any, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
+def _iterate_backwards(iterator: Any, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield the stored records in [start, stop) in reverse, using a raw `iterator`.
 
     plyvel 1.5.1's `iterator(reverse=True)` is unusable: it yields nothing if no record lies at or after

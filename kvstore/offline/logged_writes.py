@@ -51,25 +51,26 @@ class MemberLog(NamedTuple):
     """The voters in the log's last configuration."""
 
 
-def read_log(found: Inspection, name: str, *, is_restored: bool = False) -> MemberLog:
+def read_log(inspection: Inspection, name: str, *, is_restored: bool = False) -> MemberLog:
     """Read the log of a data directory. Raises OSError, and ValueError if the log cannot be read as a whole.
     `is_restored`: the cluster was restored from a backup, whose users are not in the log."""
-    commit_index = found.hard_state.commit_index if found.hard_state is not None else 0
-    entries = list(_entries(logged_commands(found), is_restored))
-    memberships = found.memberships()
+    commit_index = inspection.hard_state.commit_index if inspection.hard_state is not None else 0
+    entries = list(_decode_entries(logged_commands(inspection), is_restored))
+    memberships = inspection.memberships()
     voters = frozenset(memberships[-1][1].voters) if memberships else frozenset()
-    member_id = found.directory.identity.node_id if found.directory is not None else 0
+    member_id = inspection.directory.identity.node_id if inspection.directory is not None else 0
     return MemberLog(NodeLog(name, commit_index, entries), member_id, voters)
 
 
-def _entries(log: Iterable[LoggedCommand], is_restored: bool) -> Iterator[LogEntry]:
-    """Yield the log's entries. If it has every auth change, replay those to find the skipped commands."""
+def _decode_entries(log: Iterable[LoggedCommand], is_restored: bool) -> Iterator[LogEntry]:
+    """Yield the log's entries. If the log contains every auth change, replay them to determine which CHECKED
+    commands were skipped."""
     auth = None
     for logged in log:
         if logged.index == 1 and not is_restored:
             auth = Auth()
         precondition, command = split_checked(logged.command or b"")
-        entry = _entry(logged, command)
+        entry = _decode_entry(logged, command)
         if precondition is not None:
             if auth is not None and precondition.auth_revision != auth.revision:
                 entry = entry._replace(is_skipped=True)
@@ -81,7 +82,7 @@ def _entries(log: Iterable[LoggedCommand], is_restored: bool) -> Iterator[LogEnt
         yield entry
 
 
-def _entry(logged: LoggedCommand, command: bytes) -> LogEntry:
+def _decode_entry(logged: LoggedCommand, command: bytes) -> LogEntry:
     tags = []
     if command and command[0] == CommandKind.SESSION:
         try:
@@ -90,10 +91,10 @@ def _entry(logged: LoggedCommand, command: bytes) -> LogEntry:
             return LogEntry(logged.index, logged.term, None, True)
         command = wrapped.command
         tags = [(tag[:ID_BYTES], int.from_bytes(tag[ID_BYTES:][:8])) for tag in split_tags(wrapped.tags)]
-    return LogEntry(logged.index, logged.term, *_meaning(command), tuple(tags))
+    return LogEntry(logged.index, logged.term, *_decode_command(command), tuple(tags))
 
 
-def _meaning(command: bytes | None) -> tuple[Request | None, bool, tuple[Request, ...]]:
+def _decode_command(command: bytes | None) -> tuple[Request | None, bool, tuple[Request, ...]]:
     """Decode a command into three things: its request, or None if a history cannot represent it; whether it
     may have changed keys; and the other requests of the same batch."""
     if not command:
@@ -110,60 +111,62 @@ def _meaning(command: bytes | None) -> tuple[Request | None, bool, tuple[Request
             first, *more = (Put(put.key, put.value, False) for put in puts)
             return first, True, tuple(more)
         if kind == CommandKind.TXNS:
-            txns = [_txn(rpc_pb2.TxnRequest.FromString(txn)) for txn in TxnsRequest.FromString(body).txns]
+            txns = [
+                _convert_txn(rpc_pb2.TxnRequest.FromString(txn)) for txn in TxnsRequest.FromString(body).txns
+            ]
             if None in txns:
                 return None, True, ()
             first_txn, *more_txns = txns
             return first_txn, True, tuple(more_txns)  # type: ignore[arg-type] # no None
         if kind == CommandKind.WRITES:
-            writes = [_meaning(each)[0] for each in WritesRequest.FromString(body).commands]
+            writes = [_decode_command(each)[0] for each in WritesRequest.FromString(body).commands]
             known = [write for write in writes if write is not None]
             return (known[0], True, tuple(known[1:])) if known and known == writes else (None, True, ())
         if kind == CommandKind.PUT:
-            return _put(rpc_pb2.PutRequest.FromString(body)), True, ()
+            return _convert_put(rpc_pb2.PutRequest.FromString(body)), True, ()
         if kind == CommandKind.DELETE_RANGE:
-            return _delete(rpc_pb2.DeleteRangeRequest.FromString(body)), True, ()
-        return _txn(rpc_pb2.TxnRequest.FromString(body)), True, ()
+            return _convert_delete(rpc_pb2.DeleteRangeRequest.FromString(body)), True, ()
+        return _convert_txn(rpc_pb2.TxnRequest.FromString(body)), True, ()
     except DecodeError, ValueError:
         return None, True, ()
 
 
-def _put(wire: Any) -> Put | None:
+def _convert_put(wire: Any) -> Put | None:
     if wire.lease or wire.ignore_value or wire.ignore_lease:
         return None
     return Put(wire.key, wire.value, wire.prev_kv)
 
 
-def _delete(wire: Any) -> Delete | None:
+def _convert_delete(wire: Any) -> Delete | None:
     return Delete(wire.key, wire.range_end, wire.prev_kv)
 
 
-def _range(wire: Any) -> Range | None:
+def _convert_range(wire: Any) -> Range | None:
     plain = rpc_pb2.RangeRequest(key=wire.key, range_end=wire.range_end, serializable=wire.serializable)
     if wire != plain:
         return None  # limits, orders, past revisions
     return Range(wire.key, wire.range_end, wire.serializable)
 
 
-def _txn(wire: Any) -> Txn | None:
+def _convert_txn(wire: Any) -> Txn | None:
     compares: list[Compare] = []
     for one in wire.compare:
         if one.result != rpc_pb2.Compare.EQUAL or one.range_end or one.target not in _TARGETS:
             return None
         target, name = _TARGETS[one.target]
         compares.append(Compare(one.key, target, getattr(one, name)))
-    success, failure = list(_ops(wire.success)), list(_ops(wire.failure))
+    success, failure = list(_convert_ops(wire.success)), list(_convert_ops(wire.failure))
     if None in success or None in failure:
         return None
     return Txn(tuple(compares), tuple(success), tuple(failure))  # type: ignore[arg-type] # no None
 
 
-def _ops(wires: Any) -> Iterator[Put | Delete | Range | None]:
-    for wire in wires:
+def _convert_ops(messages: Any) -> Iterator[Put | Delete | Range | None]:
+    for wire in messages:
         which = wire.WhichOneof("request")
         if which == "request_put":
-            yield _put(wire.request_put)
+            yield _convert_put(wire.request_put)
         elif which == "request_delete_range":
-            yield _delete(wire.request_delete_range)
+            yield _convert_delete(wire.request_delete_range)
         else:  # None for a nested txn or an empty op
-            yield _range(wire.request_range) if which == "request_range" else None
+            yield _convert_range(wire.request_range) if which == "request_range" else None

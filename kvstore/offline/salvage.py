@@ -59,10 +59,10 @@ from kvstore.storage.errors import StateCorrupt, StateError, reason_of, wrong_ba
 from kvstore.store import Store
 from raft import Command, Inspection, ReplayedLog, StorageError, Verdict, replay_log
 
-LOADED_BYTES: Final = 1024 * 1024
+BATCH_BYTES: Final = 1024 * 1024
 """Size of each write batch for the new state."""
 
-SEARCHED_BYTES: Final = 64
+SEARCH_PADDING_BYTES: Final = 64
 """The search for the end of a corrupt block considers keys up to this much longer than the last one read."""
 
 _NO_METADATA: Final = (
@@ -115,19 +115,19 @@ class _DamagedStore(Store):
 
 
 def salvage(
-    found: Inspection, base: bytes, work: str, target: str, *, has_log: bool
+    inspection: Inspection, base: bytes, work: str, target: str, *, has_log: bool
 ) -> tuple[ReplayedLog, Losses]:
     """Build a state in the empty directory `target` from what is intact in a data directory. The other
     arguments are as for StoppedMember. Raises StorageError, OSError."""
     if not base:
-        _check_not_restored(found, work)
-    problem = f"there is no state in {found.path} that could be salvaged"
-    for number, slot in enumerate(_sources(found, has_log=has_log)):
+        _check_not_restored(inspection, work)
+    problem = f"there is no state in {inspection.path} that could be salvaged"
+    for number, slot in enumerate(_candidate_slots(inspection, has_log=has_log)):
         path = os.path.join(work, f"source-{number}")
         try:
             with closing(_open_copy(slot, path, base)) as store:
                 if has_log or store.applied_index or store.base:
-                    return _salvage(found if has_log else None, store, target)
+                    return _salvage(inspection if has_log else None, store, target)
         except StateCorrupt, plyvel.CorruptionError:
             problem = _NO_METADATA
         except (StorageError, StateError, plyvel.Error) as error:
@@ -136,9 +136,10 @@ def salvage(
     raise StorageError(problem)
 
 
-def _check_not_restored(found: Inspection, work: str) -> None:
-    """Raise StorageError if a state came from a backup. Its log would wrongly appear complete."""
-    for number, slot in enumerate(filter(None, _sources(found, has_log=False))):
+def _check_not_restored(inspection: Inspection, work: str) -> None:
+    """Raise StorageError if a state came from a backup. Replaying its log onto an empty state would silently
+    lose the backup's contents."""
+    for number, slot in enumerate(filter(None, _candidate_slots(inspection, has_log=False))):
         path = os.path.join(work, f"probe-{number}")
         with suppress(StateError, OSError), closing(_open_copy(slot, path, None)) as store:
             if store.base:
@@ -146,11 +147,11 @@ def _check_not_restored(found: Inspection, work: str) -> None:
         leveldb.wipe(path)
 
 
-def _sources(found: Inspection, *, has_log: bool) -> Iterator[str | None]:
+def _candidate_slots(inspection: Inspection, *, has_log: bool) -> Iterator[str | None]:
     """Yield candidate slots, best first. None stands for the empty state, which needs a complete log."""
-    assert found.directory is not None, "the data directory is not initialized"
-    path = found.directory.state_path
-    if has_log and found.verdict is not Verdict.RECOVERING:  # otherwise a state may be ahead of the log
+    assert inspection.directory is not None, "the data directory is not initialized"
+    path = inspection.directory.state_path
+    if has_log and inspection.verdict is not Verdict.RECOVERING:  # a recovering log may lag its state
         yield None
     active = None
     with suppress(StateError):
@@ -167,23 +168,23 @@ def _open_copy(slot: str | None, path: str, base: bytes | None) -> _DamagedStore
     return _DamagedStore(path, base=base)
 
 
-def _salvage(found: Inspection | None, store: _DamagedStore, target: str) -> tuple[ReplayedLog, Losses]:
+def _salvage(inspection: Inspection | None, store: _DamagedStore, target: str) -> tuple[ReplayedLog, Losses]:
     losses, replayed = Losses(), None
-    if found is not None:
+    if inspection is not None:
         with suppress(StateError):
-            replayed = replay_log(found, store)
+            replayed = replay_log(inspection, store)
     facts = read_facts(store.engine, target)
     if replayed is None:
         replayed = ReplayedLog(facts.applied_index, 0, facts.applied_index, has_lost_data=True)
-        losses.first_entry = 0 if found is None else facts.applied_index + 1
-    _write_state(target, facts, _records(store.engine, facts, losses))
+        losses.first_entry = 0 if inspection is None else facts.applied_index + 1
+    _write_state(target, facts, _salvaged_records(store.engine, facts, losses))
     losses.keys.sort()
     return replayed, losses
 
 
 def _write_state(path: str, facts: StateFacts, groups: Iterator[list[Record]]) -> None:
     slot = slots.make_slot(path)
-    with closing(leveldb.open_level_db(slot, create=True, memtable_bytes_max=8 * LOADED_BYTES)) as db:
+    with closing(leveldb.open_level_db(slot, create=True, memtable_bytes_max=8 * BATCH_BYTES)) as db:
         position = POSITION.pack(facts.applied_index, facts.applied_term, facts.revision, facts.revision)
         batch = [
             (META_FORMAT, META_NUMBER.pack(facts.format)),
@@ -194,7 +195,7 @@ def _write_state(path: str, facts: StateFacts, groups: Iterator[list[Record]]) -
         for records in groups:
             batch += records
             size_bytes += sum(len(name) + len(value) for name, value in records)
-            if size_bytes >= LOADED_BYTES:
+            if size_bytes >= BATCH_BYTES:
                 leveldb.bulk_load(db, batch, facts.format)
                 batch, size_bytes = [], 0
         leveldb.bulk_load(db, batch, facts.format)
@@ -203,30 +204,30 @@ def _write_state(path: str, facts: StateFacts, groups: Iterator[list[Record]]) -
     slots.activate(slot)
 
 
-def _records(db: Engine, facts: StateFacts, losses: Losses) -> Iterator[list[Record]]:
+def _salvaged_records(db: Engine, facts: StateFacts, losses: Losses) -> Iterator[list[Record]]:
     """Yield the records of the new state, those of one key together."""
-    for item in _readable(db, META, META_END):
+    for item in _scan_readable(db, META, META_END):
         # if the users were lost, for example, the backup would have no access control
-        if isinstance(item, _Hidden):
+        if isinstance(item, _UnreadableRange):
             raise StorageError(_NO_METADATA)
         if item[0] in (META_AUTH, META_LEASE_CLOCK) or item[0].startswith(META_LEASE):
             yield [item]
-    for sub, (key, stored) in enumerate(_current(db, facts, losses)):
+    for sub, (key, stored) in enumerate(_live_keys(db, facts, losses)):
         _, revision, _, lease_id = unpack_header(stored)
-        at = pack_revision(revision, sub)
+        packed_revision = pack_revision(revision, sub)
         yield [
             (LATEST + key, stored),
-            (index_prefix(key) + at, INDEX_PUT),
-            (EVENT + at, put_event(key, stored)),
+            (index_prefix(key) + packed_revision, INDEX_PUT),
+            (EVENT + packed_revision, put_event(key, stored)),
             *([(leased_meta(lease_id, key), b"")] if lease_id else []),
         ]
 
 
-def _current(db: Engine, facts: StateFacts, losses: Losses) -> Iterator[tuple[bytes, bytes]]:
+def _live_keys(db: Engine, facts: StateFacts, losses: Losses) -> Iterator[tuple[bytes, bytes]]:
     """Yield each live key whose header and value are intact."""
-    for item in _readable(db, LATEST, LATEST_END):
-        if isinstance(item, _Hidden):
-            yield from _from_history(db, facts, item, losses)
+    for item in _scan_readable(db, LATEST, LATEST_END):
+        if isinstance(item, _UnreadableRange):
+            yield from _recover_from_history(db, facts, item, losses)
         elif not is_deleted(facts.range_tombstones, *item):
             try:
                 yield item[0][len(LATEST) :], db.whole(*item)
@@ -234,17 +235,17 @@ def _current(db: Engine, facts: StateFacts, losses: Losses) -> Iterator[tuple[by
                 losses.keys.append(LostKey(error.value.key, error.value.revision))
 
 
-class _Hidden(NamedTuple):
+class _UnreadableRange(NamedTuple):
     """An unreadable record range [start, stop)."""
 
     start: bytes
     stop: bytes
 
 
-def _from_history(
-    db: Engine, facts: StateFacts, hidden: _Hidden, losses: Losses
+def _recover_from_history(
+    db: Engine, facts: StateFacts, hidden: _UnreadableRange, losses: Losses
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Like `_current`, for keys whose `c` records are hidden."""
+    """Like `_live_keys`, for keys whose `c` records are hidden."""
     start = hidden.start
     view = SnapshotView(
         db, facts.revision, facts.compact_revision, is_swept=False, range_tombstones=facts.range_tombstones
@@ -264,7 +265,7 @@ def _from_history(
             losses.ranges.append(LostRange(start[len(LATEST) :], hidden.stop[len(LATEST) :]))
 
 
-def _readable(db: Engine, start: bytes, stop: bytes) -> Iterator[Record | _Hidden]:
+def _scan_readable(db: Engine, start: bytes, stop: bytes) -> Iterator[Record | _UnreadableRange]:
     """Yield LevelDB's records in [start, stop), and the ranges that corrupt blocks hide."""
     while start < stop:
         try:
@@ -277,7 +278,7 @@ def _readable(db: Engine, start: bytes, stop: bytes) -> Iterator[Record | _Hidde
             return
         except plyvel.CorruptionError:
             end = _next_readable(db, start, stop)
-            yield _Hidden(start, end)
+            yield _UnreadableRange(start, end)
             start = end
 
 
@@ -287,7 +288,7 @@ def _next_readable(db: Engine, start: bytes, stop: bytes) -> bytes:
     A seek fails if it lands in a corrupt block. This runs an exponential search, treating record keys as
     integers.
     """
-    width = len(start) + SEARCHED_BYTES
+    width = len(start) + SEARCH_PADDING_BYTES
     low, end = (int.from_bytes(bound.ljust(width, b"\x00")) for bound in (start, stop))
 
     def is_readable(number: int) -> bool:

@@ -28,7 +28,7 @@ class StoppedMember:
 
     def __init__(
         self,
-        found: Inspection,
+        inspection: Inspection,
         base: bytes,
         work: str,
         *,
@@ -37,7 +37,7 @@ class StoppedMember:
         link: Callable[[str, str], None] = os.link,
         salvages: bool = False,
     ) -> None:
-        """Copy the state, and replay the log onto the copy. `found`: the stopped member's data directory.
+        """Copy the state and replay the log onto the copy. `inspection`: the stopped member's data directory.
         `base`: the backup that its cluster was restored from. `work`: an empty scratch directory. `has_log`:
         False to ignore a damaged log, and use only the state as of the last flush. `is_only_committed`: skip
         entries that the member did not know to be committed. `link`: see `copy_active`. `salvages`: keep only
@@ -45,31 +45,31 @@ class StoppedMember:
 
         Raises StateError, StorageError, OSError.
         """
-        assert found.directory is not None, "the data directory is not initialized"
-        self._identity = found.directory.identity
+        assert inspection.directory is not None, "the data directory is not initialized"
+        self._identity = inspection.directory.identity
         self.losses = Losses()
         if salvages:
             os.mkdir(target := os.path.join(work, "salvaged"), 0o700)
-            self.replayed, self.losses = salvage(found, base, work, target, has_log=has_log)
+            self.replayed, self.losses = salvage(inspection, base, work, target, has_log=has_log)
             self.store = Store(target)
             return
         with suppress(StateCorrupt) if has_log else nullcontext():  # the log may be able to rebuild it
-            slots.copy_active(found.directory.state_path, work, link)
+            slots.copy_active(inspection.directory.state_path, work, link)
         self.store = open_or_rebuild(work, base=base)
         try:
             if has_log:
-                self.replayed = replay_log(found, self.store, is_only_committed=is_only_committed)
+                self.replayed = replay_log(inspection, self.store, is_only_committed=is_only_committed)
             else:
-                index = self._index_of_state(found)
+                index = self._require_applied_index(inspection)
                 self.replayed = ReplayedLog(index, 0, index, has_lost_data=True)
         except BaseException:
             self.store.close()
             raise
 
-    def _index_of_state(self, found: Inspection) -> LogIndex:
+    def _require_applied_index(self, inspection: Inspection) -> LogIndex:
         index = self.store.applied_index
         if not index and not self.store.base:
-            raise StorageError(f"there is no state in {found.path} that could be saved without the log")
+            raise StorageError(f"there is no state in {inspection.path} that could be saved without the log")
         return index
 
     def save(self, file: BinaryIO, ack_policy: str | None = None) -> None:

@@ -22,7 +22,8 @@
 
 Numbers are big endian, and CRC-32 is zlib's. There is one trailer. Only a backup from etcd's Snapshot RPC has
 the footer, which etcd's clients check. Keys and values are those of kvstore/mvcc/keys.py, without the records
-that belong to one cluster or member (`is_own`). Version 2 has each large value once (shared_values.py).
+that belong to one cluster or member (`is_cluster_specific`). Version 2 has each large value once
+(shared_values.py).
 
 Writing is a generator: each chunk is produced on demand, so a slow reader costs no memory, and each step is
 as short as a slice of any long read. Reading validates everything. Truncation, a flipped bit and an extra
@@ -51,7 +52,7 @@ from kvstore.mvcc.keys import (
     META,
     META_ACK_POLICY,
     META_END,
-    is_own,
+    is_cluster_specific,
 )
 from kvstore.mvcc.scans import Record, Scan, between
 from kvstore.mvcc.stubs import STUB_MIN, whole_bytes
@@ -231,7 +232,7 @@ class SnapshotReader:
         self._file = file
         self._size_bytes = size_bytes
         self._offset = 0
-        self._begin = 0
+        self._piece_offset = 0
         """The offset of the piece that is being read, for error messages."""
         self._digest = hashlib.sha256()
         self._summary: SnapshotSummary | None = None
@@ -290,28 +291,28 @@ class SnapshotReader:
         count = state_count = 0
         ack_policy = None
         while True:
-            begin = self._begin = self._offset
+            chunk_offset = self._piece_offset = self._offset
             length, crc = _CHUNK.unpack(self._read(_CHUNK.size, "the head of a chunk"))
             if not length:
                 break
             if length > CHUNK_BYTES_MAX:
-                raise SnapshotDamaged(begin, f"a chunk of {length} bytes, which exceeds the limit")
+                raise SnapshotDamaged(chunk_offset, f"a chunk of {length} bytes, which exceeds the limit")
             payload = self._read(length, "a chunk")
             if _chunk_crc(payload) != crc:
-                raise SnapshotDamaged(begin, "the checksum of a chunk is wrong")
+                raise SnapshotDamaged(chunk_offset, "the checksum of a chunk is wrong")
             try:
                 records = unpack_records(payload)
                 shared = unshare_values(records) if self.header.version > OLD_VERSION else []
             except ValueError as error:
-                raise SnapshotDamaged(begin, str(error)) from None
+                raise SnapshotDamaged(chunk_offset, str(error)) from None
             count += len(records)
             keys = [*map(itemgetter(0), records)]
             if not all(map(lt, [last, *keys], keys, strict=False)):
-                raise SnapshotDamaged(begin, "the records are not in order")
+                raise SnapshotDamaged(chunk_offset, "the records are not in order")
             last = keys[-1]
             for key, value in between(records, META, META_END):
-                if is_own(key):
-                    raise SnapshotDamaged(begin, "it holds a record that no snapshot has")
+                if is_cluster_specific(key):
+                    raise SnapshotDamaged(chunk_offset, "it holds a record that no snapshot has")
                 if key == META_ACK_POLICY:
                     records.remove((key, value))
                     cluster, _, text = value.decode(errors="replace").partition(" ")
@@ -319,21 +320,21 @@ class SnapshotReader:
             state_count += len(records) + len(shared)
             yield shared, records
         if crc:
-            raise SnapshotDamaged(begin, "the trailer is wrong")
-        digest = self._read_trailer(begin, count)
+            raise SnapshotDamaged(chunk_offset, "the trailer is wrong")
+        digest = self._read_trailer(chunk_offset, count)
         self._summary = SnapshotSummary(
             self.header, state_count, self._size_bytes, digest, ack_policy=ack_policy
         )
 
-    def _read_trailer(self, begin: int, count: int) -> bytes:
+    def _read_trailer(self, chunk_offset: int, count: int) -> bytes:
         """Verify the rest of the file, and return the SHA-256 in its trailer."""
         (declared,) = _COUNT.unpack(self._read(_COUNT.size, "the trailer"))
         computed = self._digest.digest()
         digest = self._read(DIGEST_BYTES, "the trailer")
         if digest != computed:
-            raise SnapshotDamaged(begin, "the SHA-256 of the file is wrong")
+            raise SnapshotDamaged(chunk_offset, "the SHA-256 of the file is wrong")
         if declared != count:
-            raise SnapshotDamaged(begin, f"it has {count} records, but its trailer says {declared}")
+            raise SnapshotDamaged(chunk_offset, f"it has {count} records, but its trailer says {declared}")
         if self._offset != self._size_bytes:
             self._read_footer()
         if self._offset != self._size_bytes or self._file.read(1):
@@ -341,18 +342,18 @@ class SnapshotReader:
         return digest
 
     def _read_footer(self) -> None:
-        self._begin = self._offset
+        self._piece_offset = self._offset
         padding = _padding(self._offset)
         is_padded = self._read(len(padding), "the footer") == padding
         computed = self._digest.digest()
         if self._read(DIGEST_BYTES, "the footer") != computed or not is_padded:
-            raise SnapshotDamaged(self._begin, "what follows the trailer is not a valid footer")
+            raise SnapshotDamaged(self._piece_offset, "what follows the trailer is not a valid footer")
 
     def _read(self, count: int, what: str) -> bytes:
         left = self._size_bytes - self._offset
         data = self._file.read(count) if count <= left else b""
         if len(data) != count:
-            raise SnapshotDamaged(self._begin, f"it ends in the middle of {what}")
+            raise SnapshotDamaged(self._piece_offset, f"it ends in the middle of {what}")
         self._offset += count
         self._digest.update(data)
         return data
@@ -371,19 +372,19 @@ class SnapshotVerifier:
     def advance(self, size_bytes: int) -> None:
         """Verify all complete chunks within the first `size_bytes`."""
         if size_bytes >= _HEADER.size + _CRC.size:
-            reader = self._opened(size_bytes)
+            reader = self._ensure_reader(size_bytes)
             while reader.grow(size_bytes):
                 next(self._chunks)
 
     def finish(self, size_bytes: int) -> SnapshotSummary:
         """Verify the rest of the file, given its final size."""
-        reader = self._opened(size_bytes)
+        reader = self._ensure_reader(size_bytes)
         reader.grow(size_bytes)
         for _ in self._chunks:
             pass
         return reader.summary
 
-    def _opened(self, size_bytes: int) -> SnapshotReader:
+    def _ensure_reader(self, size_bytes: int) -> SnapshotReader:
         if self._reader is None:
             self._reader = SnapshotReader(self._file, size_bytes)
             self._chunks = self._reader.split_chunks()

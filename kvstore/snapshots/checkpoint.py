@@ -4,8 +4,8 @@ A *checkpoint* is the files of a state with their sizes at one moment: the table
 manifest and its WAL. All of them are immutable, or only appended to. The sender copies nothing. A view keeps
 the tables and value files from being deleted, and a descriptor keeps each WAL readable.
 
-Startup never trusts the WAL (kvstore.storage.leveldb). Here it is exact, since no power cut lies between its
-writing and its reading.
+Startup never trusts the WAL, because a power cut may have damaged it (kvstore.storage.leveldb). A
+checkpoint's WAL is safe to replay, since it was read from a running member.
 
     chunk     MARKER (1 byte), the bytes of all files that are still to come, with those of this chunk (8),
               length of the file's name (1), name, the next bytes of that file
@@ -71,7 +71,7 @@ class CheckpointSource:
                     *(_File(os.path.basename(log.name), os.fstat(log.fileno()).st_size, log) for log in logs),
                     *(_File(leveldb.table_name(number), size) for number, size in tables.items()),
                     *(
-                        _File(value_files.name_of(number), size)
+                        _File(value_files.file_name(number), size)
                         for number, size in engine.files.sizes.items()
                     ),
                 ]

@@ -39,28 +39,26 @@ _HEAD: Final = Struct(">BI")
 _OFFSET: Final = Struct(">Q")
 _PART: Final = 0x80
 _WHOLE: Final = b"\x00"
-_CUT: Final = b"\x01"
+_TRUNCATED: Final = b"\x01"
 _WITHIN: Final = b"\x02"
 _DIGEST_BYTES: Final = 32
 
 
-def position_of(key: bytes) -> bytes:
-    """Return the position after the record with this key."""
+def position_after(key: bytes) -> bytes:
     if len(key) <= KEY_IN_POSITION_BYTES_MAX:
         return _WHOLE + key
-    return _CUT + sha256(key).digest() + key[:KEY_IN_POSITION_BYTES_MAX]
+    return _TRUNCATED + sha256(key).digest() + key[:KEY_IN_POSITION_BYTES_MAX]
 
 
-def start_of(position: bytes) -> tuple[bytes, bytes]:
+def decode_position(position: bytes) -> tuple[bytes, bytes]:
     """Return the key of the record that `position` follows, and an empty digest. For a long key, return its
     prefix, which sorts before it, and its digest."""
-    if position.startswith(_CUT):
+    if position.startswith(_TRUNCATED):
         return position[1 + _DIGEST_BYTES :], position[1 : 1 + _DIGEST_BYTES]
     return position[1:], b""
 
 
-def is_after(key: bytes, digest: bytes) -> bool:
-    """Return whether `key` is a long key with this digest."""
+def matches_digest(key: bytes, digest: bytes) -> bool:
     return len(key) > KEY_IN_POSITION_BYTES_MAX and sha256(key).digest() == digest
 
 
@@ -86,7 +84,7 @@ def pack_parts(
     head = _HEAD.pack(_PART | state_format, len(position)) + position
     while offset < len(record):
         end = offset + PART_BYTES
-        after = position_within(position, end) if end < len(record) else position_of(key)
+        after = position_within(position, end) if end < len(record) else position_after(key)
         yield head + _OFFSET.pack(offset) + record[offset:end], after
         offset = end
 
@@ -112,29 +110,29 @@ class ChunkDecoder:
         size = len(data)
         if not _HEAD.size < size <= SNAPSHOT_CHUNK_BYTES_MAX:
             raise ValueError(f"a chunk of {size} bytes")
-        form, position_bytes = _HEAD.unpack_from(data)
-        self._check_format(form & ~_PART)
-        at = _HEAD.size + position_bytes
-        if at >= size:
+        format_byte, position_bytes = _HEAD.unpack_from(data)
+        self._check_format(format_byte & ~_PART)
+        records_offset = _HEAD.size + position_bytes
+        if records_offset >= size:
             raise ValueError("a chunk without a record")
-        position = data[_HEAD.size : at]
-        if form & _PART:
-            return position, self._add_part(data, at)
+        position = data[_HEAD.size : records_offset]
+        if format_byte & _PART:
+            return position, self._add_part(data, records_offset)
         if self._record:
             raise ValueError("the rest of a record is missing")
-        return position, unpack_records(data, at)
+        return position, unpack_records(data, records_offset)
 
-    def _check_format(self, found: int) -> None:
+    def _check_format(self, chunk_format: int) -> None:
         known = (FORMAT, FORMAT_WITH_VALUE_FILES)
-        if found not in known:
-            raise ValueError(f"its records have format {found}, and this program knows {max(known)}")
-        if self.state_format not in (0, found):
+        if chunk_format not in known:
+            raise ValueError(f"its records have format {chunk_format}, and this program knows {max(known)}")
+        if self.state_format not in (0, chunk_format):
             raise ValueError("its chunks have different formats")
-        self.state_format = found
+        self.state_format = chunk_format
 
-    def _add_part(self, data: bytes, at: int) -> list[tuple[bytes, bytes]]:
-        part = data[at + _OFFSET.size :]
-        if not part or _OFFSET.unpack_from(data, at) != (len(self._record),):
+    def _add_part(self, data: bytes, records_offset: int) -> list[tuple[bytes, bytes]]:
+        part = data[records_offset + _OFFSET.size :]
+        if not part or _OFFSET.unpack_from(data, records_offset) != (len(self._record),):
             raise ValueError("a part of a record that does not follow the one before")
         self._record += part
         if len(self._record) < LENGTHS.size:

@@ -24,7 +24,7 @@ from kvstore.mvcc.keys import (
     META_LEASE_CLOCK,
     META_RANGE_TOMBSTONE,
     REVISION_BYTES,
-    is_own,
+    is_cluster_specific,
     leased_meta,
     pack_revision,
 )
@@ -60,15 +60,19 @@ def backup_records(view: SnapshotView, cluster_id: int = 0, ack_policy: str | No
 def _metadata(view: SnapshotView) -> Iterator[Record | None]:
     """Yield the `m` records of a backup, and None for each that is left out."""
     for record, value in view.items(INDEX_END, EVENT):
-        is_left_out = is_own(record) or record == META_ACK_POLICY or record.startswith(META_RANGE_TOMBSTONE)
+        is_excluded = (
+            is_cluster_specific(record)
+            or record == META_ACK_POLICY
+            or record.startswith(META_RANGE_TOMBSTONE)
+        )
         for deleted in view.range_tombstones:
-            names = leased_meta(deleted.lease_id)
-            if deleted.lease_id and record.startswith(names):
-                is_left_out = not has_lease(view, record[len(names) :], deleted.lease_id)
+            index_start = leased_meta(deleted.lease_id)
+            if deleted.lease_id and record.startswith(index_start):
+                is_excluded = not has_lease(view, record[len(index_start) :], deleted.lease_id)
         if record == META_LEASE_CLOCK:
             # The lease clock is meaningless without leases, and a format 2 backup must not contain it.
-            is_left_out = next(iter(view.keys(META_LEASE, META_LEASE[:-1] + b"0")), None) is None
-        yield None if is_left_out else (record, without_token_key(value) if record == META_AUTH else value)
+            is_excluded = next(iter(view.keys(META_LEASE, META_LEASE[:-1] + b"0")), None) is None
+        yield None if is_excluded else (record, without_token_key(value) if record == META_AUTH else value)
 
 
 class BackgroundHash:
@@ -95,7 +99,6 @@ class BackgroundHash:
             self._pieces, self._submitted_bytes = [], self.size_bytes
 
     async def finish(self) -> hashlib._Hash:
-        """Return the hash object, with all pieces added."""
         if self._job is not None:
             await self._job
         self._add(self._pieces)

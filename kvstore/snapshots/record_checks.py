@@ -1,8 +1,8 @@
 """Validates that the records of a received snapshot form a consistent state.
 
-They come from a member, over a checksummed channel, so this is no defense against forgery. It keeps a bug in
-the sender from installing a state that fails later in unpredictable places. It checks everything that the
-rest of the store relies on when it reads a record.
+The records come from a member, over a checksummed channel, so these checks are not a defense against forgery.
+They keep a bug in the sender from installing a state that fails later in unpredictable places, and cover
+everything that the rest of the store relies on when it reads a record.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 
 from kvstore.auth.state import parse_state
 from kvstore.mvcc.alarms import unpack_alarms
-from kvstore.mvcc.compaction import swept_whole
+from kvstore.mvcc.compaction import swept_end_intact
 from kvstore.mvcc.keys import (
     EVENT,
     EVENT_HEAD_BYTES,
@@ -79,7 +79,7 @@ class RecordChecks:
         self._index_prefix = b""
         self._is_put = False
         """Whether the last version of the current key is a put."""
-        self._unmatched = 0
+        self._key_hash_balance = 0
         """Sum of the hashes of keys with a `c` record, minus the hashes of keys whose history ends with a
         put."""
 
@@ -102,7 +102,7 @@ class RecordChecks:
                 revision = _event_revision(key, value)
             elif family == LATEST:
                 revision = _latest_revision(key, value)
-                self._unmatched += hash(index_prefix(key[len(LATEST) :]))
+                self._key_hash_balance += hash(index_prefix(key[len(LATEST) :]))
             else:
                 revision = self._meta_revision(key, value)
             if revision > self._revision_max:
@@ -113,12 +113,12 @@ class RecordChecks:
         """Check latest versions that came with their events, in any order. Raises ValueError."""
         for key, value in records:
             _latest_revision(key, value)
-            self._unmatched += hash(index_prefix(key[len(LATEST) :]))
+            self._key_hash_balance += hash(index_prefix(key[len(LATEST) :]))
         self.count += len(records)
 
     def _end_key(self, next_prefix: bytes) -> None:
         if self._is_put:
-            self._unmatched -= hash(self._index_prefix)
+            self._key_hash_balance -= hash(self._index_prefix)
         self._index_prefix = next_prefix
 
     def _meta_revision(self, key: bytes, value: bytes) -> int:
@@ -155,17 +155,17 @@ class RecordChecks:
         return 0
 
     @property
-    def agree_on_keys(self) -> bool:
+    def keys_match_history(self) -> bool:
         """Whether the latest versions and the history agree on which keys are live. They do not if a deletion
         was lost (kvstore.storage.migrations), and may not while a large delete is in progress."""
-        return not self._unmatched
+        return not self._key_hash_balance
 
     def end_backup(self, revision: int, compact_revision: int) -> None:
         """Like `end`, for a backup, which has its format and position in its header, and no delete in
         progress."""
         self._has_format, self._position = True, (0, 0, revision, compact_revision)
         self.end()
-        if not self.agree_on_keys:
+        if not self.keys_match_history:
             raise ValueError("its keys and their history disagree")
 
     def end(self) -> None:
@@ -180,7 +180,7 @@ class RecordChecks:
             raise ValueError(f"it is at revision {revision}, compacted at {compact_revision}")
         if self._revision_max > revision:
             raise ValueError(f"it is at revision {revision}, and has records of {self._revision_max}")
-        if self._swept > swept_whole(compact_revision):
+        if self._swept > swept_end_intact(compact_revision):
             raise ValueError("it is swept further than it is compacted")
         if self._written_through and self._swept > self._written_through:
             raise ValueError("it is swept past tombstones that are not written")
@@ -248,10 +248,10 @@ def _check_auth(value: bytes) -> None:
 
 def _check_lease(key: bytes, value: bytes) -> None:
     if key.startswith(META_LEASED):
-        is_whole = len(key) > len(leased_meta(0)) and key[len(leased_meta(0)) - 1 :][:1] == b"/" and not value
+        is_valid = len(key) > len(leased_meta(0)) and key[len(leased_meta(0)) - 1 :][:1] == b"/" and not value
     elif key.startswith(META_LEASE):
-        is_whole = len(key) == len(META_LEASE) + LEASE_ID.size and len(value) == LEASE_BYTES
+        is_valid = len(key) == len(META_LEASE) + LEASE_ID.size and len(value) == LEASE_BYTES
     else:
-        is_whole = key == META_LEASE_CLOCK and len(value) == META_NUMBER.size
-    if not is_whole:
+        is_valid = key == META_LEASE_CLOCK and len(value) == META_NUMBER.size
+    if not is_valid:
         raise ValueError("a lease is invalid")

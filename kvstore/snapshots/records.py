@@ -21,17 +21,17 @@ def pack_records(records: Iterable[Record]) -> bytes:
     return b"".join(parts)
 
 
-def unpack_records(data: bytes, at: int = 0) -> list[Record]:
-    """Return the records from the offset `at` to the end. Raises ValueError."""
-    size, lengths_at, lengths_bytes = len(data), LENGTHS.unpack_from, LENGTHS.size
+def unpack_records(data: bytes, offset: int = 0) -> list[Record]:
+    """Return the records from the offset `offset` to the end. Raises ValueError."""
+    size, unpack_lengths, lengths_bytes = len(data), LENGTHS.unpack_from, LENGTHS.size
     records = []
-    while (key_at := at + lengths_bytes) < size:
-        key_bytes, value_bytes = lengths_at(data, at)
+    while (key_offset := offset + lengths_bytes) < size:
+        key_bytes, value_bytes = unpack_lengths(data, offset)
         if not key_bytes:
             break
-        value_at = key_at + key_bytes
-        at = value_at + value_bytes
-        records.append((data[key_at:value_at], data[value_at:at]))
-    if at != size:
+        value_offset = key_offset + key_bytes
+        offset = value_offset + value_bytes
+        records.append((data[key_offset:value_offset], data[value_offset:offset]))
+    if offset != size:
         raise ValueError("a record does not fit its chunk")
     return records

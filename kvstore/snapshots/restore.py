@@ -26,7 +26,7 @@ from kvstore.mvcc.keys import (
     META_NUMBER,
     META_POSITION,
     POSITION,
-    is_own,
+    is_cluster_specific,
 )
 from kvstore.mvcc.leases import Lease, clock_ms
 from kvstore.mvcc.stubs import is_stub
@@ -100,7 +100,7 @@ def restore_state(
         summary = reader.summary
     slots.sync_slot(slot)
     slots.activate(slot)
-    _check(slot, summary, Base.of(summary.digest, bump_revision, mark_compacted=mark_compacted), on_progress)
+    _verify(slot, summary, Base.of(summary.digest, bump_revision, mark_compacted=mark_compacted), on_progress)
     return summary
 
 
@@ -154,7 +154,7 @@ def _renew_leases(db: Any, batch: Any) -> None:
             batch.put(record, Lease.started(Lease.unpacked(value).ttl_s, now_ms).packed())
 
 
-def _check(slot: str, summary: SnapshotSummary, base: Base, on_progress: OnProgress) -> None:
+def _verify(slot: str, summary: SnapshotSummary, base: Base, on_progress: OnProgress) -> None:
     """Reopen the state as a member will, without LevelDB's WAL, and verify the number of records."""
     database = Database(leveldb.open_level_db(slot, open_files_max=OPEN_FILES_MAX), slot)
     records = 0
@@ -163,7 +163,7 @@ def _check(slot: str, summary: SnapshotSummary, base: Base, on_progress: OnProgr
             include_value=False, verify_checksums=True, fill_cache=False
         ) as found:
             for key in found:
-                records += not is_own(key)
+                records += not is_cluster_specific(key)
                 on_progress("checking", records / (summary.records or 1))
         if summary.is_from_etcd:
             migrations.record_repaired(slot)

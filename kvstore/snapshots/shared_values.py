@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from kvstore.mvcc.view import SnapshotView
 
 SHARED_BYTES_MIN: Final = LARGE_BYTES_MIN
-"""Smaller values (header included) are sent twice, since the receiver would have to write it to LevelDB out
+"""Smaller values (header included) are sent twice, since the receiver would have to write them to LevelDB out
 of order. Receivers do not depend on this number."""
 
 EVENT_LATEST: Final = b"\x02"
@@ -83,7 +83,7 @@ def share_values(view: SnapshotView, scan: Scan, *, is_complete: bool = True) ->
         return last is not None and last[0].endswith(name[len(EVENT) :])
 
     superseded = _Superseded()
-    unmatched = 0
+    hash_balance = 0
     for records in scan:
         superseded.record_index_entries(records)
         sent = []
@@ -92,14 +92,14 @@ def share_values(view: SnapshotView, scan: Scan, *, is_complete: bool = True) ->
             if len(value) >= SHARED_BYTES_MIN or value >= STUB_MIN:
                 latest = _large_head(view, name, value)
                 if latest and name[:1] == LATEST:
-                    unmatched += hash(latest)
+                    hash_balance += hash(latest)
                     continue
                 if latest and is_last_event(name, value):
-                    unmatched -= hash(latest)
+                    hash_balance -= hash(latest)
                     record = name, (EVENT_LATEST if value < STUB_MIN else _STUB_LATEST) + value[1:]
             sent.append(record)
         yield from filtered(records, sent)
-    if unmatched and is_complete:
+    if hash_balance and is_complete:
         from kvstore.errors import ApiError, Code  # lazy import: backup readers need not load Raft
 
         raise ApiError(
@@ -112,13 +112,16 @@ def share_values(view: SnapshotView, scan: Scan, *, is_complete: bool = True) ->
 def _large_head(view: SnapshotView, name: bytes, value: bytes) -> Record | None:
     """If a record or stub has a large value that no range tombstone covers, return its `c` record's head."""
     if name[:1] == LATEST:
-        header_at, head = 0, (name, head_of(name, value)[:HEADER_BYTES])
+        offset, head = 0, (name, head_of(name, value)[:HEADER_BYTES])
     elif name[:1] == EVENT:
-        header_at = EVENT_HEAD_BYTES + unpack_event_head(value)[1]
-        head = LATEST + value[EVENT_HEAD_BYTES:header_at], value[header_at : header_at + HEADER_BYTES]
+        offset = EVENT_HEAD_BYTES + unpack_event_head(value)[1]
+        head = (
+            LATEST + value[EVENT_HEAD_BYTES:offset],
+            value[offset : offset + HEADER_BYTES],
+        )
     else:
         return None
-    if (len(value) - header_at if value < STUB_MIN else pointer_of(value)[2]) < SHARED_BYTES_MIN:
+    if (len(value) - offset if value < STUB_MIN else pointer_of(value)[2]) < SHARED_BYTES_MIN:
         return None
     return None if view.range_tombstones and is_deleted(view.range_tombstones, *head) else head
 
@@ -131,12 +134,12 @@ def unshare_values(records: list[Record]) -> list[Record]:
         return latest
     for position, (name, event) in enumerate(records):
         if event[:1] == EVENT_LATEST and name.startswith(EVENT):
-            latest.append(_latest_of(name, event))
+            latest.append(_rebuild_latest(name, event))
             records[position] = name, _PUT + memoryview(event)[1:]
     return latest
 
 
-def _latest_of(name: bytes, event: bytes) -> Record:
+def _rebuild_latest(name: bytes, event: bytes) -> Record:
     if len(name) == len(EVENT) + REVISION_BYTES and len(event) > EVENT_HEAD_BYTES:
         key = key_of_event(event)
         stored = event[EVENT_HEAD_BYTES + len(key) :]

@@ -3,7 +3,7 @@
     write     gives each chunk to a builder, which fills a new slot (kvstore.storage.slots). The first chunk
               shows whether files arrive (`CheckpointBuilder`) or records (`RecordBuilder`)
     finish    lets the builder verify the state, and syncs it. The new state must contain the latest changes
-              of the current one. Otherwise the cluster has lost writes that this member has applied
+              of the current one. If it does not, the cluster has lost writes that this member has applied
     commit    activates the slot: from here on a restart finds this state
     take      hands the database over to the store
 
@@ -33,7 +33,7 @@ from kvstore.mvcc.keys import (
 )
 from kvstore.snapshots import checkpoint
 from kvstore.snapshots.checkpoint import CheckpointBuilder
-from kvstore.snapshots.chunks import ChunkDecoder, position_of
+from kvstore.snapshots.chunks import ChunkDecoder, position_after
 from kvstore.snapshots.record_checks import RecordChecks
 from kvstore.snapshots.shared_values import unshare_values
 from kvstore.storage import leveldb, migrations, plyvel, slots
@@ -42,7 +42,7 @@ from kvstore.storage.errors import HistoriesDiverged, StateFailed, StateWorkStop
 
 MEMTABLE_BYTES_MAX: Final = 8 * 1024 * 1024
 
-_COUNTED_AT_ONCE: Final = 4096
+_STOP_CHECK_RECORDS: Final = 4096
 
 logger = logging.getLogger(__name__)
 
@@ -68,7 +68,7 @@ class RecordBuilder:
     def write(self, data: bytes) -> None:
         checks = self._checks
         position, records = self._chunks.unpack(data)
-        if position != (position_of(checks.last) if checks.count else b""):
+        if position != (position_after(checks.last) if checks.count else b""):
             raise ValueError("a chunk that does not follow the one before")
         state_format = self._chunks.state_format
         shared = unshare_values(records) if state_format == FORMAT_WITH_VALUE_FILES else []
@@ -84,20 +84,20 @@ class RecordBuilder:
         database = Database(self._engine, self._slot)
         if database.facts.format != max(self._chunks.state_format, FORMAT):
             raise ValueError("its chunks and its state have different formats")
-        self._count(should_stop)
-        if self._checks.agree_on_keys:
+        self._verify_count(should_stop)
+        if self._checks.keys_match_history:
             migrations.record_repaired(self._slot)
         else:
             database.repair_state(should_stop)
         return database
 
-    def _count(self, should_stop: Callable[[], bool]) -> None:
+    def _verify_count(self, should_stop: Callable[[], bool]) -> None:
         count = 0
         # plyvel may mistake corruption in the last block for the end. The count detects that too.
         with self._engine.iterator(include_value=False, verify_checksums=True, fill_cache=False) as records:
             for _ in records:
                 count += 1
-                if count % _COUNTED_AT_ONCE == 0 and should_stop():
+                if count % _STOP_CHECK_RECORDS == 0 and should_stop():
                     raise StateWorkStopped(self._slot)
         if count != self._checks.count:
             raise StateFailed(
@@ -193,11 +193,11 @@ class StateSink:
                 raise StateFailed(self.slot, "the transfer was cancelled") from None
             if database.facts.base != self._base:
                 raise ValueError("it is not based on the backup that this member was restored from")
-            self._compare(database)
+            self._check_not_diverged(database)
             slots.sync_slot(self.slot)
             self._stage = _Stage.FINISHED
 
-    def _compare(self, database: Database) -> None:
+    def _check_not_diverged(self, database: Database) -> None:
         if database.facts.applied_index < self._newest.applied_index:
             return  # this member has caught up from the log, and will not switch to this state
         for record, event in self._newest.events:
@@ -222,7 +222,7 @@ class StateSink:
                 slots.activate(self.slot, before_renaming)
             except OSError as error:
                 if renaming:
-                    self._stage = _Stage.COMMITTED  # it may be committed, so it must not be removed
+                    self._stage = _Stage.COMMITTED  # the slot may be active, so keep it
                     self._commit_failed(error)
                 raise
             self._stage = _Stage.COMMITTED

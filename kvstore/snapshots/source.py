@@ -1,9 +1,10 @@
 """Sends a point-in-time snapshot of a store as records, while the store keeps serving.
 
-Members first try the state's files (checkpoint.py). Records serve a receiver with little space. And if a
-file is damaged, reading its records shows that to the sender, which then repairs it.
+Members first try to send the state's files (checkpoint.py), and fall back to records if the receiver has too
+little space or a file is damaged. Reading the records also reveals that damage to the sender, which then
+repairs it.
 
-It reads from a view (`kvstore.mvcc.view`). Some work may be in progress in the store at that moment:
+The records come from a view (`kvstore.mvcc.view`), and the store may have work in progress at that moment:
 
     compacted history is half removed       The progress (`m|swept`) is written with each removal. So the
                                             receiver gets both, and continues from there.
@@ -24,12 +25,19 @@ from zlib_ng.zlib_ng import crc32
 
 from kvstore import accelerated
 from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES, META_POSITION, POSITION
-from kvstore.mvcc.scans import Record, one_by_one
+from kvstore.mvcc.scans import Record, flatten_scan
 from kvstore.mvcc.stubs import STUB_MIN, whole_bytes
 from kvstore.mvcc.view import SnapshotView
 from kvstore.slices import RECORD_COST_BYTES
 from kvstore.snapshots import chunks
-from kvstore.snapshots.chunks import is_after, pack_chunk, pack_parts, position_of, split_position, start_of
+from kvstore.snapshots.chunks import (
+    decode_position,
+    matches_digest,
+    pack_chunk,
+    pack_parts,
+    position_after,
+    split_position,
+)
 from kvstore.snapshots.records import pack_records
 from kvstore.snapshots.shared_values import share_values
 from kvstore.storage import plyvel
@@ -98,40 +106,40 @@ class StateSource:
     def _chunks(self, position: bytes) -> Generator[SnapshotChunk]:
         records: list[tuple[bytes, bytes]] = []
         cost = 0
-        before, offset = split_position(position)
-        start, digest = start_of(before)
+        chunk_position, offset = split_position(position)
+        start, digest = decode_position(chunk_position)
         scan = self._view.keeping_stubs().everything(start)
         if self._format == FORMAT_WITH_VALUE_FILES:
             scan = share_values(self._view, scan, is_complete=not start)
         try:
-            for item in one_by_one(scan):
+            for item in flatten_scan(scan):
                 if item is None:
                     yield SnapshotChunk(b"", position)
                     continue
                 key, value = item
                 if digest:
-                    if is_after(key, digest):
+                    if matches_digest(key, digest):
                         digest = b""
                     continue
                 item_bytes = len(key) + (len(value) if value < STUB_MIN else whole_bytes(key, value))
                 item_cost = item_bytes + RECORD_COST_BYTES
                 is_in_parts = offset > 0 or item_bytes > chunks.WHOLE_BYTES_MAX
                 if records and (is_in_parts or cost + item_cost > SNAPSHOT_CHUNK_BYTES):
-                    data = self._pack(before, records)
-                    position = before = position_of(records[-1][0])
+                    data = self._pack(chunk_position, records)
+                    position = chunk_position = position_after(records[-1][0])
                     records, cost = [], 0
                     yield SnapshotChunk(data, position)
                 if is_in_parts:
                     value = self._view.expand(key, value)
-                    for data, position in pack_parts(before, key, value, offset, self._format):
+                    for data, position in pack_parts(chunk_position, key, value, offset, self._format):
                         yield SnapshotChunk(data, position)
-                    before, offset = position, 0
+                    chunk_position, offset = position, 0
                 else:
                     records.append(item)
                     cost += item_cost
             if records:
-                data = self._pack(before, records)
-                yield SnapshotChunk(data, position_of(records[-1][0]))
+                data = self._pack(chunk_position, records)
+                yield SnapshotChunk(data, position_after(records[-1][0]))
         except (plyvel.Error, RuntimeError) as error:
             raise self._read_error(error) from error
 

@@ -2,8 +2,8 @@
 
 *Pressure* runs from 0 to 1. It rises with the bytes that are applied while a flush is running, which are held
 in memory, and with the level-0 tables that LevelDB has yet to compact. Each written byte costs a delay that
-grows without bound as the pressure nears 1. So writers settle at the rate that storage sustains, and a long
-compaction slows them down without using up the headroom.
+grows without bound as the pressure nears 1. Writers therefore settle at the rate that storage can sustain. A
+long compaction slows them down gradually, instead of driving the pressure to 1.
 
 At a pressure of 1 nothing is applied until the flush ends. If it then makes no progress, the member is
 stalled (raft.runtime.log_stalls).
@@ -123,7 +123,6 @@ class FlushBudget:
         return self.written_bytes - self._discounted_bytes - self.flushed_bytes >= self.limit_bytes
 
     def discount(self, separated_bytes: int) -> None:
-        """Apply `SEPARATED_WEIGHT` to bytes that went to a value file."""
         self._discounted_bytes += int(separated_bytes * (1 - SEPARATED_WEIGHT))
 
     def renew(self, flushed_bytes: int) -> None:

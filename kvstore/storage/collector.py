@@ -2,21 +2,23 @@
 
     measure   seal the active file, and scan the stubs for the live bytes of each file
     move      append the live values of sparse or small files again, and rewrite their stubs
-    retire    these files: no current record points to them
-    flush     so that no durable record does either
-    remove    each of them, once the readers that began before its retirement have finished
+    retire    mark the old files, to which no current record points any more
+    flush     make the new stubs durable, so that no durable record points to the old files either
+    remove    delete each old file once the readers that began before its retirement have finished
 
-Files without live values go first, since that takes no space. The others follow in rounds, sparsest first. A
-file that is too large to copy is moved and truncated from its end, a piece in each round.
+Files without live values are removed first, since that needs no extra space. The others are rewritten in
+rounds, sparsest first. A file that is too large to copy is moved and truncated from its end, a piece in each
+round.
 
-With plenty of space, only files that are half garbage are rewritten. Once the garbage exceeds the *room*, the
-space left below the quota and the disk's limit, denser files are too, until it is half of the room.
+With plenty of space, only files that are half garbage are rewritten. The *room* is the space left below the
+quota and the disk's limit. Once the garbage exceeds the room, denser files are rewritten too, until the
+garbage is down to half of the room.
 
 Scans run in slices on the loop, between batches, and each slice reads the current state. They miss nothing,
 because no write makes another record point into a sealed file. Nothing about a collection is stored: each
 start runs one, which finds whatever a crash has left.
 
-A damaged value is reported, and stays where it is. So does its file, until the value is repaired or removed.
+A damaged value is reported and is not moved. Its file is kept until the value is repaired or removed.
 """
 
 from __future__ import annotations
@@ -118,14 +120,14 @@ class Collector:
         """Estimated dead bytes in the files. Sweeper reports increase it, and each scan corrects it."""
         self.unscanned_bytes = self._files.size_bytes
         """Size of the files left by an earlier process, until the first scan has measured their garbage."""
-        self._new_bytes = 0
+        self._swept_bytes = 0
         """The size of the values that were swept since the last collection began."""
-        self._kept_bytes = 0
+        self._floor_bytes = 0
         """Garbage that even a thorough run of the last collection would have left."""
         self._is_requested = engine.has_value_files
         self._is_thorough = False
-        self._waits_since_s: float | None = None
-        self._is_early = False
+        self._waiting_since_s: float | None = None
+        self._ran_before_sweep_end = False
         """Whether the last collection began before the sweeper had finished, and so must be repeated."""
         self._is_interrupted = False
         """Whether the last collection was interrupted, and resumes once `_removable` is empty."""
@@ -133,17 +135,16 @@ class Collector:
         """Retired or shortened files whose old contents are needed only by open readers."""
 
     def request(self) -> None:
-        """Request a thorough collection."""
         self._is_requested = self._is_thorough = self._engine.has_value_files
 
     def record_swept(self, size_bytes: int) -> None:
-        self._new_bytes += size_bytes
+        self._swept_bytes += size_bytes
         self.garbage_bytes += size_bytes
 
     @property
     def can_free_space(self) -> bool:
         """Whether a collection would be worthwhile on a full disk."""
-        return self.garbage_bytes - self._kept_bytes > self._files.size_bytes * GARBAGE_SHARE_SHORT
+        return self.garbage_bytes - self._floor_bytes > self._files.size_bytes * GARBAGE_SHARE_SHORT
 
     async def run(self) -> None:
         """Collect until nothing is due or left to remove. Raises plyvel.Error, OSError, and what `flush`
@@ -159,27 +160,27 @@ class Collector:
         """Return whether a collection is due. Call this periodically, since one also becomes due as time
         passes."""
         is_pinned = self._is_interrupted and bool(self._removable)
-        if self.garbage_bytes - self._kept_bytes > self.room_bytes and self.can_free_space and not is_pinned:
+        if self.garbage_bytes - self._floor_bytes > self.room_bytes and self.can_free_space and not is_pinned:
             return True
-        enough_bytes = max(self._files.size_bytes * GARBAGE_SHARE, GARBAGE_BYTES_MIN)
+        threshold_bytes = max(self._files.size_bytes * GARBAGE_SHARE, GARBAGE_BYTES_MIN)
         may_resume = self._is_interrupted and not is_pinned
-        if not (self._is_requested or may_resume or self._new_bytes > enough_bytes):
-            return self._is_early and self._is_swept()
-        if self._waits_since_s is None:
-            self._waits_since_s = monotonic()
-        return self._is_swept() or monotonic() - self._waits_since_s >= SWEEP_WAIT_S_MAX
+        if not (self._is_requested or may_resume or self._swept_bytes > threshold_bytes):
+            return self._ran_before_sweep_end and self._is_swept()
+        if self._waiting_since_s is None:
+            self._waiting_since_s = monotonic()
+        return self._is_swept() or monotonic() - self._waiting_since_s >= SWEEP_WAIT_S_MAX
 
     async def collect(self) -> None:
-        self._is_early = not self._is_swept()
-        is_thorough = self._is_thorough and (self._is_requested or not self._is_early)
-        self._is_thorough &= self._is_early  # keep the flag for the repeat run
+        self._ran_before_sweep_end = not self._is_swept()
+        is_thorough = self._is_thorough and (self._is_requested or not self._ran_before_sweep_end)
+        self._is_thorough &= self._ran_before_sweep_end  # keep the flag for the repeat run
         self._is_requested = self._is_interrupted = False
-        self._waits_since_s = None
+        self._waiting_since_s = None
         sizes, live = await self._measure()
         await self._retire({number: 0 for number in sizes if not live.total_bytes[number]})
         sizes = {number: size for number, size in sizes.items() if live.total_bytes[number]}
-        chosen = worth_rewriting(sizes, live.total_bytes, 0 if is_thorough else self.room_bytes / 2)
-        skipped = set(worth_rewriting(sizes, live.total_bytes, 0)).difference(chosen)
+        chosen = files_to_rewrite(sizes, live.total_bytes, 0 if is_thorough else self.room_bytes / 2)
+        skipped = set(files_to_rewrite(sizes, live.total_bytes, 0)).difference(chosen)
         while cuts := self._next_round(chosen, live):
             if self._removable:  # while a reader pins the old copies, moving more would only take space
                 self._is_interrupted = True
@@ -187,22 +188,22 @@ class Collector:
                 return
             planned = set(cuts)
             moving = move_values(self._engine, cuts, self._damage, self._record_moved)
-            while not await run_in_background(self._until_sync_is_due(moving), LOOP_SHARE):
+            while not await run_in_background(self._run_until_sync_due(moving), LOOP_SHARE):
                 await self._in_thread(self._files.sync)
             await self._retire(cuts)
             chosen = [number for number in chosen if number not in planned or cuts.get(number)]
         skipped_bytes = sum(sizes[number] - live.total_bytes[number] for number in skipped)
-        self._kept_bytes = max(self.garbage_bytes - self._new_bytes - skipped_bytes, 0)
+        self._floor_bytes = max(self.garbage_bytes - self._swept_bytes - skipped_bytes, 0)
 
     async def _measure(self) -> tuple[dict[int, int], LiveValues]:
         """Seal the active file. Return the sizes of the sealed files, and the live values."""
-        self._new_bytes = 0
+        self._swept_bytes = 0
         self._files.seal()
         sizes = dict(self._files.sizes)
         live = await run_in_background(live_values(self._engine, self._damage), LOOP_SHARE)
-        found_bytes = sum(max(size - live.total_bytes[number], 0) for number, size in sizes.items())
+        dead_bytes = sum(max(size - live.total_bytes[number], 0) for number, size in sizes.items())
         # The scan may or may not have seen what was swept meanwhile.
-        self.garbage_bytes = min(max(self.garbage_bytes, found_bytes), found_bytes + self._new_bytes)
+        self.garbage_bytes = min(max(self.garbage_bytes, dead_bytes), dead_bytes + self._swept_bytes)
         self.unscanned_bytes = 0
         return sizes, live
 
@@ -230,7 +231,7 @@ class Collector:
     def _record_moved(self, size_bytes: int) -> None:
         self.garbage_bytes += size_bytes  # the old copies
 
-    def _until_sync_is_due(self, moving: Sliced[None]) -> Sliced[bool]:
+    def _run_until_sync_due(self, moving: Sliced[None]) -> Sliced[bool]:
         """Continue `moving`, and return whether it has finished."""
         for _ in moving:
             if self._files.unsynced_bytes >= UNSYNCED_BYTES_MAX:
@@ -267,7 +268,7 @@ def make_room_for_replay(engine: Engine, should_stop: Callable[[], bool]) -> Non
         return
     ends: dict[int, int] = {}
     for family in FAMILIES:
-        for some in _stubs(engine, family, {}):
+        for some in _scan_stubs(engine, family, {}):
             if should_stop():
                 raise StateWorkStopped(engine.name)
             for _, stub in some:
@@ -276,7 +277,9 @@ def make_room_for_replay(engine: Engine, should_stop: Callable[[], bool]) -> Non
     engine.files.trim(ends)
 
 
-def worth_rewriting(sizes: Mapping[int, int], live: Mapping[int, int], garbage_bytes_max: float) -> list[int]:
+def files_to_rewrite(
+    sizes: Mapping[int, int], live: Mapping[int, int], garbage_bytes_max: float
+) -> list[int]:
     """Return the files that are sparse, or small and too many, the sparsest first. Denser ones are added
     until at most `garbage_bytes_max` is left."""
     small = {number for number, size in sizes.items() if size < SMALL_FILE_BYTES}
@@ -296,7 +299,7 @@ def live_values(engine: Engine, damage: Damage) -> Sliced[LiveValues]:
     largest: Counter[int] = Counter()
     for family in FAMILIES:
         family_bytes: Counter[int] = Counter()
-        for chunk in _stubs(engine, family, {}):
+        for chunk in _scan_stubs(engine, family, {}):
             for record, stub in chunk:
                 number, offset, length, _ = pointer_of(stub)
                 if offset + length > engine.files.sizes.get(number, 0):
@@ -318,8 +321,8 @@ def move_values(
     cannot be cut, and is removed from `cuts`. `on_moved` receives the size of the copies. Raises
     plyvel.Error."""
     for family in FAMILIES:
-        for chunk in _stubs(engine, family, cuts):
-            records = [record for record, stub in chunk if _is_behind(stub, cuts)]
+        for chunk in _scan_stubs(engine, family, cuts):
+            records = [record for record, stub in chunk if _ends_past_cut(stub, cuts)]
             while records:
                 before_bytes = engine.files.appended_bytes
                 if _rewrite(engine, records, cuts, damage):
@@ -329,7 +332,7 @@ def move_values(
             yield
 
 
-def _is_behind(stub: bytes, cuts: Mapping[int, int]) -> bool:
+def _ends_past_cut(stub: bytes, cuts: Mapping[int, int]) -> bool:
     number, offset, length, _ = pointer_of(stub)
     return number in cuts and offset + length > cuts[number]
 
@@ -340,7 +343,7 @@ def _rewrite(engine: Engine, records: list[bytes], cuts: dict[int, int], damage:
     large: dict[bytes, bytes] = {}
     for record in records:
         stub = engine.raw.get(record, b"", verify_checksums=True)
-        if stub < STUB_MIN or not _is_behind(stub, cuts):
+        if stub < STUB_MIN or not _ends_past_cut(stub, cuts):
             continue
         try:
             whole = large[record] = engine.whole(record, stub)
@@ -365,21 +368,23 @@ def events_end(engine: Engine) -> bytes:
     return EVENT + pack_revision(revision + 1, 0)
 
 
-def _stubs(engine: Engine, family: bytes, cuts: Mapping[int, int]) -> Iterator[list[tuple[bytes, bytes]]]:
+def _scan_stubs(
+    engine: Engine, family: bytes, cuts: Mapping[int, int]
+) -> Iterator[list[tuple[bytes, bytes]]]:
     """Yield the stubs of a family, a slice at a time. Values past the `cuts` count towards a slice."""
     start, stop = family, LATEST_END if family == LATEST else events_end(engine)
     while start < stop:
-        chunk, worked = [], 0
+        chunk, work_bytes = [], 0
         # Raw iterators report a corrupt block at each step. Skipped stubs would make live values look like
         # garbage.
         with engine.raw.raw_iterator(verify_checksums=True, fill_cache=False) as cursor:
             cursor.seek(start)
-            while (start := cursor.key() if cursor.valid() else stop) < stop and worked < SLICE_BYTES:
+            while (start := cursor.key() if cursor.valid() else stop) < stop and work_bytes < SLICE_BYTES:
                 value = cursor.value()
-                worked += len(start) + len(value) + RECORD_COST_BYTES
+                work_bytes += len(start) + len(value) + RECORD_COST_BYTES
                 if value >= STUB_MIN:
                     chunk.append((start, value))
-                    if cuts and _is_behind(value, cuts):
-                        worked += pointer_of(value)[2]
+                    if cuts and _ends_past_cut(value, cuts):
+                        work_bytes += pointer_of(value)[2]
                 cursor.next()
         yield chunk

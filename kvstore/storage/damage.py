@@ -134,7 +134,6 @@ class Damage:
             self.wake()
 
     def wake(self) -> None:
-        """Wake the repair task, if there is one."""
         if self.wake_repair is not None:
             self.wake_repair()
 
@@ -183,7 +182,7 @@ class Damage:
         return False
 
 
-def records_of(db: Any, value: ValueId) -> Iterator[tuple[bytes, bytes]]:
+def version_records(db: Any, value: ValueId) -> Iterator[tuple[bytes, bytes]]:
     """Yield the `c` and `r` records of a version as LevelDB holds them. Raises plyvel.Error."""
     prefix = index_prefix(value.key)
     start, stop = (prefix + pack_revision(value.revision, sub) for sub in (0, SUB_MAX))
@@ -197,7 +196,7 @@ def records_of(db: Any, value: ValueId) -> Iterator[tuple[bytes, bytes]]:
 
 def read_value(db: Any, value: ValueId) -> bytes | None:
     """Return header and value of a version; None if the state lacks it. Raises plyvel.Error."""
-    for record, raw in records_of(db, value):
+    for record, raw in version_records(db, value):
         stored: bytes = db.whole(record, raw)[header_offset(record, raw) :]
         if value.matches(stored):
             return stored
@@ -207,7 +206,7 @@ def read_value(db: Any, value: ValueId) -> bytes | None:
 def is_damaged(db: Any, value: ValueId) -> bool:
     """Whether the state has a record of this version that cannot be read. Raises plyvel.Error."""
     try:
-        for record, raw in records_of(db, value):
+        for record, raw in version_records(db, value):
             db.whole(record, raw)
     except ValueDamaged:
         return True
@@ -219,7 +218,7 @@ def replace_value(db: Any, value: ValueId, stored: bytes) -> bool:
     this from the applying thread. Raises plyvel.Error."""
     assert value.matches(stored), "the copy was not verified"
     large = {}
-    for record, raw in records_of(db, value):
+    for record, raw in version_records(db, value):
         if is_stub(record, raw) and ValueId.of(record, raw) == value:
             large[record] = head_of(record, raw)[:-HEADER_BYTES] + stored
             db.files.avoid(pointer_of(raw)[0])

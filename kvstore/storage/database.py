@@ -172,7 +172,6 @@ class Database:
 
 @contextmanager
 def state_errors(path: str) -> Iterator[None]:
-    """Convert LevelDB and OS errors to StateError."""
     try:
         yield
     except plyvel.CorruptionError as error:

@@ -35,19 +35,20 @@ this limit first."""
 OVERFULL_FACTOR = 4
 """While LevelDB compacts, the sweeper may remove up to this multiple of the limits from the history. Under
 sustained writes LevelDB's thread is busy, and a sweeper that waited for it each time would never catch up."""
-REST_FILL_MIN = 1 / 8
-"""After a sweep that filled a range, the remainder is compacted too, from this share of the limits."""
+REMAINDER_FILL_MIN = 1 / 8
+"""After a sweep that filled a range, the remainder is compacted too if it has reached this share of the
+limits."""
 
 
 class RemovedRange:
     """The key range and the totals of the records of one family that were deleted and await compaction."""
 
-    __slots__ = ("count", "high", "is_rest", "low", "marker_bytes", "size_bytes")
+    __slots__ = ("count", "high", "is_remainder", "low", "marker_bytes", "size_bytes")
 
     def __init__(self, record: bytes) -> None:
         self.low = self.high = record
         self.count = self.size_bytes = self.marker_bytes = 0
-        self.is_rest = False
+        self.is_remainder = False
 
     def add(self, records: list[bytes], value_bytes: int) -> None:
         """Extend the range by `records`, which must be sorted."""
@@ -66,7 +67,7 @@ class RemovedRange:
     @property
     def is_full(self) -> bool:
         """Whether this range is due for compaction."""
-        return self.is_rest or self.fill >= 1
+        return self.is_remainder or self.fill >= 1
 
     @property
     def is_overfull(self) -> bool:
@@ -95,22 +96,21 @@ class DeletionBacklog:
 
     def add(self, records: list[bytes], value_bytes: int) -> None:
         """Record that `records` were deleted. `value_bytes`: see `SweptSlice`."""
-        rest = sorted(records)
-        while rest:
-            family = rest[-1][:1]
-            first = bisect_left(rest, family)
-            removed = self._open.setdefault(family, RemovedRange(rest[-1]))
-            removed.add(rest[first:], value_bytes if family in FAMILIES else 0)
+        remaining = sorted(records)
+        while remaining:
+            family = remaining[-1][:1]
+            first = bisect_left(remaining, family)
+            removed = self._open.setdefault(family, RemovedRange(remaining[-1]))
+            removed.add(remaining[first:], value_bytes if family in FAMILIES else 0)
             if family == EVENT:
                 self.last_event = max(self.last_event, removed.high)
             if removed.is_full:
                 self._filled.add(family)
-            del rest[first:]
+            del remaining[first:]
 
     def end_sweep(self) -> None:
-        """Record that the sweep has finished."""
         for family, each in self._open.items():
-            each.is_rest |= family in self._filled and each.fill >= REST_FILL_MIN
+            each.is_remainder |= family in self._filled and each.fill >= REMAINDER_FILL_MIN
         self._filled.clear()
 
     def take_full(self) -> list[RemovedRange]:

@@ -20,8 +20,8 @@ from kvstore.storage.value_files import Pin, ValueFiles
 
 LAST_SYNC_BYTES = 512 * 1024
 EARLY_SYNCS_MAX = 3
-"""Applying pauses for the last sync before a flush. Up to this many earlier syncs try to reduce its size to
-`LAST_SYNC_BYTES`."""
+"""Applying is paused during the last sync before a flush. To keep that pause short, up to `EARLY_SYNCS_MAX`
+earlier syncs first try to reduce the unsynced data to `LAST_SYNC_BYTES`."""
 PAUSE_S_MAX = 0.5
 """Maximum pause, since reads and renewals wait behind it. Applying then continues with inline values."""
 
@@ -48,7 +48,7 @@ class Engine:
         self._write_lock = Lock()
         self._closed_log: int | None = None
         """During a flush, the WAL number of the memtable that must receive no more pointers."""
-        self._may_have_switched_itself = False
+        self._may_have_auto_flushed = False
         """Whether a write found the memtable full during this flush. If so, a new WAL does not prove that the
         flush has switched memtables."""
         self._pause_end_s = 0.0
@@ -102,8 +102,8 @@ class Engine:
     def iterator(self, **options: Any) -> Any:
         """Iterate over a point-in-time view of the records. `options` are passed to plyvel."""
         with self._write_lock:
-            pin, found = self.files.pin, self.raw.iterator(**options)
-        return _WholeRecords(self, found, pin) if options.get("include_value", True) else found
+            pin, raw_iterator = self.files.pin, self.raw.iterator(**options)
+        return _WholeRecords(self, raw_iterator, pin) if options.get("include_value", True) else raw_iterator
 
     # -- writing ------------------------------------------------------------------------------------------
 
@@ -131,7 +131,7 @@ class Engine:
         """
         with self._write_lock:
             if (self.files.unsynced_bytes or self._closed_log is not None) and self._is_memtable_full():
-                self._may_have_switched_itself = True
+                self._may_have_auto_flushed = True
                 self.files.sync()  # this write makes LevelDB flush the earlier ones
             is_closed = bool(large) and self._is_memtable_closed()
             if is_closed and not may_inline:
@@ -195,7 +195,7 @@ class Engine:
             with self._write_lock:
                 self._closed_log = newest_log(self.name)
                 written_bytes = self._written_bytes
-                self._may_have_switched_itself = False
+                self._may_have_auto_flushed = False
                 self._pause_end_s = monotonic() + PAUSE_S_MAX if has_new_values else 0.0
             self.files.sync()
             self.raw.compact_range(**bounds)
@@ -216,7 +216,7 @@ class Engine:
 
         `compact_range` returns only after any compaction in progress, but a new WAL shows the switch at once.
         """
-        if self._closed_log and not self._may_have_switched_itself:
+        if self._closed_log and not self._may_have_auto_flushed:
             with suppress(OSError):  # on error, the memtable counts as closed until the flush ends
                 if newest_log(self.name) > self._closed_log:
                     self._closed_log = None
@@ -274,18 +274,18 @@ class SeparatingBatch:
 class _WholeRecords:
     """Wraps a plyvel iterator: reads the values of stubs, and pins their files until it is closed."""
 
-    def __init__(self, engine: Engine, found: Any, pin: Pin) -> None:
+    def __init__(self, engine: Engine, raw_iterator: Any, pin: Pin) -> None:
         self._whole = engine.whole
-        self._found = found
+        self._iterator = raw_iterator
         self._pin: Pin | None = pin
 
     def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
-        for item in self._found:
+        for item in self._iterator:
             yield item if item[1] < STUB_MIN else (item[0], self._whole(*item))
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._found.close()
+        self._iterator.close()
         self._pin = None

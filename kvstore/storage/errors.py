@@ -35,7 +35,6 @@ class StateWorkStopped(StateError):
 
 
 def never() -> bool:
-    """The default `should_stop` callback."""
     return False
 
 

@@ -76,7 +76,6 @@ def _edits(manifest: BinaryIO) -> Iterator[tuple[int, bytes]]:
 
 
 def _fields(edit: bytes) -> Iterator[tuple[int, list[int]]]:
-    """Yield the tag and the numbers of each field."""
     offset = 0
 
     def varint() -> int:

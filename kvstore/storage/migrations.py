@@ -18,7 +18,8 @@ value cannot be recovered: then the state is corrupt.
 
 The pass takes a while for a large state and may be interrupted at any point: the next start restarts it. A
 marker file in LevelDB's directory records that it is done, with the name of the manifest, which changes each
-time the database is opened. So the pass runs again if a program without it has opened the state in between.
+time the database is opened. The pass therefore runs again if a release without this migration has opened the
+state in between.
 
 Other old forms cannot be migrated at opening, and are read in place:
 
@@ -78,12 +79,12 @@ _ESCAPED: Final = re.compile(rb"\\x([01][0-9a-f]|7f|[89a-f][0-9a-f])")
 FAMILIES: Final = (INDEX, EVENT, LATEST)
 """The families, in the order in which `repair_state` reads them."""
 
-_CHANGED_AT_ONCE: Final = 1000
+_BATCH_RECORDS: Final = 1000
 
 type _Change = tuple[bytes, bytes | None]
 """A record and its new value; None to remove it."""
 
-type Reached = Callable[[bytes], None]
+type OnProgress = Callable[[bytes], None]
 """A progress callback, given the record that the pass has reached. It may raise to stop the pass."""
 
 
@@ -107,7 +108,11 @@ def _read(slot: str, name: str) -> bytes:
 
 
 def repair_state(
-    level_db: Any, revision: int, swept: bytes, range_tombstones: Sequence[RangeTombstone], reached: Reached
+    level_db: Any,
+    revision: int,
+    swept: bytes,
+    range_tombstones: Sequence[RangeTombstone],
+    reached: OnProgress,
 ) -> int:
     """Remove resurrected records, rebuild missing ones, and return how many records were changed.
 
@@ -116,13 +121,13 @@ def repair_state(
     for record in split_records(level_db.get_property(_TABLES_PROPERTY)):
         touch(level_db, record)
     changed = 0
-    index = _sum_of_versions(level_db, INDEX, INDEX_END, reached)
-    if index != _sum_of_versions(level_db, EVENT, EVENT_END, reached):
+    index = _versions_checksum(level_db, INDEX, INDEX_END, reached)
+    if index != _versions_checksum(level_db, EVENT, EVENT_END, reached):
         with closing(_view(level_db)) as view:
-            changed = _change(level_db, _paired(view, swept, level_db.name, reached))
+            changed = _apply_changes(level_db, _reconcile_history(view, swept, level_db.name, reached))
     with closing(_view(level_db)) as view, closing(_view(level_db)) as history:
         versions = _versions(history, revision, reached)
-        return changed + _change(level_db, _dead(view, versions, swept, range_tombstones))
+        return changed + _apply_changes(level_db, _resurrected_keys(view, versions, swept, range_tombstones))
 
 
 def split_records(tables: bytes) -> list[bytes]:
@@ -142,7 +147,7 @@ def _view(level_db: Any) -> SnapshotView:
     return SnapshotView(level_db, 0, NO_COMPACTION, is_swept=False)
 
 
-def _sum_of_versions(level_db: Any, start: bytes, stop: bytes, reached: Reached) -> tuple[int, int]:
+def _versions_checksum(level_db: Any, start: bytes, stop: bytes, reached: OnProgress) -> tuple[int, int]:
     """Return an order-independent checksum of the versions in a record family."""
     count = total = 0
     with level_db.iterator(
@@ -155,9 +160,9 @@ def _sum_of_versions(level_db: Any, start: bytes, stop: bytes, reached: Reached)
     return count, total
 
 
-def _change(level_db: Any, changes: Iterator[_Change]) -> int:
+def _apply_changes(level_db: Any, changes: Iterator[_Change]) -> int:
     changed = 0
-    while chunk := list(islice(changes, _CHANGED_AT_ONCE)):
+    while chunk := list(islice(changes, _BATCH_RECORDS)):
         with level_db.write_batch() as batch:
             for record, value in chunk:
                 if value is None:
@@ -168,14 +173,14 @@ def _change(level_db: Any, changes: Iterator[_Change]) -> int:
     return changed
 
 
-def _paired(view: SnapshotView, swept: bytes, slot: str, reached: Reached) -> Iterator[_Change]:
+def _reconcile_history(view: SnapshotView, swept: bytes, slot: str, reached: OnProgress) -> Iterator[_Change]:
     """Yield the changes that put each version in both history families, or in neither."""
     for record, flag in view.items(INDEX, INDEX_END):
         reached(record)
         event = event_of_index(record)
         if view.get(event) is None:
             was_compacted = record[-REVISION_BYTES:] <= swept
-            yield (record, None) if was_compacted else (event, _event(view, record, flag, slot))
+            yield (record, None) if was_compacted else (event, _rebuild_event(view, record, flag, slot))
     for record, event in view.items(EVENT, EVENT_END):
         reached(record)
         version = record[len(EVENT) :]
@@ -184,7 +189,7 @@ def _paired(view: SnapshotView, swept: bytes, slot: str, reached: Reached) -> It
             yield (record, None) if version <= swept else (index, index_flag(event))
 
 
-def _event(view: SnapshotView, index: bytes, flag: bytes, slot: str) -> bytes:
+def _rebuild_event(view: SnapshotView, index: bytes, flag: bytes, slot: str) -> bytes:
     """Return the event to which a record of the index points. Raises StateCorrupt if its content is lost."""
     key = index_key(index[:-REVISION_BYTES])
     if flag == INDEX_TOMBSTONE:
@@ -196,7 +201,7 @@ def _event(view: SnapshotView, index: bytes, flag: bytes, slot: str) -> bytes:
     return put_event(key, stored)
 
 
-def _versions(history: SnapshotView, revision: int, reached: Reached) -> Iterator[Version]:
+def _versions(history: SnapshotView, revision: int, reached: OnProgress) -> Iterator[Version]:
     prefix = INDEX
     for version in versions_at(history, INDEX, INDEX_END, revision):
         if version is None:
@@ -206,7 +211,7 @@ def _versions(history: SnapshotView, revision: int, reached: Reached) -> Iterato
             yield version
 
 
-def _dead(
+def _resurrected_keys(
     view: SnapshotView, versions: Iterator[Version], swept: bytes, range_tombstones: Sequence[RangeTombstone]
 ) -> Iterator[_Change]:
     """Yield the removal of `c` records whose keys are deleted, except those that `range_tombstones` cover."""

@@ -36,7 +36,7 @@ PAUSE_PASSES = 9
 
 
 class Slice(NamedTuple):
-    following: bytes
+    next_record: bytes
     """The record at which the next slice begins."""
     read_bytes: int
     damaged: list[ValueDamaged]
@@ -56,15 +56,14 @@ class Scrub:
         self._is_requested.set()
 
     async def run(self, pause_s_min: float) -> None:
-        """Scrub until cancelled."""
         pause_s = min(pause_s_min, FIRST_PAUSE_S_MAX)
         while True:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._is_requested.wait(), pause_s)
             self._is_requested.clear()
-            began_s = time.monotonic()
+            start_s = time.monotonic()
             await self.scrub()
-            pause_s = max(pause_s_min, PAUSE_PASSES * (time.monotonic() - began_s))
+            pause_s = max(pause_s_min, PAUSE_PASSES * (time.monotonic() - start_s))
 
     async def scrub(self) -> None:
         for family in (EVENT, LATEST, INDEX, META):
@@ -81,13 +80,13 @@ class Scrub:
         loop, engine = asyncio.get_running_loop(), self._engine
         start, stop = family, events_end(engine) if family == EVENT else bytes([family[0] + 1])
         while start < stop:
-            done = await loop.run_in_executor(self._threads, scrub_slice, engine, start, stop)
-            for error in done.damaged:
+            result = await loop.run_in_executor(self._threads, scrub_slice, engine, start, stop)
+            for error in result.damaged:
                 # The collector may have moved the value since the slice read its stub.
                 if error.value not in self._damage.values and is_damaged(engine, error.value):
                     self._damage.add(error)
-            start = done.following
-            await asyncio.sleep(done.read_bytes / BYTES_PER_S)
+            start = result.next_record
+            await asyncio.sleep(result.read_bytes / BYTES_PER_S)
 
 
 def scrub_slice(engine: Engine, start: bytes, stop: bytes) -> Slice:

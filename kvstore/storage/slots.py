@@ -80,7 +80,7 @@ def active_slot(path: str) -> str | None:
     slot = os.path.join(path, name)
     if _is_disposable(slot):
         raise StateCorrupt(path, f"{pointer} names {slot}, which is incomplete")
-    if LEVEL_DB_CURRENT not in _names_in(slot):
+    if LEVEL_DB_CURRENT not in _list_directory(slot):
         raise StateCorrupt(
             path, f"{pointer} names {name}, and no state is there: {slot}/{LEVEL_DB_CURRENT} is missing"
         )
@@ -95,7 +95,7 @@ def _active_name(path: str) -> str | None:
         return None
 
 
-def _names_in(directory: str) -> list[str]:
+def _list_directory(directory: str) -> list[str]:
     """List a directory that may be missing. Raises OSError for any other error, which os.path.exists would
     mistake for a missing file."""
     try:
@@ -105,12 +105,12 @@ def _names_in(directory: str) -> list[str]:
 
 
 def _is_disposable(slot: str) -> bool:
-    return _DISPOSABLE in _names_in(slot)
+    return _DISPOSABLE in _list_directory(slot)
 
 
 def all_slots(path: str) -> list[str]:
     """Return the paths of all slots, the oldest first. Raises OSError."""
-    names = (name for name in _names_in(path) if _SLOT.fullmatch(name) or name == _DAMAGED)
+    names = (name for name in _list_directory(path) if _SLOT.fullmatch(name) or name == _DAMAGED)
     return [os.path.join(path, name) for name in sorted(names)]
 
 
@@ -138,10 +138,10 @@ def sync_slot(slot: str) -> None:
     sync_path(slot)
 
 
-def activate(slot: str, renaming: Callable[[], None] = lambda: None) -> None:
+def activate(slot: str, before_rename: Callable[[], None] = lambda: None) -> None:
     """Atomically and durably make `slot`, which must be complete and synced, the active slot.
 
-    `renaming` is called right before the rename. If an error follows it, either state may be the active one.
+    `before_rename` is called right before the rename. After a later error, either state may be active.
     Raises OSError.
     """
     path, name = os.path.split(slot)
@@ -153,7 +153,7 @@ def activate(slot: str, renaming: Callable[[], None] = lambda: None) -> None:
         file.flush()
         sync_file(file.fileno())
     sync_path(path)  # the slot's directory entry must be durable before `active` refers to it
-    renaming()
+    before_rename()
     os.rename(new, os.path.join(path, ACTIVE_NAME))
     sync_path(path)
 
@@ -175,22 +175,22 @@ def copy_slot(slot: str, target: str, link: Callable[[str, str], None] = os.link
     """Like `copy_active`, for any slot. Return the copy, which is not activated."""
     copy = make_slot(target)
     for name in os.listdir(slot):
-        source, place = os.path.join(slot, name), os.path.join(copy, name)
+        source, destination = os.path.join(slot, name), os.path.join(copy, name)
         if name.endswith(WAL_SUFFIX):
             continue  # never read: see kvstore.storage.leveldb
         if name.endswith(IMMUTABLE_SUFFIXES):
             try:
-                link(source, place)
+                link(source, destination)
                 continue
             except OSError:  # another file system, or one without links
                 pass
-        shutil.copyfile(source, place)
+        shutil.copyfile(source, destination)
     return copy
 
 
 def remove_all(path: str, *, keeps_retained: bool = False) -> None:
     """Remove the slots, so that the next start finds no active state. Raises OSError."""
-    if not _names_in(path):
+    if not _list_directory(path):
         return
     kept = set(complete_slots(path) if keeps_retained else ())
     kept.discard(os.path.join(path, _active_name(path) or ""))

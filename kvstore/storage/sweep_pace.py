@@ -4,8 +4,8 @@ The sweeper works in *turns* of one or more slices, and pauses after each.
 
     no client waits      it does not pause, but the loop runs after each slice
     clients are served   a turn is one slice, and the pause is twice as long
-    the loop is busy     turns begin late. They grow with the delay, or writers would supersede versions
-                         faster than the sweeper removes them
+    the loop is busy     turns begin late, so they are lengthened in proportion to the delay. This keeps
+                         writers from superseding versions faster than the sweeper removes them
     space is short       writes depend on the sweep, so it pauses only for `PAUSE_S_MIN`
 """
 

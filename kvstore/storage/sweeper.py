@@ -13,9 +13,9 @@ compaction LevelDB compacts nothing else, and if too many level-0 tables pile up
 
 Until it is compacted, a deleted record remains as a deletion marker, and long runs of markers slow down scans
 (kvstore.storage.deletion_backlog). So after a certain number of records of one family, the sweeper has
-LevelDB compact their range, and waits if it gets too far ahead of that. It leaves out wide ranges with few
-markers. But before the sweep scans the index (kvstore.mvcc.predecessors), it compacts those too: together
-they may have formed a long run.
+LevelDB compact their range, and waits if it gets too far ahead of that. Wide ranges with few markers are
+skipped. Together they may still form a long run, so they are compacted before the sweep scans the index
+(kvstore.mvcc.predecessors).
 
 The sweeper also runs the garbage collector of the value files (kvstore.storage.collector), and the scrub
 (kvstore.storage.scrub). Between flushes, it syncs the value files (`write_back`).
@@ -58,7 +58,7 @@ RECLAIM_SHARE = 8
 RECLAIM_SHARE_SHORT = 64
 """Replaces `RECLAIM_SHARE` and `RECLAIM_BYTES_MIN` once the garbage exceeds the remaining capacity."""
 COPIES = 2
-"""A removed version was also its key's latest one, and that record may still be in a table."""
+"""Copies of a removed version on disk: its event, and the `c` record from when it was the latest version."""
 EVENT_BYTES_PER_LATEST = 2
 """Maximum size ratio of a version's event to its latest record, which is shorter and compresses better."""
 
@@ -136,9 +136,9 @@ class Sweeper:
         self._is_reclaim_requested = False
         self._is_space_short = False
         self._room_bytes = math.inf
-        self._flushing: asyncio.Future[None] | None = None
+        self._flush_future: asyncio.Future[None] | None = None
         self._writeback: asyncio.Future[None] | None = None
-        self._discard_s = 0.0
+        self._next_forced_flush_s = 0.0
         """When to next force a flush, so that LevelDB deletes obsolete tables."""
         self._removed_bytes = 0
         """Bytes removed since space was last reclaimed, minus what backlog compactions have freed."""
@@ -158,47 +158,47 @@ class Sweeper:
         self._is_suspended = False
         """Whether slices are waiting for the running compaction or flush."""
         self._collector = Collector(db, self._threads, damage, flush=sync, is_swept=is_done)
-        self._collecting: asyncio.Task[None] | None = None
+        self._collector_task: asyncio.Task[None] | None = None
         self.scrub = Scrub(db, self._threads, damage)
-        self._scrubbing: asyncio.Task[None] | None = None
+        self._scrub_task: asyncio.Task[None] | None = None
 
     def start(self, scrub_pause_s: float = 0.0) -> None:
         """Start on the running loop, and resume any work that an earlier run left unfinished.
         `scrub_pause_s`: the shortest pause between two passes of the scrub; 0 for no scrub."""
         self._loop = asyncio.get_running_loop()
         if scrub_pause_s:
-            self._scrubbing = self._loop.create_task(self.scrub.run(scrub_pause_s))
-            self._scrubbing.add_done_callback(self._check_result)
+            self._scrub_task = self._loop.create_task(self.scrub.run(scrub_pause_s))
+            self._scrub_task.add_done_callback(self._check_result)
         self._maybe_collect()
         self.wake()
 
     def stop(self) -> None:
         """Stop before LevelDB is closed. Waits for the piece that is being compacted."""
-        self._end()
+        self._cancel_work()
         self.join()
-        self._release(lambda future: future.set_exception(_stopped()))
+        self._resolve_waiters(lambda future: future.set_exception(_stopped()))
 
     def abandon(self) -> None:
         """Stop because a snapshot has replaced this database. Waiters must retry with the new sweeper. Call
         `join` afterwards, in a thread."""
         self._is_abandoned = True
-        self._end()
-        self._release(lambda future: future.set_result(None))
+        self._cancel_work()
+        self._resolve_waiters(lambda future: future.set_result(None))
 
     def join(self) -> None:
         """Wait for the piece that is being compacted, after `abandon`. Then LevelDB may be closed."""
         self._threads.shutdown(wait=True, cancel_futures=True)
 
-    def _end(self) -> None:
+    def _cancel_work(self) -> None:
         self._stopped.set()
-        for task in (self._collecting, self._scrubbing):
+        for task in (self._collector_task, self._scrub_task):
             if task is not None and not task.get_loop().is_closed():
                 task.cancel()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _release(self, release: Callable[[asyncio.Future[None]], None]) -> None:
+    def _resolve_waiters(self, release: Callable[[asyncio.Future[None]], None]) -> None:
         waiting, self._waiting = self._waiting, []
         for _, future in waiting:
             if not future.done() and not future.get_loop().is_closed():
@@ -219,13 +219,13 @@ class Sweeper:
                 future: asyncio.Future[None] = self._loop.create_future()
                 self._waiting.append((revision, future))
                 await future
-            if not self._stopped.is_set() and await self._synced(self._loop):
+            if not self._stopped.is_set() and await self._sync_in_thread(self._loop):
                 return True
         if self._is_abandoned:
             return False
         raise _stopped()
 
-    async def _synced(self, loop: asyncio.AbstractEventLoop) -> bool:
+    async def _sync_in_thread(self, loop: asyncio.AbstractEventLoop) -> bool:
         """Sync in a thread. Return False if this sweeper has stopped meanwhile."""
         try:
             await loop.run_in_executor(self._threads, self._sync)
@@ -281,25 +281,24 @@ class Sweeper:
     def report_space(self, *, is_short: bool, room_bytes: float) -> None:
         """Keep the garbage below `room_bytes`, the state's remaining capacity, which counts as 0 while space
         `is_short`. Call this periodically."""
-        begins = is_short and not self._is_space_short
+        became_short = is_short and not self._is_space_short
         self._is_space_short = is_short
         self._room_bytes = self._collector.room_bytes = 0 if is_short else max(room_bytes, 0)
-        if begins:
+        if became_short:
             self.collect_soon()
         if self._loop is None or self._stopped.is_set():
             return
         self._maybe_reclaim()
-        enough_bytes = max(self._room_bytes, self._db.table_bytes() / RECLAIM_SHARE_SHORT, FLUSH_BYTES_MIN)
-        is_flush_due = self._db.unflushed_bytes > enough_bytes
+        threshold_bytes = max(self._room_bytes, self._db.table_bytes() / RECLAIM_SHARE_SHORT, FLUSH_BYTES_MIN)
+        is_flush_due = self._db.unflushed_bytes > threshold_bytes
         now_s = self._loop.time()
-        if is_flush_due or (is_short and now_s >= self._discard_s):
-            if self._flushing is None or self._flushing.done():
-                self._discard_s = now_s + DISCARD_PAUSE_S
-                self._flushing = self._loop.run_in_executor(self._threads, self._discard)
-                self._flushing.add_done_callback(self._check_result)
+        if is_flush_due or (is_short and now_s >= self._next_forced_flush_s):
+            if self._flush_future is None or self._flush_future.done():
+                self._next_forced_flush_s = now_s + DISCARD_PAUSE_S
+                self._flush_future = self._loop.run_in_executor(self._threads, self._flush_obsolete_files)
+                self._flush_future.add_done_callback(self._check_result)
 
     def sync_soon(self) -> None:
-        """Start making all writes durable in the background."""
         if self._loop is not None and not self._stopped.is_set():
             self._loop.run_in_executor(self._threads, self._sync).add_done_callback(self._check_result)
 
@@ -318,14 +317,14 @@ class Sweeper:
 
     @property
     def _is_collecting(self) -> bool:
-        return self._collecting is not None and not self._collecting.done()
+        return self._collector_task is not None and not self._collector_task.done()
 
     def _maybe_collect(self) -> None:
         if self._loop is None or self._stopped.is_set() or self._is_collecting:
             return
         if self._collector.is_due():
-            self._collecting = self._loop.create_task(self._collector.run())
-            self._collecting.add_done_callback(self._check_result)
+            self._collector_task = self._loop.create_task(self._collector.run())
+            self._collector_task.add_done_callback(self._check_result)
 
     def request_reclaim(self) -> None:
         """Reclaim as much space as possible once the sweep is done."""
@@ -368,13 +367,13 @@ class Sweeper:
             return
         try:
             for start, stop, has_markers in ranges:
-                self._pieces.extend(_Range(*piece, has_markers) for piece in self._cut(start, stop))
+                self._pieces.extend(_Range(*piece, has_markers) for piece in self._split_range(start, stop))
         except OSError as error:
             self._failed(error)
             return
         self._reclaim_next()
 
-    def _cut(self, start: bytes, stop: bytes) -> list[tuple[bytes, bytes]]:
+    def _split_range(self, start: bytes, stop: bytes) -> list[tuple[bytes, bytes]]:
         """Split a range into pieces whose compaction fits on the disk. Raises OSError."""
         fitting_bytes = max(disk_usage(self._db.name).free // PIECE_FREE_SHARE, SMALL_PIECE_BYTES)
         return pieces(self._approximate_size, start, stop, min(PIECE_BYTES, fitting_bytes))
@@ -396,9 +395,9 @@ class Sweeper:
             self._failed(error)
             return
         work = self._loop.run_in_executor(self._threads, self._reclaim, start, stop)
-        work.add_done_callback(self._reclaimed)
+        work.add_done_callback(self._on_piece_reclaimed)
 
-    def _reclaimed(self, done: asyncio.Future[float]) -> None:
+    def _on_piece_reclaimed(self, done: asyncio.Future[float]) -> None:
         if self._check_result(done):
             assert self._loop is not None
             is_idle = self._pace.idleness.is_idle(perf_counter())
@@ -416,7 +415,7 @@ class Sweeper:
 
     def slice_now(self) -> None:
         """Run one slice immediately."""
-        self._account(self._sweep_slice())
+        self._record_slice(self._sweep_slice())
 
     def _run_turn(self) -> None:
         self._timer = None
@@ -427,7 +426,7 @@ class Sweeper:
             self._run_slices(self._pace.begin_turn(began_s))
             if self._is_done():
                 self._backlog.end_sweep()
-            self._is_suspended = self._must_wait()
+            self._is_suspended = self._is_blocked()
             if not self._is_merging:
                 self._begin_merge()
         except Exception as error:
@@ -443,13 +442,13 @@ class Sweeper:
     def _run_slices(self, until_s: float) -> None:
         """Run one slice, and more until `until_s`."""
         for _ in range(TURN_SLICES_MAX):
-            if self._is_done() or self._must_wait():
+            if self._is_done() or self._is_blocked():
                 return
             self.slice_now()
             if perf_counter() >= until_s:
                 return
 
-    def _must_wait(self) -> bool:
+    def _is_blocked(self) -> bool:
         """Return whether the next slice must wait for the work of `_begin_merge`."""
         if self._is_index_merge_due or self._unsynced_bytes >= UNSYNCED_BYTES_MAX:
             return True
@@ -470,19 +469,19 @@ class Sweeper:
             return
         assert self._loop is not None
         self._is_merging = True
-        self._loop.run_in_executor(self._threads, work).add_done_callback(self._merged)
+        self._loop.run_in_executor(self._threads, work).add_done_callback(self._on_merge_done)
 
-    def _account(self, done: SweptSlice) -> None:
-        self._unsynced_bytes += done.written_bytes
-        self._is_index_merge_due |= done.begins_scan and self._has_index_markers
-        self._has_swept_deletes |= done.has_deletes
-        if done.garbage_bytes:
-            self._collector.record_swept(done.garbage_bytes)
+    def _record_slice(self, result: SweptSlice) -> None:
+        self._unsynced_bytes += result.written_bytes
+        self._is_index_merge_due |= result.begins_scan and self._has_index_markers
+        self._has_swept_deletes |= result.has_deletes
+        if result.garbage_bytes:
+            self._collector.record_swept(result.garbage_bytes)
             self._maybe_collect()
-        self._removed_bytes += sum(map(len, done.removed)) + done.value_bytes
-        self._backlog.add(done.removed, done.value_bytes)
+        self._removed_bytes += sum(map(len, result.removed)) + result.value_bytes
+        self._backlog.add(result.removed, result.value_bytes)
         for revision, future in self._waiting:
-            if swept_end(revision) <= done.swept and not future.done():
+            if swept_end(revision) <= result.swept and not future.done():
                 future.set_result(None)
         self._waiting = [each for each in self._waiting if not each[1].done()]
 
@@ -492,15 +491,15 @@ class Sweeper:
         table_bytes = self._db.table_bytes()
         is_urgent = COPIES * self._removed_bytes > self._room_bytes and self._can_reclaim(table_bytes)
         share_bytes = (table_bytes + self._db.files.size_bytes) // RECLAIM_SHARE
-        enough_bytes = max(RECLAIM_BYTES_MIN, min(share_bytes, table_bytes))
+        threshold_bytes = max(RECLAIM_BYTES_MIN, min(share_bytes, table_bytes))
         is_finished = self._is_done() and not self._is_merging and not self._backlog.has_full
-        if is_urgent or (self._removed_bytes >= enough_bytes and is_finished):
+        if is_urgent or (self._removed_bytes >= threshold_bytes and is_finished):
             self.reclaim_soon()
 
     def _can_reclaim(self, table_bytes: int) -> bool:
         return self._removed_bytes > table_bytes // RECLAIM_SHARE_SHORT
 
-    def _merged(self, done: asyncio.Future[int | None]) -> None:
+    def _on_merge_done(self, done: asyncio.Future[int | None]) -> None:
         """Resume after a LevelDB compaction. `done` has the bytes that were freed, if any."""
         self._is_merging = self._is_suspended = False
         if not self._check_result(done):
@@ -512,7 +511,7 @@ class Sweeper:
 
     # -- in a thread ------------------------------------------------------------------------------------
 
-    def _discard(self) -> None:
+    def _flush_obsolete_files(self) -> None:
         """Flush, so that LevelDB deletes its WAL, and the tables that are no longer pinned."""
         if disk_usage(self._db.name).free >= DISCARD_FREE_BYTES:
             self._sync()
@@ -531,12 +530,12 @@ class Sweeper:
             elif removed.low.startswith(INDEX):
                 self._has_index_markers = True
         if not freed_bytes and not self._stopped.is_set():
-            self._discard()  # flush anyway: writing markers gets slower as the memtable grows
+            self._flush_obsolete_files()  # flush anyway: writing markers gets slower as the memtable grows
         return freed_bytes
 
     def _compact_index(self) -> None:
         self._sync()  # the size estimates leave out the memtable
-        for start, stop in self._cut(INDEX, INDEX_END):
+        for start, stop in self._split_range(INDEX, INDEX_END):
             if self._stopped.is_set():
                 break
             compact_range(self._db, start, stop)
@@ -559,7 +558,7 @@ def _stopped() -> ApiError:
 
 
 def pieces(
-    size_of: Callable[[bytes, bytes], int], start: bytes, stop: bytes, piece_bytes: int
+    range_size: Callable[[bytes, bytes], int], start: bytes, stop: bytes, piece_bytes: int
 ) -> list[tuple[bytes, bytes]]:
     """Split [start, stop) into pieces of at most `piece_bytes`, as far as bisecting the keys allows.
 
@@ -570,10 +569,10 @@ def pieces(
     open_ranges = [(start, stop)]
     while open_ranges:
         low, high = open_ranges.pop()
-        size = size_of(low, high)
+        size = range_size(low, high)
         if not size:
             continue
-        middle = _middle(low, high) if size > piece_bytes else low
+        middle = _midpoint(low, high) if size > piece_bytes else low
         if middle == low:
             result.append((low, high))
         else:
@@ -581,7 +580,7 @@ def pieces(
     return result
 
 
-def _middle(low: bytes, high: bytes) -> bytes:
+def _midpoint(low: bytes, high: bytes) -> bytes:
     numbers = [int.from_bytes(bound[:SPLIT_BYTES].ljust(SPLIT_BYTES, b"\x00")) for bound in (low, high)]
     middle = (sum(numbers) // 2).to_bytes(SPLIT_BYTES).rstrip(b"\x00")
     return middle if low < middle < high else low

@@ -88,7 +88,7 @@ def estimate_upgrade(view: SnapshotView, size_bytes: int) -> Sliced[Estimate]:
     """Estimate for a state that has `size_bytes` in use. This errs on the high side, since zlib compresses
     better than LevelDB."""
     footprint = Footprint(FORMAT_WITH_VALUE_FILES)
-    large_count = large_bytes = sampled_bytes = compressed_bytes = worked = 0
+    large_count = large_bytes = sampled_bytes = compressed_bytes = work_bytes = 0
     for record, value in view.items(b"", b"\xff"):
         if footprint.add(record, value):
             if large_count % SAMPLE_INTERVAL == 0:
@@ -97,10 +97,10 @@ def estimate_upgrade(view: SnapshotView, size_bytes: int) -> Sliced[Estimate]:
                 compressed_bytes += len(zlib.compress(sample, 1))
             large_count += 1
             large_bytes += len(value)
-        worked += RECORD_COST_BYTES + len(value)
-        if worked >= SLICE_BYTES:
-            worked = 0
+        work_bytes += RECORD_COST_BYTES + len(value)
+        if work_bytes >= SLICE_BYTES:
+            work_bytes = 0
             yield
-    rest_bytes = size_bytes - large_bytes * compressed_bytes // max(sampled_bytes, 1)
-    table_bytes = min(footprint.table_bytes, max(rest_bytes, 0))
+    other_bytes = size_bytes - large_bytes * compressed_bytes // max(sampled_bytes, 1)
+    table_bytes = min(footprint.table_bytes, max(other_bytes, 0))
     return Estimate(size_bytes, footprint.file_bytes + table_bytes, footprint.file_bytes)

@@ -55,7 +55,7 @@ _UNREADABLE: Final = (errno.EIO, errno.EBADMSG)
 """Error codes for a bad sector, and for a checksum mismatch detected by the file system."""
 
 
-def name_of(number: int) -> str:
+def file_name(number: int) -> str:
     return f"{number:06}{SUFFIX}"
 
 
@@ -84,7 +84,7 @@ class ValueFiles:
             self._newest = max(self._newest, int(Path(slot, _NEWEST_NAME).read_bytes()))
         self._is_sealed = True
         self.appended_bytes = self._synced_bytes = 0
-        self._synced_name = self._newest
+        self._newest_synced_entry = self._newest
         """The newest file whose directory entry needs no sync."""
         self._failure: str | None = None
         self._writers: dict[int, int] = {}
@@ -95,7 +95,7 @@ class ValueFiles:
         self._sync_lock = Lock()
 
     def _path(self, number: int) -> str:
-        return os.path.join(self._slot, name_of(number))
+        return os.path.join(self._slot, file_name(number))
 
     @property
     def size_bytes(self) -> int:
@@ -125,7 +125,7 @@ class ValueFiles:
         """Read the values of these records and stubs, and return the errors of the damaged ones. Raises
         plyvel.Error. Uses its own descriptors, so its I/O blocks no other reader."""
         damaged = []
-        if not self._are_surely_intact(stubs):
+        if not self._verify_in_bulk(stubs):
             for record, stub in stubs:
                 try:
                     self._verify(record, stub)
@@ -133,7 +133,7 @@ class ValueFiles:
                     damaged.append(error)
         return damaged
 
-    def _are_surely_intact(self, stubs: Sequence[tuple[bytes, bytes]]) -> bool:
+    def _verify_in_bulk(self, stubs: Sequence[tuple[bytes, bytes]]) -> bool:
         """Verify values in bulk, with one system call for all that lie close together."""
         if accelerated.bulk_reader is None:
             return False
@@ -163,7 +163,6 @@ class ValueFiles:
             raise self.damaged(record, stub, "has a checksum mismatch")
 
     def damaged(self, record: bytes, stub: bytes, how: str) -> ValueDamaged:
-        """Return the exception for a value whose file is damaged."""
         number, offset, _, _ = pointer_of(stub)
         reason = f"the value file {self._path(number)} {how} (offset {offset})"
         return ValueDamaged(ValueId.of(record, stub), reason)
@@ -265,14 +264,14 @@ class ValueFiles:
                 if appended_bytes > self._synced_bytes:
                     for descriptor in writers.values():
                         sync_file(descriptor, data_only=True)
-                if newest > self._synced_name:
+                if newest > self._newest_synced_entry:
                     sync_path(self._slot)
                 with self._lock:
                     for number in finished:
                         os.close(self._writers.pop(number))
             except OSError as error:
                 raise self._fail("synced", error) from error
-            self._synced_bytes, self._synced_name = appended_bytes, newest
+            self._synced_bytes, self._newest_synced_entry = appended_bytes, newest
 
     def _check_writable(self) -> None:
         if self._failure:
@@ -299,7 +298,7 @@ class ValueFiles:
 
     def remove(self, numbers: Collection[int]) -> None:
         """Free the parts of unpinned files that were retired before the last flush began. Raises OSError."""
-        sync_path(self._slot)  # otherwise a power cut could restore an older manifest that needs these files
+        sync_path(self._slot)  # so that no power cut can restore a manifest that needs these files
         for number in numbers:
             with self._lock:
                 if number in self._readers:

@@ -26,8 +26,8 @@ from kvstore.storage.migrations import REPAIRED_NAME
 _REWRITTEN: Final = ("LOCK", REPAIRED_NAME)
 _MANIFEST_LINE: Final = re.compile(rb"(MANIFEST-[0-9]{1,20})\n")
 
-_RECORDS_AT_ONCE: Final = 256
-_VALUE_BYTES_AT_ONCE: Final = 1024 * 1024
+_BATCH_RECORDS: Final = 256
+_BATCH_VALUE_BYTES: Final = 1024 * 1024
 
 
 def check_access(slot: str) -> None:
@@ -71,32 +71,32 @@ def check_table_sizes(engine: Engine) -> None:
 
 def check_tables(engine: Engine, should_stop: Callable[[], bool]) -> None:
     """Read all records with their checksums. Raises plyvel.Error, StateWorkStopped."""
-    deque(_stubs_of_events(engine, should_stop), maxlen=0)
+    deque(_scan_event_stubs(engine, should_stop), maxlen=0)
 
 
 def check_tables_and_values(engine: Engine, should_stop: Callable[[], bool]) -> None:
     """Like `check_tables`, and verify the values in files too. A `c` record shares its event's value."""
     stubs, size_bytes = [], 0
-    for record, stub in _stubs_of_events(engine, should_stop):
+    for record, stub in _scan_event_stubs(engine, should_stop):
         stubs.append((record, stub))
         size_bytes += pointer_of(stub)[2]
-        if size_bytes >= _VALUE_BYTES_AT_ONCE:
+        if size_bytes >= _BATCH_VALUE_BYTES:
             _check_values(engine, stubs)
             stubs, size_bytes = [], 0
     _check_values(engine, stubs)
 
 
-def _stubs_of_events(engine: Engine, should_stop: Callable[[], bool]) -> Iterator[tuple[bytes, bytes]]:
+def _scan_event_stubs(engine: Engine, should_stop: Callable[[], bool]) -> Iterator[tuple[bytes, bytes]]:
     """Read all records with their checksums, and yield the events whose values are in files."""
     options = {"verify_checksums": True, "fill_cache": False}
     last = b""
     with engine.raw.iterator(stop=EVENT, include_value=False, **options) as records:
-        while some := deque(islice(records, _RECORDS_AT_ONCE), maxlen=1):
-            last = some[-1]
+        while tail := deque(islice(records, _BATCH_RECORDS), maxlen=1):
+            last = tail[-1]
             if should_stop():
                 raise StateWorkStopped(engine.name)
     with engine.raw.iterator(start=EVENT, **options) as records:
-        while events := list(islice(records, _RECORDS_AT_ONCE)):
+        while events := list(islice(records, _BATCH_RECORDS)):
             last = events[-1][0]
             if should_stop():
                 raise StateWorkStopped(engine.name)

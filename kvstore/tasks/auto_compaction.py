@@ -4,9 +4,9 @@
                 period (of at most an hour), and history below the oldest sample is compacted once a period.
     revision    keeps the last `retention` revisions, checked every five minutes.
 
-All members take samples, but only the leader proposes. So after a change of leader the new one has the
-samples. After a restart it does not, and one retention period passes before the next compaction: late is
-harmless, early is not.
+All members take samples, but only the leader proposes. A new leader therefore already has its samples. A
+restart loses them, so the next compaction waits for a full retention period. Compacting late is harmless,
+whereas compacting early would lose history.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Literal
 from kvstore.commands import CommandKind
 from kvstore.errors import COMPACTED, ApiError
 from kvstore.pb.rpc_pb2 import CompactionRequest
-from kvstore.replica import Replica, propose_own
+from kvstore.replica import Replica, propose_internal
 from raft import RaftError
 
 logger = logging.getLogger(__name__)
@@ -121,7 +121,7 @@ class AutoCompactor:
     async def _compact(self, revision: int) -> bool:
         request = CompactionRequest(revision=revision)
         try:
-            await propose_own(self._replica, CommandKind.COMPACT, request, timeout_s=self._timeout_s)
+            await propose_internal(self._replica, CommandKind.COMPACT, request, timeout_s=self._timeout_s)
         except ApiError as error:
             if error.message == COMPACTED.message:
                 return True  # already compacted that far

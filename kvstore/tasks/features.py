@@ -19,7 +19,7 @@ from kvstore.commands import CommandKind
 from kvstore.errors import ApiError
 from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES
 from kvstore.pb.command_pb2 import FormatCommand
-from kvstore.replica import propose_own
+from kvstore.replica import propose_internal
 from kvstore.server.requests.command_kinds import can_allow, started_members
 from kvstore.server.requests.context import ApiContext
 from kvstore.snapshots import queries
@@ -97,12 +97,12 @@ class Features:
             return
         estimate = await self._current_estimate()
         # Without large values, the two formats take the same space on every member.
-        if estimate.file_bytes and not (self._fits_here(estimate) and await self._fits_elsewhere()):
+        if estimate.file_bytes and not (self._fits_locally(estimate) and await self._fits_on_peers()):
             return
         if kind not in self._replica.command_kinds:
             await self._replica.allow_command_kind(kind, timeout_s=self._timeout_s)
         if store.format != FORMAT_WITH_VALUE_FILES:
-            await propose_own(self._replica, kind, FormatCommand(), timeout_s=self._timeout_s)
+            await propose_internal(self._replica, kind, FormatCommand(), timeout_s=self._timeout_s)
             logger.info("the cluster has switched to storage format %d", FORMAT_WITH_VALUE_FILES)
 
     async def _current_estimate(self) -> Estimate:
@@ -110,14 +110,14 @@ class Features:
         if (
             self._estimate is None
             or now_s() - self._estimated_s >= ESTIMATE_INTERVAL_S
-            or self._has_changed()
+            or self._is_estimate_stale()
         ):
             self._written_bytes = store.written_bytes
             self._estimate = await store.estimate_newest_format()
             self._estimated_s = now_s()
         return self._estimate
 
-    def _has_changed(self) -> bool:
+    def _is_estimate_stale(self) -> bool:
         """Return whether the state has changed enough since the estimate to alter the verdict."""
         store, last = self._store, self._estimate
         assert last is not None
@@ -132,7 +132,7 @@ class Features:
             self._context.disk_admission.own_headroom_bytes,
         )
 
-    def _fits_here(self, estimate: Estimate) -> bool:
+    def _fits_locally(self, estimate: Estimate) -> bool:
         """Check the estimate against this member's limits, and record the result for its status and for the
         other members."""
         problem = self._obstacle(estimate)
@@ -143,13 +143,13 @@ class Features:
             logger.warning("the cluster keeps its old storage format: %s", problem)
         return not problem
 
-    async def _fits_elsewhere(self) -> bool:
+    async def _fits_on_peers(self) -> bool:
         """Ask the other members whether they have space for the newest format. Raises QueryFailed while one
         is down."""
-        replica, asked = self._replica, [queries.FITS_NEWEST_FORMAT]
+        replica, request = self._replica, [queries.FITS_NEWEST_FORMAT]
         for member in started_members(self._context):
             if member != replica.node_id:
-                if await replica.query_member(member, asked, timeout_s=self._timeout_s) != [queries.YES]:
+                if await replica.query_member(member, request, timeout_s=self._timeout_s) != [queries.YES]:
                     return False
         return True
 

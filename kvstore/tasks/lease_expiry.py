@@ -6,17 +6,18 @@ lease clock.
 Leases that expire together
     They are revoked in rounds, each of which begins when the last one is applied. That leaves room for other
     writes. The lease clock advances meanwhile, and each round includes the leases that have expired last
-    (`LeaseTable.expired`). Among distant members a round is mostly idle, so it grows (`next_window`).
+    (`LeaseTable.expired`). With distant members, a round mostly waits for the network, so the rounds grow
+    larger (`next_window`).
 
 Locks after an outage
     The lease clock stops during an outage, since a client that does not track its lease's TTL keeps working.
     Clients that hold locks do track it (`kvstore.lock_leases`). They count from when they sent the last
     renewal that was acknowledged, and ignore responses that arrive after the TTL.
 
-    A new leader knows a period before its election such that no write sent during it had been acknowledged by
-    the election (`Node.quiet_s`). If that is longer than the TTL of a lock's lease, its client has given
-    up, alive or not. So the leader revokes that lease immediately. It skips those granted in its own term,
-    whose clients have only just arrived.
+    A new leader knows how long the cluster was unavailable: no write sent in the `Node.quiet_s` before its
+    election had been acknowledged by then. If that period exceeds the TTL of a lock's lease, the client
+    considers the lease lost, even if it is still running. The leader therefore revokes such a lease
+    immediately. It skips the leases granted in its own term, whose clients have only just arrived.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from kvstore.mvcc.keys import split_stored
 from kvstore.mvcc.leases import ADVANCE_MS_MAX
 from kvstore.pb.command_pb2 import LeaseCommand, Leases, LeaseTime
 from kvstore.pb.rpc_pb2 import RangeRequest
-from kvstore.replica import propose_own
+from kvstore.replica import propose_internal
 from kvstore.server.requests.command_kinds import unaware_members
 from raft import AcksMissing, RaftError
 
@@ -48,7 +49,7 @@ INTERVAL_S: Final = 0.5
 INTERVAL_S_MIN: Final = 0.05
 """Slow commits shorten the interval down to this (`Stopwatch`)."""
 
-LEASES_AT_ONCE_MAX: Final = 64
+BATCH_LEASES_MAX: Final = 64
 """Maximum leases revoked per command. Other writes wait while it is applied."""
 WINDOW_COMMANDS_MAX: Final = 16
 """Maximum commands per round. Bounds the wait if leases with many keys follow small ones."""
@@ -73,7 +74,7 @@ class Stopwatch:
         self._clock_ms = -1
         self._since_s = 0.0
 
-    def passed_ms(self, clock_ms: int, now_s: float) -> int:
+    def elapsed_ms(self, clock_ms: int, now_s: float) -> int:
         """Return how far the lease clock may advance from its current value, `clock_ms`. `now_s` is a
         monotonic time."""
         if clock_ms != self._clock_ms:
@@ -97,7 +98,7 @@ def next_window(window: int, round_s: float, commit_s: float) -> int:
 
 
 @contextmanager
-def _tolerating_outages() -> Iterator[None]:
+def _suppress_outages() -> Iterator[None]:
     try:
         yield
     except AcksMissing:
@@ -127,7 +128,7 @@ class LeaseExpiry:
     async def run(self) -> None:
         """Advance the lease clock and revoke expired leases, until cancelled."""
         advanced = asyncio.Event()
-        tasks = [asyncio.create_task(each(advanced)) for each in (self._keep_time, self._keep_revoking)]
+        tasks = [asyncio.create_task(each(advanced)) for each in (self._clock_loop, self._revocation_loop)]
         try:
             await asyncio.gather(*tasks)
         finally:
@@ -141,21 +142,21 @@ class LeaseExpiry:
             await self._advance_clock()
             await self._revoke_expired()
 
-    async def _keep_time(self, advanced: asyncio.Event) -> None:
+    async def _clock_loop(self, advanced: asyncio.Event) -> None:
         interval_s = INTERVAL_S
         while True:
             await self._sleep(interval_s)
             interval_s = INTERVAL_S
-            with _tolerating_outages():
+            with _suppress_outages():
                 if await self._prepare() and await self._advance_clock():
                     advanced.set()
                     spare_s = ADVANCE_MS_MAX / 1000 - 2 * self._commit_s
                     interval_s = max(INTERVAL_S_MIN, min(INTERVAL_S, spare_s))
 
-    async def _keep_revoking(self, advanced: asyncio.Event) -> None:
+    async def _revocation_loop(self, advanced: asyncio.Event) -> None:
         while await advanced.wait():
             advanced.clear()
-            with _tolerating_outages():
+            with _suppress_outages():
                 await self._revoke_expired()
 
     async def _prepare(self) -> bool:
@@ -165,8 +166,8 @@ class LeaseExpiry:
             self._stopwatch.reset()
             return False
         if not leases:
-            # otherwise the next lease would last longer
-            self._stopwatch.passed_ms(leases.clock_ms, self._now_s())
+            # Keep the stopwatch running. If it only started with the next lease, that would expire late.
+            self._stopwatch.elapsed_ms(leases.clock_ms, self._now_s())
             return False
         if CommandKind.LEASE not in replica.command_kinds:
             # The leases were restored from a backup.
@@ -180,28 +181,26 @@ class LeaseExpiry:
     async def _advance_clock(self) -> bool:
         """Advance the lease clock. Return False if no time has passed, as on a new leader."""
         leases = self._context.store.leases
-        from_ms, began_s = leases.clock_ms, self._now_s()
-        passed_ms = self._stopwatch.passed_ms(from_ms, began_s)
-        if passed_ms:
-            await self._propose(LeaseCommand(time=LeaseTime(from_ms=from_ms, to_ms=from_ms + passed_ms)))
-            self._stopwatch.passed_ms(leases.clock_ms, self._now_s())
-            self._commit_s = self._now_s() - began_s
-        return bool(passed_ms)
+        from_ms, start_s = leases.clock_ms, self._now_s()
+        elapsed_ms = self._stopwatch.elapsed_ms(from_ms, start_s)
+        if elapsed_ms:
+            await self._propose(LeaseCommand(time=LeaseTime(from_ms=from_ms, to_ms=from_ms + elapsed_ms)))
+            self._stopwatch.elapsed_ms(leases.clock_ms, self._now_s())
+            self._commit_s = self._now_s() - start_s
+        return bool(elapsed_ms)
 
     async def _revoke_expired(self) -> None:
         replica, window, commit_s = self._context.replica, 1, self._commit_s
         # While a command is in flight, this member may be deposed, and its state replaced.
         while replica.leader == replica.node_id:
-            expired = self._context.store.leases.expired(window * LEASES_AT_ONCE_MAX)
+            expired = self._context.store.leases.expired(window * BATCH_LEASES_MAX)
             if not expired:
                 break
-            began_s = self._now_s()
-            parts = (
-                expired[at : at + LEASES_AT_ONCE_MAX] for at in range(0, len(expired), LEASES_AT_ONCE_MAX)
-            )
+            start_s = self._now_s()
+            parts = (expired[i : i + BATCH_LEASES_MAX] for i in range(0, len(expired), BATCH_LEASES_MAX))
             await asyncio.gather(*(self._propose(LeaseCommand(expire=Leases(ids=ids))) for ids in parts))
             commit_s = min(commit_s, self._commit_s)  # a later advance may have waited for a round
-            window = next_window(window, self._now_s() - began_s, commit_s)
+            window = next_window(window, self._now_s() - start_s, commit_s)
 
     async def _revoke_lost_locks(self) -> None:
         """Revoke the leases of locks whose clients had given up when this member was elected."""
@@ -220,11 +219,11 @@ class LeaseExpiry:
             and (lease := store.leases.get(lease_id)) is not None
             and lease.ttl_s * (1 + DRIFT_MAX) <= quiet_s
         ]
-        for first in range(0, len(lost), LEASES_AT_ONCE_MAX):
-            ending = (
-                self._revoke_if_older(each, revision) for each in lost[first : first + LEASES_AT_ONCE_MAX]
+        for first in range(0, len(lost), BATCH_LEASES_MAX):
+            revocations = (
+                self._revoke_if_older(each, revision) for each in lost[first : first + BATCH_LEASES_MAX]
             )
-            await asyncio.gather(*ending)
+            await asyncio.gather(*revocations)
         self._term = term
 
     async def _revoke_if_older(self, lease_id: int, revision: int) -> None:
@@ -241,4 +240,4 @@ class LeaseExpiry:
         return self._context.settings.request_timeout_s
 
     async def _propose(self, command: LeaseCommand) -> None:
-        await propose_own(self._context.replica, CommandKind.LEASE, command, timeout_s=self._timeout_s)
+        await propose_internal(self._context.replica, CommandKind.LEASE, command, timeout_s=self._timeout_s)

@@ -12,8 +12,9 @@ shortage through the log, and also its room while that is low. A member refuses 
 member has a shortage. One that is down is ignored, since it must not block the others. Before a shortage,
 requests reserve space so that all those in flight fit (kvstore.server.requests.disk_admission).
 
-The last requests before a shortage may overshoot into the reserve a little. If they had to fit above it, they
-would be refused although no member is short, and no shortage would ever be reported.
+The last requests before a shortage may overshoot into the reserve a little. If every request had to fit above
+the reserve, the disk would never reach it. Requests would then be refused without any member ever reporting a
+shortage.
 
 A member whose disk is much fuller than those of a majority of the voters does not block writes: it publishes
 its room in a separate field. Once it is short, it publishes that too, and then *steps aside*: it stops
@@ -117,12 +118,12 @@ class SpaceLimits(NamedTuple):
         needed_bytes = room_bytes + (TIGHT_RESERVES - 1) * self.reserve_bytes
         return 2 * sum(each >= needed_bytes for each in others) > voters
 
-    def shortage(self, space: Space, before: Shortage = Shortage.NONE) -> Shortage:
-        """Return the kind of shortage for this `space`. `before` is the previous result."""
+    def shortage(self, space: Space, previous: Shortage = Shortage.NONE) -> Shortage:
+        """Return the kind of shortage for this `space`. `previous` is the previous result."""
         reserve, quota = float(self.reserve_bytes), float(self.quota_bytes)
-        if before is Shortage.DISK:
+        if previous is Shortage.DISK:
             reserve *= 1 + RECOVERED_SHARE
-        if before is Shortage.QUOTA:
+        if previous is Shortage.QUOTA:
             quota *= 1 - RECOVERED_SHARE
         if space.free_bytes < reserve:
             return Shortage.DISK
@@ -130,14 +131,14 @@ class SpaceLimits(NamedTuple):
             return Shortage.QUOTA
         return Shortage.NONE
 
-    def discount_garbage(self, space: Space, usage: Usage, before: Shortage) -> Space:
+    def discount_garbage(self, space: Space, usage: Usage, previous: Shortage) -> Space:
         """Return `space` as if the garbage were collected. Garbage that may yet be freed prevents a shortage
         from beginning, but does not end one, which would flap. Only compacted history ends a quota shortage,
         since sweeping it can take minutes."""
         free_bytes, state_bytes = space.free_bytes, usage.in_use_bytes
-        if before is not Shortage.DISK and usage.can_free_space:
+        if previous is not Shortage.DISK and usage.can_free_space:
             free_bytes = max(free_bytes, self.reserve_bytes)
-        state_bytes -= usage.compacted_bytes if before is Shortage.QUOTA else usage.pending_bytes
+        state_bytes -= usage.compacted_bytes if previous is Shortage.QUOTA else usage.pending_bytes
         return Space(free_bytes, space.state_bytes or state_bytes)
 
 
@@ -161,7 +162,7 @@ class SpaceMonitor:
         self._measure = measure
         self._on_measured = on_measured
         self._step_aside = step_aside
-        self._steps_aside = False
+        self._would_step_aside = False
         """Whether this member would stop serving, rather than hold up writes."""
         self._is_tight = False
         self._is_critical = False
@@ -205,27 +206,27 @@ class SpaceMonitor:
             if str(error) != self._last_error:
                 logger.warning("cannot tell how much space there is: %s", error)
             self._last_error = str(error)
-        self._steps_aside = self._can_step_aside(self._published())
+        self._would_step_aside = self._can_step_aside(self._peer_records())
         context.store.report_space(
             is_short=bool(self._shortage) or self._is_below_reserve,
             is_critical=self._is_critical,
             room_bytes=self._growth_bytes,
         )
         self._update_shortages()
-        if self._step_aside is not None and self._is_time_to_step_aside():
+        if self._step_aside is not None and self._should_step_aside():
             self._step_aside()
 
     def _update_shortages(self) -> None:
         """Update write admission from the last local measurement and the peers' published records."""
-        context, published = self._context, self._published()
+        context, published = self._context, self._peer_records()
         short, rooms = self._shortages(published), self._disk_limits(published)
         context.disk_admission.update(list(rooms.values()), is_short=bool(short))
         shortages = short or {
             member: Shortage.LARGE_REQUEST
             for member, room in rooms.items()
-            if context.disk_admission.has_refused(room)
+            if context.disk_admission.has_recent_refusal(room)
         }
-        if _consequence(shortages) != _consequence(context.shortages):
+        if _describe_refusals(shortages) != _describe_refusals(context.shortages):
             _log_shortages(shortages)
         context.shortages = shortages
 
@@ -239,16 +240,16 @@ class SpaceMonitor:
         """Whether space is low while a LevelDB compaction is writing replacement tables."""
         if space.free_bytes - self._limits.reserve_bytes > self._request_bytes:
             return False
-        before = self._table_file_bytes
+        previous_bytes = self._table_file_bytes
         self._table_file_bytes = await asyncio.to_thread(self._context.store.table_file_bytes)
-        return self._table_file_bytes not in (before, usage.table_bytes)
+        return self._table_file_bytes not in (previous_bytes, usage.table_bytes)
 
     def _evaluate(self, space: Space, usage: Usage, written_bytes: int) -> None:
         limits = self._limits
         self._is_tight = limits.is_tight(space, before=self._is_tight)
         self._is_below_reserve = space.free_bytes < limits.reserve_bytes
         self._is_critical = space.free_bytes < limits.reserve_bytes * CRITICAL_RESERVES
-        if self._is_critical and self._steps_aside:
+        if self._is_critical and self._would_step_aside:
             usage = usage._replace(can_free_space=False)
         if usage.unscanned_bytes and not self._has_published(Shortage.QUOTA):
             # It was within its quota before the restart, so assume that any excess is garbage.
@@ -267,7 +268,7 @@ class SpaceMonitor:
         )
 
     def _has_published(self, shortage: Shortage) -> bool:
-        record = self._all_published().get(self._context.replica.node_id)
+        record = self._published_records().get(self._context.replica.node_id)
         return record is not None and record.shortage == shortage
 
     def _can_step_aside(self, published: Sequence[PublishRequest]) -> bool:
@@ -286,22 +287,22 @@ class SpaceMonitor:
         room_bytes = max(self._limit.headroom_bytes, self._limits.overshoot_bytes)  # as in the others' rooms
         return self._limits.can_step_aside(room_bytes + garbage_bytes, rooms, len(voters))
 
-    def _is_time_to_step_aside(self) -> bool:
+    def _should_step_aside(self) -> bool:
         """Whether this member has a disk shortage, may stop serving, and has published that."""
-        if not (self._shortage is Shortage.DISK and self._steps_aside):
+        if not (self._shortage is Shortage.DISK and self._would_step_aside):
             return False
-        record = self._all_published().get(self._context.replica.node_id)
+        record = self._published_records().get(self._context.replica.node_id)
         return record is not None and record.room_until_aside_bytes == NO_ROOM
 
     @property
     def _blocking_shortage(self) -> Shortage:
         """This member's shortage, if it causes writes to be refused."""
-        return Shortage.NONE if self._steps_aside and self._shortage is Shortage.DISK else self._shortage
+        return Shortage.NONE if self._would_step_aside and self._shortage is Shortage.DISK else self._shortage
 
     @property
     def _limiting_room_bytes(self) -> int:
         """The room of this member that limits writes; 0 if it does not."""
-        return 0 if self._steps_aside else self._limit.headroom_bytes
+        return 0 if self._would_step_aside else self._limit.headroom_bytes
 
     @property
     def _is_collecting(self) -> bool:
@@ -309,9 +310,9 @@ class SpaceMonitor:
         return bool(self._limiting_room_bytes) and self._limit.is_collecting
 
     @property
-    def _room_until_aside_bytes(self) -> int:
-        """The room of this member if it limits no write; otherwise 0."""
-        if not self._steps_aside:
+    def _nonblocking_room_bytes(self) -> int:
+        """The room of this member if it would step aside, and so does not limit writes; otherwise 0."""
+        if not self._would_step_aside:
             return 0
         return NO_ROOM if self._shortage is Shortage.DISK else self._limit.headroom_bytes
 
@@ -332,21 +333,20 @@ class SpaceMonitor:
         room_bytes = published.room_bytes or published.room_until_aside_bytes
         return DiskLimit(room_bytes, written_bytes, published.is_collecting)
 
-    def _published(self) -> Sequence[PublishRequest]:
+    def _peer_records(self) -> Sequence[PublishRequest]:
         """Return the published attributes of the other members that are connected."""
         replica = self._context.replica
-        published = self._all_published()
+        published = self._published_records()
         connected = [each for each in replica.status().connected if each in replica.members]
         return [published[each] for each in connected if each in published]
 
-    def _all_published(self) -> Mapping[int, PublishRequest]:
+    def _published_records(self) -> Mapping[int, PublishRequest]:
         try:
             return self._context.store.published_members()
         except ApiError, StateError:
             return {}  # the state is missing or closed, so nothing can be written here
 
     async def keep_publishing(self) -> None:
-        """Publish the measurements whenever they have changed enough."""
         while True:
             await asyncio.sleep(MEASURE_INTERVAL_S)  # sleep first: no peers are connected right after startup
             if self._needs_publishing() and not await self._publish():
@@ -357,13 +357,13 @@ class SpaceMonitor:
             self._context,
             shortage=self._blocking_shortage,
             room_bytes=self._limiting_room_bytes,
-            room_until_aside_bytes=self._room_until_aside_bytes,
+            room_until_aside_bytes=self._nonblocking_room_bytes,
             is_collecting=self._is_collecting,
         )
 
     def _needs_publishing(self) -> bool:
         """Whether the latest measurement differs enough from the published one."""
-        record = self._all_published().get(self._context.replica.node_id)
+        record = self._published_records().get(self._context.replica.node_id)
         if record is None:
             return False
         if record.shortage != self._blocking_shortage or bool(record.room_bytes) != bool(
@@ -371,11 +371,11 @@ class SpaceMonitor:
         ):
             return True
         if (
-            bool(record.room_until_aside_bytes) != self._steps_aside
+            bool(record.room_until_aside_bytes) != self._would_step_aside
             or record.is_collecting != self._is_collecting
         ):
             return True
-        if (record.room_until_aside_bytes == NO_ROOM) != (self._room_until_aside_bytes == NO_ROOM):
+        if (record.room_until_aside_bytes == NO_ROOM) != (self._nonblocking_room_bytes == NO_ROOM):
             return True
         room_bytes = self._limit.headroom_bytes
         if self._shortage or not room_bytes:
@@ -386,7 +386,7 @@ class SpaceMonitor:
         return difference > REPUBLISH_SHARE * room_bytes
 
 
-def _consequence(shortages: Mapping[int, int]) -> str | None:
+def _describe_refusals(shortages: Mapping[int, int]) -> str | None:
     """Describe which writes are refused, for the log; None if none are."""
     if Shortage.LARGE_REQUEST in shortages.values():
         return "Smaller writes, reads, deletes and compactions go on"
@@ -400,7 +400,7 @@ def _log_shortages(shortages: Mapping[int, int]) -> None:
             "; ".join(
                 f"member {member:x}, {describe_shortage(shortage)}" for member, shortage in shortages.items()
             ),
-            _consequence(shortages),
+            _describe_refusals(shortages),
         )
     else:
         logger.info("there is space again: new writes are accepted")

@@ -8,7 +8,7 @@ judged    The majority's hash is correct. A member with another hash marks its s
           exits, and its next start rebuilds the state. If there is no majority, and the members that are
           still hashing cannot make one, nobody can tell which state is right, and all report that.
 alarmed   The members that may be wrong have a CORRUPT alarm, and refuse writes.
-          It lasts while the next comparison runs, and comparisons are repeated until it ends.
+          The alarm stays active during the next comparison, and comparisons repeat until it clears.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ class StateComparison:
         self._store = context.store
         self._replica = context.replica
         self._period_s = period_s
-        self._answering: asyncio.Task[None] | None = None
+        self._hash_task: asyncio.Task[None] | None = None
         """Runs from the start of a comparison until this member's hash is published."""
         self._number = 0
         self._ended_s = 0.0
         """When a member was last seen hashing."""
         self._compared_revision = -1
-        self._known = Differences()
+        self._logged_differences = Differences()
         """The differences that were logged."""
         self._alarmed: frozenset[int] = frozenset()
 
@@ -63,19 +63,19 @@ class StateComparison:
         try:
             while True:
                 await asyncio.sleep(min(POLL_INTERVAL_S, self._period_s))
-                if self._answering is not None and self._answering.done():
-                    self._answering.result()
-                    self._answering = None
+                if self._hash_task is not None and self._hash_task.done():
+                    self._hash_task.result()
+                    self._hash_task = None
                 if self._store.is_lost:
                     continue
-                self._judge()
+                self._evaluate_hashes()
                 if self._replica.leader == self._replica.node_id and self._is_due():
                     self._ended_s = self._now_s()
                     await change_published(self._context, comparison=random.getrandbits(63) or 1)
         finally:
             self._store.on_comparison = None
-            if self._answering is not None:
-                self._answering.cancel()
+            if self._hash_task is not None:
+                self._hash_task.cancel()
 
     @staticmethod
     def _now_s() -> float:
@@ -88,35 +88,34 @@ class StateComparison:
         members = self._replica.members
         published = self._store.published_members()
         unfinished = {
-            member: known.compared
-            for member, known in published.items()
-            if member in members and is_unfinished(known)
+            member: record.compared
+            for member, record in published.items()
+            if member in members and is_unfinished(record)
         }
         connected = self._replica.status().connected
-        if self._answering is not None or unfinished.keys() & connected:
+        if self._hash_task is not None or unfinished.keys() & connected:
             self._ended_s = self._now_s()
             return False
         is_wanted = (
             self._store.revision != self._compared_revision
-            or bool(self._known.undecided)
+            or bool(self._logged_differences.undecided)
             or self._number in unfinished.values()
             or any(
-                known.hash_form and not known.compared
-                for member, known in published.items()
+                record.hash_form and not record.compared
+                for member, record in published.items()
                 if member in connected or member == self._replica.node_id
             )
         )
         return len(members) > 1 and is_wanted and self._now_s() - self._ended_s >= self._period_s
 
     def _begin(self, number: int) -> None:
-        if self._answering is not None:
-            self._answering.cancel()  # a new leader started another comparison without waiting
+        if self._hash_task is not None:
+            self._hash_task.cancel()  # a new leader started another comparison without waiting
         self._number = number
         self._compared_revision = self._store.revision
-        self._answering = asyncio.create_task(self._answer(number, self._store.hash_in_background()))
+        self._hash_task = asyncio.create_task(self._publish_hash(number, self._store.hash_in_background()))
 
-    async def _answer(self, number: int, hashing: asyncio.Task[int]) -> None:
-        """Publish that this member is hashing, and then its hash."""
+    async def _publish_hash(self, number: int, hashing: asyncio.Task[int]) -> None:
         try:
             await change_published(self._context, compared=number, state_hash=0, hash_form=UNFINISHED)
             answer = {"compared": number, "state_hash": await hashing, "hash_form": FORM}
@@ -130,13 +129,13 @@ class StateComparison:
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _judge(self) -> None:
+    def _evaluate_hashes(self) -> None:
         published = self._store.published_members()
         result = differences(published, self._replica.members)
-        if result != self._known:
+        if result != self._logged_differences:
             for member in sorted(result.wrong | result.undecided):
                 logger.error("member %x (%s): %s", member, published[member].name, result.describe(member))
-        self._known = result
+        self._logged_differences = result
         self._update_alarms(result.wrong | result.undecided, published)
         if self._replica.node_id in result.wrong:
             self._store.mark_corrupt(result.describe(self._replica.node_id))

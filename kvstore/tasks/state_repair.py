@@ -1,17 +1,15 @@
 """Repairs a member's damaged state with the help of the others (ADR 0045).
 
-    a damaged value        is fetched from any member that has it, verified, and replaced
-    a command waits for    the state is rebuilt, if the others have moved on without the value, or the log
-    a value in vain        reaches back far enough. Otherwise the command waits: nothing would be gained
-    a read needs a value   the state is rebuilt, if the log reaches back far enough
-    in a cluster of one
-    the scrub has found    the state is rebuilt, if the intact members are a majority. Otherwise this one
-    a corrupt table        keeps serving until a request hits the corruption
-    a snapshot does not    the damaged state is removed, if the intact members are a majority
-    fit beside the
-    damaged state
+* A damaged value is fetched from any member that has it, verified, and replaced.
+* If a command is blocked on a value that cannot be fetched, the state is rebuilt, provided that another
+  member has compacted the value away or the local log is complete. In any other case a rebuild would not
+  help, and the command keeps waiting.
+* If a read needs a damaged value in a single-member cluster, the state is rebuilt if the log is complete.
+* If the scrub finds a corrupt table, the state is rebuilt once a majority reports an intact state. Until
+  then, this member keeps serving unless a request hits the corruption.
+* If a snapshot does not fit next to the damaged state, that state is removed once a majority is intact.
 
-As after any corruption, to rebuild: the member exits, and its next start begins a new state.
+To rebuild its state, the member exits and begins a new state at its next start, as after any corruption.
 """
 
 from __future__ import annotations
@@ -64,18 +62,18 @@ class StateRepair:
 
     async def run(self) -> None:
         store, damage, retry_s = self._store, self._damage, RETRY_S
-        finished = damage.repaired
+        repaired_count = damage.repaired
         try:
             while True:
                 self._woken.clear()
                 # the store has failed or closed, and has already reported it
                 with suppress(ApiError, StateError):
-                    if await self._round():
+                    if await self._repair_round():
                         retry_s = RETRY_S
                         await asyncio.sleep(POLL_S)
                         continue
-                    if finished != damage.repaired:
-                        finished = damage.repaired
+                    if repaired_count != damage.repaired:
+                        repaired_count = damage.repaired
                         store.finish_repairs()
                 has_work = damage.values or damage.table_corruption or damage.blocks_snapshot
                 with suppress(TimeoutError):
@@ -84,7 +82,7 @@ class StateRepair:
         finally:
             damage.wake_repair = None
 
-    async def _round(self) -> bool:
+    async def _repair_round(self) -> bool:
         """Run one repair round. Return whether another should follow immediately."""
         store, damage = self._store, self._damage
         if damage.table_corruption and await self._is_majority_intact() and damage.table_corruption:
@@ -96,15 +94,15 @@ class StateRepair:
         missing = [value for value in batch if store.is_damaged(value)]
         for value in set(batch).difference(missing):
             damage.remove(value)
-        missing, left_behind = await self._fetch(missing)
+        missing, compacted_on_peers = await self._fetch(missing)
         for value in missing:
             damage.postpone(value)
-        if damage.requested in missing and len(self._node.members) == 1 and self._has_whole_log():
+        if damage.requested in missing and len(self._node.members) == 1 and self._has_complete_log():
             store.mark_corrupt("a request needs a damaged value, of which only the log has a copy")
         if damage.awaited is None:
             self._awaited = None
         elif damage.awaited in missing:
-            self._rebuild_if_stuck(has_others_ahead=damage.awaited in left_behind)
+            self._rebuild_if_stuck(is_compacted_on_peer=damage.awaited in compacted_on_peers)
         return len(missing) < len(batch) or False in damage.values.values()
 
     def _next_batch(self) -> list[ValueId]:
@@ -159,7 +157,7 @@ class StateRepair:
             self._last_problem = problem
             logger.error("a damaged value cannot be repaired now: %s. See `quorumlog doctor`", problem)
 
-    def _rebuild_if_stuck(self, *, has_others_ahead: bool) -> None:
+    def _rebuild_if_stuck(self, *, is_compacted_on_peer: bool) -> None:
         awaited, now_s = self._damage.awaited, asyncio.get_running_loop().time()
         assert awaited is not None
         if awaited != self._awaited:
@@ -167,11 +165,11 @@ class StateRepair:
             logger.error(
                 "nothing is applied: the next write needs the value of revision %d", awaited.revision
             )
-        can_rebuild = self._has_whole_log() or (has_others_ahead and self._node.leader)
+        can_rebuild = self._has_complete_log() or (is_compacted_on_peer and self._node.leader)
         if can_rebuild and now_s - self._awaited_since_s >= REBUILD_AFTER_S:
             self._store.mark_corrupt(f"a write needs the damaged value of revision {awaited.revision}")
 
-    def _has_whole_log(self) -> bool:
+    def _has_complete_log(self) -> bool:
         return self._node.status().first_index == 1 and not self._store.base
 
     async def _is_majority_intact(self) -> bool:
@@ -191,6 +189,6 @@ class StateRepair:
         connected = node.status().connected.intersection(node.members)
         return sorted(connected, key=lambda member: (member != node.leader, member))
 
-    async def _ask(self, member: NodeId, asked: list[bytes], size_bytes: int = 0) -> list[bytes]:
+    async def _ask(self, member: NodeId, requests: list[bytes], size_bytes: int = 0) -> list[bytes]:
         timeout_s = QUERY_TIMEOUT_S + size_bytes / QUERY_BYTES_PER_S
-        return await self._node.query_member(member, asked, timeout_s=timeout_s)
+        return await self._node.query_member(member, requests, timeout_s=timeout_s)

@@ -23,7 +23,7 @@ from kvstore.mvcc.ranges import fill_kv
 from kvstore.pb.kv_pb2 import Event as EventMessage
 from kvstore.pb.rpc_pb2 import WatchResponse
 
-Before = Callable[[bytes, int], bytes | None]
+PreviousLookup = Callable[[bytes, int], bytes | None]
 """Returns the stored header and value of a key just before a revision, or None."""
 
 
@@ -44,21 +44,20 @@ class Event:
 
     @property
     def has_previous(self) -> bool:
-        """Whether the previous version is already loaded."""
         return self._previous is not None
 
-    def encoded(self, before: Before | None) -> bytes:
-        """Return this event as a serialized `WatchResponse`. With `before`, it includes the key's previous
-        version, if there was one."""
-        if before is not None:
-            return self._encode(before)  # not cached: a small delete may have had a large value
+    def encoded(self, lookup_previous: PreviousLookup | None) -> bytes:
+        """Return this event as a serialized `WatchResponse`. With `lookup_previous`, it includes the key's
+        previous version, if there was one."""
+        if lookup_previous is not None:
+            return self._encode(lookup_previous)  # not cached: a small delete may have had a large value
         self._plain = self._plain or self._encode(None)
         return self._plain
 
-    def _encode(self, before: Before | None) -> bytes:
+    def _encode(self, lookup_previous: PreviousLookup | None) -> bytes:
         previous = None
-        if before is not None and not self._creates_key():
-            previous = self._previous or before(self.key, self.revision)
+        if lookup_previous is not None and not self._creates_key():
+            previous = self._previous or lookup_previous(self.key, self.revision)
         # The compiled encoder avoids protobuf's extra copies of each value.
         if self.is_put and accelerated.routines is not None:
             return accelerated.routines.encode_put_event(self.key, self._record, previous)

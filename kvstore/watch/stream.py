@@ -67,22 +67,22 @@ class WatchStream:
     def __init__(
         self,
         waiting: Waiting,
-        when_room: Callable[[WatchStream], None],
+        on_space_available: Callable[[WatchStream], None],
         merged_bytes_max: int,
         write_nowait: WriteNowait,
     ) -> None:
-        """`when_room` is called when the send buffer has space again. `merged_bytes_max` limits the size of a
-        merged reply. `write_nowait` lets events bypass an empty send buffer."""
+        """`on_space_available` is called when the send buffer has space again. `merged_bytes_max` limits the
+        size of a merged reply. `write_nowait` lets events bypass an empty send buffer."""
         self.watchers: dict[int, Watcher] = {}
         self.parked: dict[Watcher, None] = {}
         """Unsynced watches waiting for space in the send buffer."""
         self._all_waiting = waiting
-        self._when_room = when_room
+        self._on_space_available = on_space_available
         self._replies: deque[Reply] = deque()
         self._mergeable: dict[bytes, Reply] = {}
         """Each watch's last queued reply, if more events may be merged into it. Keyed by `Watcher.head`."""
         self._merged_bytes_max = merged_bytes_max
-        self._waiting_bytes = 0
+        self._buffered_bytes = 0
         self._write_nowait = write_nowait
         self._is_idle = False
         """Whether all replies have been written, and the stream waits for the next one."""
@@ -117,8 +117,8 @@ class WatchStream:
             return True
         all_bytes = self._all_waiting.size_bytes
         if 2 * all_bytes < ALL_WAITING_BYTES_MAX:
-            return self._waiting_bytes < BURST_FACTOR * WAITING_BYTES_MAX
-        return self._waiting_bytes < WAITING_BYTES_MAX and all_bytes < ALL_WAITING_BYTES_MAX
+            return self._buffered_bytes < BURST_FACTOR * WAITING_BYTES_MAX
+        return self._buffered_bytes < WAITING_BYTES_MAX and all_bytes < ALL_WAITING_BYTES_MAX
 
     def send(self, revision: int, message: WatchResponse) -> None:
         """Send a reply without events."""
@@ -135,7 +135,7 @@ class WatchStream:
                 continue
             reply = Reply(part.revision, [head, part.events], REPLY_BYTES + len(part.events))
             self._add(reply)
-            if self._waiting_bytes >= MERGE_FROM_BYTES and not (part.is_fragment or self._is_over):
+            if self._buffered_bytes >= MERGE_FROM_BYTES and not (part.is_fragment or self._is_over):
                 self._mergeable[head] = reply
 
     def _merge(self, watcher: Watcher, part: Part) -> bool:
@@ -149,7 +149,7 @@ class WatchStream:
         reply.revision = part.revision
         reply.parts.append(part.events)
         reply.size_bytes += size_bytes
-        self._waiting_bytes += size_bytes
+        self._buffered_bytes += size_bytes
         self._all_waiting.size_bytes += size_bytes
         return True
 
@@ -158,7 +158,7 @@ class WatchStream:
             return
         self._is_idle = False
         self._replies.append(reply)
-        self._waiting_bytes += reply.size_bytes
+        self._buffered_bytes += reply.size_bytes
         self._all_waiting.size_bytes += reply.size_bytes
         if len(self._replies) == 1:
             self._has_reply.set()
@@ -183,17 +183,16 @@ class WatchStream:
             await self._has_reply.wait()
 
     def take_reply(self) -> Reply | None:
-        """Return the next reply, if there is one."""
         if not self._replies:
             return None
         reply = self._replies.popleft()
         if self._mergeable and self._mergeable.get(reply.parts[0]) is reply:
             del self._mergeable[reply.parts[0]]
-        self._forget(reply.size_bytes)
-        if self._waiting_bytes <= WAITING_BYTES_MAX // 2:
+        self._release_bytes(reply.size_bytes)
+        if self._buffered_bytes <= WAITING_BYTES_MAX // 2:
             self._has_room.set()
             if self.parked:
-                self._when_room(self)
+                self._on_space_available(self)
         return reply
 
     async def wait_for_room(self) -> None:
@@ -205,8 +204,8 @@ class WatchStream:
         self._is_over, self._is_idle = True, False
         self._replies.clear()
         self._mergeable.clear()
-        self._forget(self._waiting_bytes)
+        self._release_bytes(self._buffered_bytes)
 
-    def _forget(self, size_bytes: int) -> None:
-        self._waiting_bytes -= size_bytes
+    def _release_bytes(self, size_bytes: int) -> None:
+        self._buffered_bytes -= size_bytes
         self._all_waiting.size_bytes -= size_bytes

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 @cache
-def _shared(form: Hashable) -> Hashable:
+def _intern(form: Hashable) -> Hashable:
     """Intern a form. There are only a few dozen distinct ones."""
     return form
 
@@ -73,7 +73,7 @@ class Watcher:
         """Whether the client wants periodic progress notifications (etcd: progress_notify)."""
         self.hidden_prefixes = hidden_prefixes
         """Prefixes of keys whose events the watch's user may not see."""
-        self.form = _shared((wants_puts, wants_deletes, wants_previous, allows_fragments, hidden_prefixes))
+        self.form = _intern((wants_puts, wants_deletes, wants_previous, allows_fragments, hidden_prefixes))
         """The watch's encoding options. Watches with equal forms get the same replies for the same events."""
         self.had_events = False
         """Whether it was sent an event since the last round of progress notifications."""
@@ -143,7 +143,6 @@ class WatcherIndex:
         return self._by_range, span
 
     def matching(self, key: bytes) -> list[WatcherGroup]:
-        """Return the groups of watches that match `key`."""
         groups = [self._by_key[key]] if key in self._by_key else []
         for size in self._prefix_sizes:
             if size <= len(key) and (matched := self._by_prefix.get(key[:size])) is not None:

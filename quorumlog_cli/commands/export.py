@@ -50,7 +50,7 @@ def add_arguments(subparsers: Any) -> None:
 
 
 def run_export(args: argparse.Namespace) -> Exit:
-    from kvstore.client.source import source_of
+    from kvstore.client.source import fetch_source
     from quorumlog_cli.exports import formats
     from quorumlog_cli.exports.leases import for_each_lease
 
@@ -62,7 +62,7 @@ def run_export(args: argparse.Namespace) -> Exit:
         counted = await client.range(key, range_end, revision=args.rev, count_only=True)
         revision = args.rev or counted.header.revision
         scan = KeyScan(client, key, range_end, revision=revision, include_reserved=args.include_reserved)
-        source = await source_of(client._calls)
+        source = await fetch_source(client._calls)
         output.line(formats.first_line(revision))
         exported, ttls = 0, {0: 0}
 

@@ -28,7 +28,7 @@ from kvstore.client.connection import STATUS
 from kvstore.client.errors import FUTURE_REVISION_TEXT
 from kvstore.client.pager import Pager
 from kvstore.client.permissions import readable_ranges
-from kvstore.client.source import Source, source_of
+from kvstore.client.source import Source, fetch_source
 from kvstore.key_ranges import KeyRange
 from kvstore.pb.rpc_pb2 import StatusRequest
 from quorumlog_cli.exports.formats import FileLease
@@ -59,7 +59,7 @@ class Origin:
         """Return whether the lease of `key` in the file comes from this cluster. Raises ClientError."""
         in_file = self._in_file[lease]
         if in_file.cluster_id and not self._cluster_id:
-            self._source = await source_of(self._client._calls)
+            self._source = await fetch_source(self._client._calls)
             self._cluster_id = (await self._client.member_list(linearizable=False)).header.cluster_id
         is_foreign = bool(in_file.cluster_id) and not self._matches_cluster_id(in_file)
         may_be_imported = is_foreign and in_file.ttl_s is not None  # no import grants a lease without a TTL

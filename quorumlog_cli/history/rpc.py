@@ -24,7 +24,7 @@ from kvstore.checking.history import (
     Range,
     Request,
     Txn,
-    is_answer_known,
+    has_predictable_response,
 )
 from kvstore.pb import rpc_pb2
 from ngrpc.fallback.grpcio_loops import ignore_poller_errors
@@ -173,7 +173,7 @@ def _record_error(operation: Operation, error: grpc.aio.AioRpcError) -> None:
     applied_status = applied(error)
     operation.error = f"{error.code().name}: {error.details()} (applied: {applied_status})"
     match = _REVISION.search(error.details() or "") if applied_status == "yes" else None
-    if match is not None and is_answer_known(operation.request):
+    if match is not None and has_predictable_response(operation.request):
         operation.outcome, operation.revision, operation.result = "ok", int(match[1]), PutResult()
     elif is_certainly_not_applied(error) or isinstance(operation.request, Range):
         operation.outcome = "fail"

@@ -12,9 +12,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, cast
 
-from kvstore.checking.history import Operation, PutResult, Range, Request, is_answer_known
+from kvstore.checking.history import Operation, PutResult, Range, Request, has_predictable_response
 from kvstore.client import Client, ClientError, SyncClient
-from kvstore.client.acks import leader_ack_from
+from kvstore.client.acks import parse_leader_ack
 from kvstore.client.connection import SPARED_TRAILER, Method
 from kvstore.client.errors import AppliedWithFault
 from kvstore.client.failover import Failover
@@ -76,7 +76,7 @@ class Recorder:
         response, trailers = answer if isinstance(answer, tuple) else (answer, {})
         if trailers.get(SPARED_TRAILER):
             self.omissions.add(SPARING_DELETE)
-        if leader_ack_from(trailers) is None:  # otherwise the write may still be lost
+        if parse_leader_ack(trailers) is None:  # otherwise the write may still be lost
             is_historical = isinstance(operation.request, Range) and message.revision > 0
             if is_historical:
                 self.historical_reads.add(operation.id)
@@ -106,7 +106,7 @@ class Recorder:
         if error.applied == "no":
             self._end(operation, outcome="fail", error=str(error))
         elif revision:
-            result = PutResult() if is_answer_known(operation.request) else None
+            result = PutResult() if has_predictable_response(operation.request) else None
             self._end(operation, outcome="ok", revision=revision, result=result, error=str(error))
         elif error.applied == "yes":
             self.omissions.add("a write that was reported as applied, but without its revision")

@@ -16,7 +16,7 @@ from dataclasses import replace
 from typing import Final
 
 from kvstore.checking.describe import operation_text
-from kvstore.checking.history import Effects, Kv, Operation, Put, Txn, apply, is_in_range, kvs_of, update
+from kvstore.checking.history import Effects, Kv, Operation, Put, Txn, apply, is_in_range, result_kvs, update
 from kvstore.checking.revision_checker import (
     Undecided,
     Violation,
@@ -202,7 +202,7 @@ def _lease_ends(calls: Iterable[Operation], changes: Changes, live_leases: Colle
     """Return the revisions that only delete keys of one lease, which is gone and was not seen afterwards."""
     last_seen: dict[int, int] = defaultdict(int)
     for call in calls:
-        for part in (call.request, *kvs_of(call.result)):
+        for part in (call.request, *result_kvs(call.result)):
             if isinstance(part, Put | Kv):
                 last_seen[part.lease] = max(last_seen[part.lease], call.revision)
     ends: dict[int, int] = {}

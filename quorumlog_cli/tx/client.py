@@ -409,9 +409,9 @@ def _unmet_policy(response: HTTPResponse) -> str | None:
     """Return a warning if the response reports an unmet ack policy, or else None."""
     if response.headers.get("quorumlog-ack-met", "yes") == "yes":
         return None
-    from kvstore.client.acks import report_from  # imported late: it loads the store's client
+    from kvstore.client.acks import parse_ack_report  # imported late: it loads the store's client
 
-    ack = report_from({name.lower(): value for name, value in response.getheaders()})
+    ack = parse_ack_report({name.lower(): value for name, value in response.getheaders()})
     return describe_unmet(ack) if ack else None
 
 

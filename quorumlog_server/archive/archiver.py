@@ -259,7 +259,7 @@ class Archiver:
             raise Unavailable(_UNSUPPORTED, code="UNAVAILABLE", endpoint=endpoint)
 
         try:
-            return await self._client._calls.first_answer(request_from, timeout_s, hedge_s)
+            return await self._client._calls.hedged_read(request_from, timeout_s, hedge_s)
         except Unavailable as error:
             raise best_rejection() or error from None
 

@@ -11,7 +11,7 @@ from typing import BinaryIO, Final
 from kvstore.auth.checked import only_if, split_checked
 from kvstore.batches import encode_batch, split_batch
 from kvstore.commands import KIND_BYTES, CommandKind, encode_command
-from kvstore.mvcc.sessions import in_sessions, split_tags
+from kvstore.mvcc.sessions import split_tags, wrap_in_session
 from kvstore.pb.archive_pb2 import ArchiveRecord
 from kvstore.pb.command_pb2 import LeaseCommand, Leases, SessionCommand
 from kvstore.snapshots.progress import OnProgress
@@ -155,7 +155,7 @@ def single_writes(command: bytes) -> Iterator[bytes]:
     elif kind == CommandKind.SESSION:
         session = SessionCommand.FromString(body)
         for tag, each in zip(split_tags(session.tags), single_writes(session.command), strict=True):
-            yield in_sessions([tag], each)
+            yield wrap_in_session([tag], each)
     elif kind == CommandKind.LEASE and (expired := LeaseCommand.FromString(body).expire.ids):
         for lease_id in expired:
             single = LeaseCommand(expire=Leases(ids=[lease_id]))

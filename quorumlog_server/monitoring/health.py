@@ -58,7 +58,7 @@ class Health:
 
     async def failure_reason(self, *, is_serializable: bool, excluded: Collection[str] = ()) -> str | None:
         """Return why /health is false, or None if it is true. Alarms in `excluded` are ignored."""
-        if names := {AlarmType.Name(kind) for kind in alarms.in_force(self._context)}.difference(excluded):
+        if names := {AlarmType.Name(kind) for kind in alarms.enforced(self._context)}.difference(excluded):
             reason: str | None = f"ALARM {min(names)}"
         elif not is_serializable and not self._replica.leader:
             reason = "RAFT NO LEADER"
@@ -118,7 +118,7 @@ class Health:
         diverged = differences(store.published_members(), replica.members)
         if replica.node_id in diverged.wrong:
             return diverged.describe(replica.node_id)
-        return "alarm activated: CORRUPT" if AlarmType.CORRUPT in alarms.in_force(self._context) else None
+        return "alarm activated: CORRUPT" if AlarmType.CORRUPT in alarms.enforced(self._context) else None
 
     async def _non_learner(self) -> str | None:
         return LEARNER_UNSUPPORTED.message if self._replica.is_learner else None

@@ -67,8 +67,8 @@ def _refuse_now_and_then(kv, batch, wait=FastPathKv._wait_for_log):
     wait(kv, batch)
 
 
-def _wait_once(lock, found, previous=Lock._previous):
-    return None if lock._has_seen_others else previous(lock, found)
+def _wait_once(lock, found, previous=Lock._predecessor):
+    return None if lock._was_contended else previous(lock, found)
 
 
 ONE_DOWN_ONE_SLOW = {"zones": "abc", "is_degraded": True, "faults": ("slow_disk",), "has_policy": False}
@@ -125,7 +125,7 @@ PLANTED_BUGS: Final = {
     ),
     "a restart forgets the sessions": PlantedBug(Sessions, "record", _record_in_memory, "retries"),
     # The client before it has given up waiting, and the holder is still there.
-    "a waiter takes the lock after one deletion": PlantedBug(Lock, "_previous", _wait_once, "locks"),
+    "a waiter takes the lock after one deletion": PlantedBug(Lock, "_predecessor", _wait_once, "locks"),
     # It withdraws them, and so forgets calls that were made.
     "an executor adopts the intents of a dead one": PlantedBug(
         Runner, "_is_own_intent", lambda *_: True, "transactions"

@@ -27,7 +27,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnResponse,
 )
 from kvstore.store import Store
-from kvstore.validation import OPS_IN_ALL_FACTOR, check_txn
+from kvstore.validation import TOTAL_OPS_FACTOR, check_txn
 from raft import Command
 from raft.runtime.state_machine import UnawaitedCommand
 from tests.support.kvstore.helpers import fill
@@ -92,7 +92,7 @@ def test_a_txn_has_no_more_operations_than_a_member_can_bear() -> None:
     with pytest.raises(ApiError) as caught:
         check_txn(nested(42, 42, 42), 128)
     assert caught.value.message == TOO_MANY_OPS.message
-    check_txn(nested(OPS_IN_ALL_FACTOR - 1, 128 - OPS_IN_ALL_FACTOR), 128)
+    check_txn(nested(TOTAL_OPS_FACTOR - 1, 128 - TOTAL_OPS_FACTOR), 128)
 
 
 def test_a_txn_of_many_puts_makes_pauses(store: Store) -> None:

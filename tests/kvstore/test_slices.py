@@ -73,11 +73,11 @@ async def test_a_long_read_leaves_the_loop_alone_half_of_the_time(
         await sleep(0)
 
     monkeypatch.setattr(slices.asyncio, "sleep", counted)
-    short_steps = int(slices.SHORT_SECONDS / 0.001) - 2
+    short_steps = int(slices.LONG_READ_SECONDS / 0.001) - 2
     assert await run_sliced(work(clock, short_steps, 0.001)) == short_steps
     assert not sleeps
     assert await run_sliced(work(clock, 1000, 0.001)) == 1000
-    assert sum(sleeps) == pytest.approx(1.0 - slices.SHORT_SECONDS, abs=0.005)
+    assert sum(sleeps) == pytest.approx(1.0 - slices.LONG_READ_SECONDS, abs=0.005)
     assert QUANTUM_SECONDS <= max(sleeps) <= QUANTUM_SECONDS + step_s
     # Several of them take half of the time together, and a cancelled one no longer counts.
     sleeps.clear()

@@ -77,8 +77,8 @@ async def until_idle(store: Store) -> None:
     """Let sweeper and collector finish. A run is too short for them to remove a value file otherwise."""
     work = store._sweeper
     await until(lambda: store._next_work() is None and (work._is_collecting or not work._collector.is_due()))
-    if work._collecting is not None:
-        await work._collecting
+    if work._collector_task is not None:
+        await work._collector_task
 
 
 class Child:

@@ -12,7 +12,7 @@ from coordinator.storage import keys, packing
 from kvstore.auth.checked import Precondition, only_if
 from kvstore.batches import encode_batch
 from kvstore.commands import CommandKind, encode_command
-from kvstore.mvcc.sessions import in_sessions
+from kvstore.mvcc.sessions import wrap_in_session
 from kvstore.pb.auth_state_pb2 import AuthCommand, Credentials
 from kvstore.pb.command_pb2 import LeaseCommand, Leases, PublishRequest
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
@@ -57,8 +57,8 @@ SUBMITTED = state(b'{"model":"saga","status":"submitted"}')
         (put(b"greeting"), "put greeting"),
         (put("问候".encode() + b"\xff\x1b[2J\n"), r"put 问候\xff\x1b[2J\n"),
         (put(b"k" * 100_000), f"put {'k' * 60}..."),
-        (in_sessions([bytes(32)], put(b"a")), "put a"),
-        (only_if(Precondition(7), in_sessions([bytes(32)], put(b"a"))), "put a"),
+        (wrap_in_session([bytes(32)], put(b"a")), "put a"),
+        (only_if(Precondition(7), wrap_in_session([bytes(32)], put(b"a"))), "put a"),
         (batch(CommandKind.PUTS, put(b"a"), put(b"b"), put(b"c")), "put a and 2 more"),
         (command(CommandKind.DELETE_RANGE, DeleteRangeRequest(key=b"a")), "delete a"),
         (command(CommandKind.DELETE_RANGE, DeleteRangeRequest(key=b"a", range_end=b"b")), "delete prefix a"),

@@ -28,10 +28,10 @@ async def _waits(replica, kind, request, *, timeout_s):
         return error.result
 
 
-def _loses_commit_time(stopwatch, clock_ms, now_s, passed_ms=Stopwatch.passed_ms):
+def _loses_commit_time(stopwatch, clock_ms, now_s, elapsed_ms=Stopwatch.elapsed_ms):
     if clock_ms != stopwatch._clock_ms:
         stopwatch.reset()
-    return passed_ms(stopwatch, clock_ms, now_s)
+    return elapsed_ms(stopwatch, clock_ms, now_s)
 
 
 async def _stays(candidates, candidate, behind=None):
@@ -68,13 +68,13 @@ PLANTED_BUGS = {
         "quorumlog_server.backup.report.safe_bump", lambda *_: 1, "degrade", "lost_site", "token has fallen"
     ),
     "expiry waits for the policy": PlantedBug(
-        _EXPIRY + "propose_own", _waits, "fail", "outage", "expired late"
+        _EXPIRY + "propose_internal", _waits, "fail", "outage", "expired late"
     ),
     "the lease clock loses the time of each commit": PlantedBug(
-        _EXPIRY + "Stopwatch.passed_ms", _loses_commit_time, "hide-fail", "delay", "expired late"
+        _EXPIRY + "Stopwatch.elapsed_ms", _loses_commit_time, "hide-fail", "delay", "expired late"
     ),
     "renewals wait for the policy": PlantedBug(
-        "kvstore.server.services.lease.propose_own", _waits, "degrade", "outage", "has lost its lock"
+        "kvstore.server.services.lease.propose_internal", _waits, "degrade", "outage", "has lost its lock"
     ),
     "a failed Lock keeps its key": PlantedBug(_LEAVE, _stays, "hide-fail", "outage", "holds its lock"),
     "a failed Lock removes any key": PlantedBug(

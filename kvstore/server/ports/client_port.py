@@ -22,8 +22,8 @@ class ClientPort(GrpcServer):
         credentials: Any = None,
     ) -> None:
         """Create the servers. `pages` handles the HTTP requests that are not for the gateway."""
-        as_base64 = (settings.max_request_bytes + RECEIVE_SLACK_BYTES) * 4 // 3
-        self._http = StoreHttpServer(pages, body_bytes_max=as_base64)
+        encoded_bytes_max = (settings.max_request_bytes + RECEIVE_SLACK_BYTES) * 4 // 3
+        self._http = StoreHttpServer(pages, body_bytes_max=encoded_bytes_max)
         super().__init__(methods, settings, http1=self._http, credentials=credentials)
         self._http.answer = Gateway(methods, self.gate, pages).answer
 

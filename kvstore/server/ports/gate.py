@@ -48,7 +48,6 @@ class Calls:
         self.last_s = time.monotonic()
 
     def fail(self, code: Code) -> None:
-        """Count the current call as failed with `code`."""
         self.failed[code] = self.failed.get(code, 0) + 1
 
     @property
@@ -63,7 +62,7 @@ def counted_path(method: AnyMethod) -> str:
 class Gate:
     """Admits new requests until it is closed, and tracks the requests in flight."""
 
-    __slots__ = ("_endless", "calls", "is_closed")
+    __slots__ = ("_stream_timeouts", "calls", "is_closed")
 
     def __init__(self, methods: Mapping[str, AnyMethod]) -> None:
         self.is_closed = False
@@ -71,28 +70,28 @@ class Gate:
             path: Calls(method) for path, method in methods.items() if counted_path(method) == method.path
         }
         """Keyed by `counted_path`."""
-        self._endless: set[asyncio.Timeout] = set()
+        self._stream_timeouts: set[asyncio.Timeout] = set()
 
     def close(self) -> None:
         """Reject new requests, and terminate the endless streams."""
         self.is_closed = True
-        for ending in self._endless:
-            ending.reschedule(0)
+        for cancel_scope in self._stream_timeouts:
+            cancel_scope.reschedule(0)
 
     @asynccontextmanager
     async def until_closed(self) -> AsyncGenerator[None]:
         """Run the block until the gate closes, then raise ApiError. The client may retry the call on
         another member, regardless of what the block wrote."""
         try:
-            async with asyncio.timeout(0 if self.is_closed else None) as ending:
-                self._endless.add(ending)
+            async with asyncio.timeout(0 if self.is_closed else None) as cancel_scope:
+                self._stream_timeouts.add(cancel_scope)
                 yield
         except TimeoutError:
-            if ending.expired():
+            if cancel_scope.expired():
                 raise SERVER_STOPPED.error(applied="unknown") from None
             raise
         finally:
-            self._endless.discard(ending)
+            self._stream_timeouts.discard(cancel_scope)
 
     def admit(self, method: AnyMethod | None = None) -> None:
         """Admit a request, or raise ApiError once the gate is closed."""

@@ -23,7 +23,7 @@ from kvstore.server.ports import gateway_json
 from kvstore.server.ports.gate import Gate
 from kvstore.server.ports.http import Handler
 from kvstore.server.requests.calls import AnyMethod, BidiMethod, Method, error_trailers
-from kvstore.server.requests.dispatch import answer, answer_bidi, answer_stream, why_unimplemented
+from kvstore.server.requests.dispatch import answer, answer_bidi, answer_stream, unimplemented_message
 from ngrpc.http_server.messages import Request, Response, text_response
 
 _SERVICES: Final = {
@@ -173,20 +173,20 @@ class Gateway:
         if request.method != "POST":
             return text_response(HTTPStatus.METHOD_NOT_ALLOWED, "Method Not Allowed\n", Allow="POST")
         if "origin" in request.headers:  # any site can make a browser post here
-            return _error(ApiError(Code.PERMISSION_DENIED, _FROM_BROWSER))
+            return _error_response(ApiError(Code.PERMISSION_DENIED, _FROM_BROWSER))
         if path not in self._methods:
-            return _error(ApiError(Code.UNIMPLEMENTED, why_unimplemented(path)))
+            return _error_response(ApiError(Code.UNIMPLEMENTED, unimplemented_message(path)))
         call = JsonCall(request)
-        chunks = self._counted(self._methods[path], request.body, call)
+        chunks = self._serve_and_count(self._methods[path], request.body, call)
         try:
             whole = await anext(chunks, None)
         except ApiError as error:
-            return _error(error, in_stream=call.is_stream)
+            return _error_response(error, in_stream=call.is_stream)
         if whole:
             await chunks.aclose()
         return Response(whole or chunks, headers=_headers(call.trailers))
 
-    async def _counted(self, method: AnyMethod, body: bytes, call: JsonCall) -> AsyncGenerator[bytes]:
+    async def _serve_and_count(self, method: AnyMethod, body: bytes, call: JsonCall) -> AsyncGenerator[bytes]:
         """Yield the chunks from `_serve`, and count the call. A late error is sent as the last line."""
         calls, has_started = self._gate.calls[method.path], False
         with calls, call.sending:
@@ -221,19 +221,19 @@ class Gateway:
         if isinstance(method, Method):
             return self._unary(method, call)
         if isinstance(method, BidiMethod):
-            return self._stream(method, answer_bidi(method, _each(requests), call))
+            return self._stream(method, answer_bidi(method, _iter_requests(requests), call))
         return self._stream(method, answer_stream(method, call))
 
     async def _unary(self, method: Method, call: JsonCall) -> AsyncGenerator[bytes]:
-        async with self._until_stop(method):
+        async with self._shutdown_scope(method):
             reply = await answer(method, call)
-        is_whole, pieces = len(reply) <= gateway_json.WHOLE_BYTES_MAX, _pieces(method, reply)
+        is_whole, pieces = len(reply) <= gateway_json.WHOLE_BYTES_MAX, _json_pieces(method, reply)
         del reply  # it may be large, and the client may be slow
         if is_whole:
             yield b"".join(pieces)
             return
         yield b""
-        async for part in _parts(pieces):
+        async for part in _coalesce(pieces):
             yield part
 
     async def _stream(self, method: AnyMethod, replies: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
@@ -241,25 +241,25 @@ class Gateway:
         lines."""
         async with aclosing(replies):
             for number in count():
-                async with self._until_stop(method):  # not around a yield: it would cancel the consumer
+                async with self._shutdown_scope(method):  # not around a yield: it would cancel the consumer
                     reply = await anext(replies, None)
                 if reply is None:
                     return
                 if number == 0:
                     yield b""
-                parts = [part async for part in _parts(_pieces(method, reply))]
+                parts = [part async for part in _coalesce(_json_pieces(method, reply))]
                 yield b"".join([b'{"result":', *parts, b"}\n"])
 
-    def _until_stop(self, method: AnyMethod) -> AbstractAsyncContextManager[None]:
+    def _shutdown_scope(self, method: AnyMethod) -> AbstractAsyncContextManager[None]:
         is_endless = isinstance(method, BidiMethod) or method.is_endless
         return self._gate.until_closed() if is_endless else nullcontext()
 
 
-def _pieces(method: AnyMethod, reply: bytes) -> Iterator[bytes]:
+def _json_pieces(method: AnyMethod, reply: bytes) -> Iterator[bytes]:
     return gateway_json.pieces(_reply_type(method.path).FromString(reply), len(reply))
 
 
-async def _parts(pieces: Iterator[bytes]) -> AsyncGenerator[bytes]:
+async def _coalesce(pieces: Iterator[bytes]) -> AsyncGenerator[bytes]:
     """Join the pieces of a reply into parts, and let other tasks run in between."""
     part = bytearray()
     for piece in pieces:
@@ -271,16 +271,16 @@ async def _parts(pieces: Iterator[bytes]) -> AsyncGenerator[bytes]:
     yield bytes(part)
 
 
-def _error(error: ApiError, *, in_stream: bool = False) -> Response:
+def _error_response(error: ApiError, *, in_stream: bool = False) -> Response:
     body = _error_body(error, in_stream=in_stream)
-    return Response(body, _status_of(error), headers=_headers(error_trailers(error)))
+    return Response(body, _http_status(error), headers=_headers(error_trailers(error)))
 
 
 def _error_body(error: ApiError, *, in_stream: bool) -> bytes:
     """Serialize an error with etcd 3.5's fields. In a stream it also has `code`, as in 3.6 and later."""
     fields: dict[str, Any] = {"code": error.code, "message": error.message}
     if in_stream:
-        status = _status_of(error)
+        status = _http_status(error)
         legacy = {"grpc_code": error.code, "http_code": status, "http_status": status.phrase}
         fields = {"error": legacy | fields}
     else:
@@ -288,7 +288,7 @@ def _error_body(error: ApiError, *, in_stream: bool) -> bytes:
     return json.dumps(fields, separators=(",", ":")).encode() + b"\n"
 
 
-def _status_of(error: ApiError) -> HTTPStatus:
+def _http_status(error: ApiError) -> HTTPStatus:
     return _STATUS.get(error.code, HTTPStatus.INTERNAL_SERVER_ERROR)
 
 
@@ -301,7 +301,7 @@ def _reply_type(path: str) -> type[Message]:
     return message_factory.GetMessageClass(method.output_type)
 
 
-async def _each(requests: Sequence[bytes]) -> AsyncGenerator[bytes]:
+async def _iter_requests(requests: Sequence[bytes]) -> AsyncGenerator[bytes]:
     """Yield the requests of a stream, and let other tasks run between them. A body may have thousands."""
     for request in requests:
         yield request

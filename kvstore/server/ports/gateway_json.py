@@ -55,8 +55,8 @@ def parse(body: bytes, request_type: type[Message]) -> list[bytes]:
         if sum(map(body.count, b"{[,")) > ITEMS_MAX:
             raise ValueError(f"it has more than {ITEMS_MAX} objects, lists and fields")
         return [
-            request_type(**_arguments(each, descriptor, 1)).SerializeToString()
-            for each in _values(body.decode("utf-8-sig"))
+            request_type(**_constructor_arguments(each, descriptor, 1)).SerializeToString()
+            for each in _decode_values(body.decode("utf-8-sig"))
         ]
     except UnicodeEncodeError:
         reason = "it has a lone surrogate"
@@ -67,7 +67,7 @@ def parse(body: bytes, request_type: type[Message]) -> list[bytes]:
     raise ApiError(Code.INVALID_ARGUMENT, f"invalid JSON request: {reason}")
 
 
-def _values(text: str) -> Iterator[object]:
+def _decode_values(text: str) -> Iterator[object]:
     position = 0
     while True:
         space = _SPACE.match(text, position)
@@ -77,13 +77,13 @@ def _values(text: str) -> Iterator[object]:
         yield value
 
 
-def _arguments(value: object, descriptor: Any, depth: int) -> dict[str, Any]:
+def _constructor_arguments(value: object, descriptor: Any, depth: int) -> dict[str, Any]:
     """Return the arguments for a message's constructor. Ignore unknown fields. Raises ValueError."""
     if not isinstance(value, dict):
         raise ValueError(f"a {descriptor.name} must be an object")
     if depth > DEPTH_MAX:
         raise ValueError("it is nested too deeply")
-    fields = _fields_of(descriptor)
+    fields = _field_table(descriptor)
     arguments: dict[str, Any] = {}
     chosen: dict[str, str] = {}
     for key, field_value in value.items():
@@ -100,14 +100,14 @@ def _arguments(value: object, descriptor: Any, depth: int) -> dict[str, Any]:
             except TypeError as expected:
                 raise ValueError(f"{name} must be {expected}") from None
         elif is_repeated:
-            arguments[name] = [_arguments(item, message_type, depth + 1) for item in field_value]
+            arguments[name] = [_constructor_arguments(item, message_type, depth + 1) for item in field_value]
         else:
-            arguments[name] = _arguments(field_value, message_type, depth + 1)
+            arguments[name] = _constructor_arguments(field_value, message_type, depth + 1)
     return arguments
 
 
 @cache
-def _fields_of(descriptor: Any) -> Mapping[str, _Field]:
+def _field_table(descriptor: Any) -> Mapping[str, _Field]:
     """Return the fields of a message, keyed by both snake_case and camelCase name."""
     return {
         key: _Field(
@@ -115,29 +115,29 @@ def _fields_of(descriptor: Any) -> Mapping[str, _Field]:
             field.containing_oneof and field.containing_oneof.name,
             field.is_repeated,
             field.message_type,
-            _converter_of(field),
+            _scalar_parser(field),
         )
         for field in descriptor.fields
         for key in (field.name, field.camelcase_name)
     }
 
 
-def _converter_of(field: Any) -> Callable[[Any], object]:
+def _scalar_parser(field: Any) -> Callable[[Any], object]:
     """Return a function that converts a scalar, or raises a TypeError that names the expected type."""
     match field.type:
         case FieldDescriptor.TYPE_BYTES:
-            return _bytes
+            return _parse_bytes
         case FieldDescriptor.TYPE_STRING:
-            return _string
+            return _parse_string
         case FieldDescriptor.TYPE_BOOL:
-            return _bool
+            return _parse_bool
         case FieldDescriptor.TYPE_ENUM:
-            return partial(_enum, {each.name: each.number for each in field.enum_type.values})
+            return partial(_parse_enum, {each.name: each.number for each in field.enum_type.values})
         case _:  # etcd's requests have no fractions
-            return _integer
+            return _parse_integer
 
 
-def _bytes(value: object) -> bytes:
+def _parse_bytes(value: object) -> bytes:
     if isinstance(value, str) and value.isascii():
         text = value.encode().translate(_FROM_URL_SAFE, b"\r\n")  # the `base64` command wraps long lines
         if not text.endswith(b"="):  # padding is optional since etcd 3.6
@@ -148,28 +148,28 @@ def _bytes(value: object) -> bytes:
     raise TypeError("encoded in base64")
 
 
-def _string(value: object) -> str:
+def _parse_string(value: object) -> str:
     if not isinstance(value, str):
         raise TypeError("a string")
     return value
 
 
-def _bool(value: object) -> bool:
+def _parse_bool(value: object) -> bool:
     if not isinstance(value, bool):
         raise TypeError("true or false")
     return value
 
 
-def _enum(numbers: Mapping[str, int], value: object) -> int:
+def _parse_enum(numbers: Mapping[str, int], value: object) -> int:
     if isinstance(value, str) and value in numbers:
         return numbers[value]
     try:
-        return _integer(value)
+        return _parse_integer(value)
     except TypeError:
         raise TypeError(f"one of {', '.join(numbers)}") from None
 
 
-def _integer(value: object) -> int:
+def _parse_integer(value: object) -> int:
     """Accept a number with or without quotes, including forms like 5.0 and 1e3."""
     if isinstance(value, bytes | str) and len(value) <= NUMBER_CHARACTERS_MAX:
         try:
@@ -185,11 +185,11 @@ def pieces(message: Message, size_bytes: int) -> Iterator[bytes]:
     """Yield a message of `size_bytes` as JSON, in pieces that are cheap to build. A small message is a
     single piece."""
     if size_bytes <= WHOLE_BYTES_MAX:
-        yield dumps(_plain(message))
+        yield dumps(_to_dict(message))
         return
     separator = b"{"
     for field, value in message.ListFields():
-        name, convert = _converter(field)
+        name, convert = _field_formatter(field)
         yield b'%b"%b":' % (separator, name.encode())
         if field.message_type is None:
             yield dumps(convert(value))
@@ -211,22 +211,22 @@ def _array_pieces(messages: Iterable[Message]) -> Iterator[bytes]:
     yield b"]"
 
 
-def _plain(message: Message) -> dict[str, object]:
+def _to_dict(message: Message) -> dict[str, object]:
     """Like protobuf's `MessageToDict`, but caches the converter of each field."""
     plain = {}
     for field, value in message.ListFields():
-        name, convert = _converter(field)
+        name, convert = _field_formatter(field)
         plain[name] = convert(value)
     return plain
 
 
 @cache
-def _converter(field: FieldDescriptor) -> tuple[str, Callable[[Any], object]]:
+def _field_formatter(field: FieldDescriptor) -> tuple[str, Callable[[Any], object]]:
     """Return the name of a field, and the function that converts its value. etcd's messages have only these
     types, and no maps."""
     names = {each.number: each.name for each in field.enum_type.values} if field.enum_type else {}
     converters: dict[int, Callable[[Any], object]] = {
-        field.TYPE_MESSAGE: _plain,
+        field.TYPE_MESSAGE: _to_dict,
         field.TYPE_BYTES: lambda value: b2a_base64(value, newline=False).decode(),
         field.TYPE_ENUM: lambda value: names.get(value, value),
         field.TYPE_BOOL: bool,

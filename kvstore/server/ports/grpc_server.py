@@ -28,7 +28,7 @@ from kvstore.server.requests.calls import (
     StreamMethod,
     error_trailers,
 )
-from kvstore.server.requests.dispatch import answer, answer_bidi, answer_stream, why_unimplemented
+from kvstore.server.requests.dispatch import answer, answer_bidi, answer_stream, unimplemented_message
 from kvstore.server.requests.fast_path import allows_fast_path
 
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ class GrpcServerSettings:
             ("grpc.max_send_message_length", -1),
             ("grpc.max_concurrent_streams", self.max_concurrent_streams),
             ("grpc.max_metadata_size", self.max_metadata_bytes),
-            # Otherwise a second process could start on the same port and get half of the connections.
+            # With SO_REUSEPORT, a second process could bind the same port and get half the connections.
             ("grpc.so_reuseport", 0),
             ("grpc.server_handshake_timeout_ms", int(self.handshake_timeout_s * 1000)),
             # grpcio's defaults (5 minutes, two strikes) break idle watches: clients ping every 6 s.
@@ -108,21 +108,21 @@ def _keepalive_ms(seconds: float) -> int:
 class GrpcCall:
     """A request, as the services see it. Implements kvstore.server.Call."""
 
-    __slots__ = ("_context", "_metadata", "_when_sent", "request_bytes")
+    __slots__ = ("_context", "_metadata", "_sent_callbacks", "request_bytes")
 
     def __init__(self, request_bytes: bytes, context: Any) -> None:
         self.request_bytes = request_bytes
         self._context = context
         self._metadata: Any = None
         """Cached, since grpcio rebuilds it on every access."""
-        self._when_sent: list[Callable[[], None]] = []
+        self._sent_callbacks: list[Callable[[], None]] = []
 
     def time_left_s(self) -> float | None:
         left: float | None = self._context.time_remaining()
         return left
 
     def metadata(self, key: str) -> str | None:
-        for name, value in self._received():
+        for name, value in self._invocation_metadata():
             if name == key:
                 return value if isinstance(value, str) else None
         return None
@@ -131,7 +131,7 @@ class GrpcCall:
         return _common_name(self._context.auth_context())
 
     def metadata_under(self, prefix: str) -> list[tuple[str, str | bytes]]:
-        return [(name, value) for name, value in self._received() if name.startswith(prefix)]
+        return [(name, value) for name, value in self._invocation_metadata() if name.startswith(prefix)]
 
     def set_trailers(self, trailers: Trailers) -> None:
         self._context.set_trailing_metadata(trailers)
@@ -142,16 +142,16 @@ class GrpcCall:
         return getattr(self._context, "write_nowait", lambda _: False)  # grpcio has none
 
     def when_sent(self, callback: Callable[[], None]) -> None:
-        if not self._when_sent:
+        if not self._sent_callbacks:
             self._context.add_done_callback(lambda _: self.release_reply())
-        self._when_sent.append(callback)
+        self._sent_callbacks.append(callback)
 
     def release_reply(self) -> None:
         """Report that the reply was sent or discarded."""
-        while self._when_sent:
-            self._when_sent.pop()()
+        while self._sent_callbacks:
+            self._sent_callbacks.pop()()
 
-    def _received(self) -> Any:
+    def _invocation_metadata(self) -> Any:
         if self._metadata is None:
             self._metadata = self._context.invocation_metadata() or ()
         return self._metadata
@@ -166,7 +166,7 @@ class GrpcDirectCall:
         self._call = call
         self._calls = calls
         calls.started += 1
-        call.when_over = self._over
+        call.when_over = self._on_finished
 
     @property
     def is_over(self) -> bool:
@@ -195,7 +195,7 @@ class GrpcDirectCall:
             self._calls.started -= 1
             self._call.fall_back(waited_s)
 
-    def _over(self, code: ngrpc.StatusCode) -> None:
+    def _on_finished(self, code: ngrpc.StatusCode) -> None:
         if code is not ngrpc.StatusCode.OK:
             self._calls.fail(Code(code.value[0]))
         self._calls.__exit__()
@@ -321,7 +321,7 @@ def _unary(method: Method, calls: Calls, gate: Gate) -> Any:
             except ApiError as error:
                 failure = error.with_traceback(None)  # see `_abort`
             except asyncio.CancelledError:
-                calls.fail(_code_of_cancelled(context))
+                calls.fail(_cancellation_code(context))
                 raise
             calls.fail(failure.code)
             await _abort(context, failure)
@@ -353,7 +353,7 @@ _NO_END: Final = nullcontext()
 
 def _stream(method: StreamMethod, calls: Calls, gate: Gate, stalled_write_s: float) -> Any:
     async def behaviour(request: bytes, context: Any) -> None:
-        async with _streaming(calls, gate, context), gate.until_closed() if method.is_endless else _NO_END:
+        async with _track_stream(calls, gate, context), gate.until_closed() if method.is_endless else _NO_END:
             if method.is_bulk:
                 ngrpc.write_through(context)
                 await ngrpc.reserve_room(context, BULK_REPLY_BYTES)
@@ -365,7 +365,7 @@ def _stream(method: StreamMethod, calls: Calls, gate: Gate, stalled_write_s: flo
 
 def _bidi(method: BidiMethod, calls: Calls, gate: Gate, stalled_write_s: float) -> Any:
     async def behaviour(requests: AsyncIterator[bytes], context: Any) -> None:
-        async with _streaming(calls, gate, context), gate.until_closed():
+        async with _track_stream(calls, gate, context), gate.until_closed():
             call = GrpcCall(b"", context)
             await _write_all(answer_bidi(method, requests, call), call, context, stalled_write_s)
 
@@ -385,7 +385,7 @@ async def _write_all(
 
 
 @asynccontextmanager
-async def _streaming(calls: Calls, gate: Gate, context: Any) -> AsyncGenerator[None]:
+async def _track_stream(calls: Calls, gate: Gate, context: Any) -> AsyncGenerator[None]:
     """Count a streaming call, and send the client any error that the block raises."""
     with calls:
         try:
@@ -397,14 +397,13 @@ async def _streaming(calls: Calls, gate: Gate, context: Any) -> AsyncGenerator[N
         except TimeoutError:
             failure = TIMEOUT.error()
         except asyncio.CancelledError:
-            calls.fail(_code_of_cancelled(context))
+            calls.fail(_cancellation_code(context))
             raise
         calls.fail(failure.code)
         await _abort(context, failure)
 
 
-def _code_of_cancelled(context: Any) -> Code:
-    """Return the status of a call whose handler was cancelled."""
+def _cancellation_code(context: Any) -> Code:
     return Code.DEADLINE_EXCEEDED if context.time_remaining() == 0 else Code.CANCELLED
 
 
@@ -419,7 +418,7 @@ def _unimplemented(path: str) -> Any:
     """Return a handler that rejects a call before its first message, since a stream may never send one."""
 
     async def behaviour(requests: AsyncIterator[bytes], context: Any) -> None:
-        await context.abort(ngrpc.StatusCode.UNIMPLEMENTED, why_unimplemented(path))
+        await context.abort(ngrpc.StatusCode.UNIMPLEMENTED, unimplemented_message(path))
 
     return ngrpc.stream_stream_rpc_method_handler(behaviour)
 

@@ -117,8 +117,8 @@ class Access:
             return Precondition(revision)
         [lease_id] = lease_ids
         # If the lease has no keys yet, concurrent writes will most likely attach keys near this write's key.
-        keys = await self._store.read(partial(_bounds_of, lease_id)) or next(iter(required.writes), None)
-        allowed = _EMPTY_RANGE if keys is None else permissions.writable.range_around(keys)
+        keys = await self._store.read(partial(_key_bounds, lease_id)) or next(iter(required.writes), None)
+        allowed = _EMPTY_RANGE if keys is None else permissions.writable.covering_range(keys)
         return None if allowed is None else Precondition(revision, lease_id, *allowed)
 
     def user(self, call: Call | DirectCall, *, may_have_expired: bool = False) -> str:
@@ -127,7 +127,7 @@ class Access:
         `may_have_expired` accepts an expired token, for a call that already passed a check.
         """
         auth = self._store.auth
-        if (token := token_of(call)) is not None:
+        if (token := get_token(call)) is not None:
             return self.tokens.user_of(token, auth, may_have_expired=may_have_expired)
         name = call.common_name()
         if not name:
@@ -173,7 +173,6 @@ class Access:
         )
 
     async def authorize(self, call: Call, required: Required, *, may_have_expired: bool = False) -> None:
-        """Raise ApiError unless the caller meets `required`."""
         if required.is_write:
             await self._before_write(call)
         else:
@@ -220,10 +219,10 @@ class Access:
         )
 
     async def _covers_leases(self, allowed: KeySet, lease_ids: Sequence[int]) -> bool:
-        return not lease_ids or await self._store.read(partial(_has_keys_of, allowed, set(lease_ids)))
+        return not lease_ids or await self._store.read(partial(_covers_lease_keys, allowed, set(lease_ids)))
 
 
-def token_of(call: Call | DirectCall) -> str | None:
+def get_token(call: Call | DirectCall) -> str | None:
     token = call.metadata(TOKEN_KEY) or call.metadata("authorization")
     return token.removeprefix("Bearer ") if token else None
 
@@ -238,20 +237,20 @@ def reconnect_error(error: ApiError) -> ApiError:
     return error
 
 
-def _bounds_of(lease_id: int, view: View) -> Sliced[Span | None]:
+def _key_bounds(lease_id: int, view: View) -> Sliced[Span | None]:
     yield from ()
-    return leases.bounds_of(view, lease_id)
+    return leases.key_bounds(view, lease_id)
 
 
-def _has_keys_of(allowed: KeySet, lease_ids: set[int], view: View) -> Sliced[bool]:
+def _covers_lease_keys(allowed: KeySet, lease_ids: set[int], view: View) -> Sliced[bool]:
     """Return whether `allowed` covers all keys attached to these leases."""
     for lease_id in lease_ids:
-        bounds = leases.bounds_of(view, lease_id)
+        bounds = leases.key_bounds(view, lease_id)
         if bounds is None or allowed.covers(bounds):  # the usual case, which needs no scan
             continue
         for checked, key in enumerate((yield from leases.keys_of(view, lease_id)), 1):
             if not allowed.covers(Span(key, None)):
                 return False
-            if checked % leases.KEYS_AT_ONCE == 0:
+            if checked % leases.SLICE_KEYS == 0:
                 yield
     return True

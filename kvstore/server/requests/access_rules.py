@@ -53,12 +53,12 @@ def put_rule(request: pb.PutRequest) -> Required:
     )
 
 
-def _delete(request: pb.DeleteRangeRequest) -> Required:
+def _delete_rule(request: pb.DeleteRangeRequest) -> Required:
     keys = [request_span(request.key, request.range_end)]
     return Required(is_write=True, scans=keys if request.prev_kv else (), writes=keys)
 
 
-def _txn(request: pb.TxnRequest) -> Required:
+def _txn_rule(request: pb.TxnRequest) -> Required:
     """Return the combined requirements of a txn's operations, in both branches."""
     reads: list[Span] = []
     changes: list[Required] = []
@@ -68,12 +68,12 @@ def _txn(request: pb.TxnRequest) -> Required:
         reads += (request_span(compare.key, compare.range_end) for compare in txn.compare)
         for op in (*txn.success, *txn.failure):
             match op.WhichOneof("request"):
-                case "request_range":  # skips no keys: any member may execute it, but only one knows the user
+                case "request_range":  # not a scan: members that apply the txn don't know the user
                     reads.append(request_span(op.request_range.key, op.request_range.range_end))
                 case "request_put":
                     changes.append(put_rule(op.request_put))
                 case "request_delete_range":
-                    changes.append(_delete(op.request_delete_range))
+                    changes.append(_delete_rule(op.request_delete_range))
                 case "request_txn":
                     txns.append(op.request_txn)
     return Required(
@@ -85,43 +85,43 @@ def _txn(request: pb.TxnRequest) -> Required:
     )
 
 
-def _revoke(request: pb.LeaseRevokeRequest) -> Required:
+def _revoke_rule(request: pb.LeaseRevokeRequest) -> Required:
     return Required(is_write=True, written_leases=[request.ID])
 
 
-def _keep_alive(request: pb.LeaseKeepAliveRequest) -> Required:
+def _keep_alive_rule(request: pb.LeaseKeepAliveRequest) -> Required:
     """Return the requirements of a renewal. It changes no key, so it is checked against local state."""
     return Required(written_leases=[request.ID])
 
 
-def _time_to_live(request: pb.LeaseTimeToLiveRequest) -> Required:
+def _time_to_live_rule(request: pb.LeaseTimeToLiveRequest) -> Required:
     return Required(read_leases=[request.ID] if request.keys else ())
 
 
-def _alarm(request: pb.AlarmRequest) -> Required:
+def _alarm_rule(request: pb.AlarmRequest) -> Required:
     return USER_READ if request.action == pb.AlarmRequest.GET else ROOT_WRITE
 
 
-def _candidates(name: bytes) -> list[Span]:
+def _candidate_keys(name: bytes) -> list[Span]:
     return [request_span(*prefix_range(name + b"/"))]
 
 
-def _become_candidate(request: LockRequest | CampaignRequest) -> Required:
-    keys = _candidates(request.name)
+def _campaign_rule(request: LockRequest | CampaignRequest) -> Required:
+    keys = _candidate_keys(request.name)
     return Required(is_write=True, reads=keys, writes=keys, written_leases=_leases(request.lease))
 
 
-def _unlock(request: UnlockRequest) -> Required:
+def _unlock_rule(request: UnlockRequest) -> Required:
     return Required(is_write=True, writes=[Span(request.key, None)])
 
 
-def _as_leader(request: ProclaimRequest | ResignRequest) -> Required:
+def _leader_write_rule(request: ProclaimRequest | ResignRequest) -> Required:
     key = [Span(request.leader.key, None)]
     return Required(is_write=True, reads=key, writes=key, written_leases=_leases(request.leader.lease))
 
 
-def _observe(request: LeaderRequest) -> Required:
-    return Required(reads=_candidates(request.name))
+def _observe_rule(request: LeaderRequest) -> Required:
+    return Required(reads=_candidate_keys(request.name))
 
 
 def _leases(lease_id: int) -> list[int]:
@@ -133,25 +133,25 @@ _SERVICES: Final[dict[str, dict[str, Rule | Required | None]]] = {
         "Range": range_rule,
         "RangeStream": range_rule,
         "Put": put_rule,
-        "DeleteRange": _delete,
-        "Txn": _txn,
+        "DeleteRange": _delete_rule,
+        "Txn": _txn_rule,
         "Compact": ROOT_WRITE,
     },
     "etcdserverpb.Watch": {"Watch": USER_READ},  # watch.py checks the keys, and rejects watches individually
     "etcdserverpb.Lease": {
         "LeaseGrant": USER_WRITE,
-        "LeaseRevoke": _revoke,
-        "LeaseKeepAlive": _keep_alive,
-        "LeaseTimeToLive": _time_to_live,
+        "LeaseRevoke": _revoke_rule,
+        "LeaseKeepAlive": _keep_alive_rule,
+        "LeaseTimeToLive": _time_to_live_rule,
         "LeaseLeases": USER_READ,
     },
-    "v3lockpb.Lock": {"Lock": _become_candidate, "Unlock": _unlock},
+    "v3lockpb.Lock": {"Lock": _campaign_rule, "Unlock": _unlock_rule},
     "v3electionpb.Election": {
-        "Campaign": _become_candidate,
-        "Proclaim": _as_leader,
-        "Resign": _as_leader,
-        "Leader": _observe,
-        "Observe": _observe,
+        "Campaign": _campaign_rule,
+        "Proclaim": _leader_write_rule,
+        "Resign": _leader_write_rule,
+        "Leader": _observe_rule,
+        "Observe": _observe_rule,
     },
     "etcdserverpb.Cluster": {
         "MemberList": USER_READ,
@@ -162,7 +162,7 @@ _SERVICES: Final[dict[str, dict[str, Rule | Required | None]]] = {
     },
     "etcdserverpb.Maintenance": {
         "Status": USER_READ,
-        "Alarm": _alarm,
+        "Alarm": _alarm_rule,
         "Hash": ROOT_READ,
         "HashKV": ROOT_READ,
         "Snapshot": ROOT_READ,
@@ -191,8 +191,8 @@ _SERVICES: Final[dict[str, dict[str, Rule | Required | None]]] = {
     "quorumlogpb.Sessions": {
         "Open": USER_READ,
         "Put": put_rule,
-        "DeleteRange": _delete,
-        "Txn": _txn,
+        "DeleteRange": _delete_rule,
+        "Txn": _txn_rule,
     },
     "quorumlogpb.Cluster": {"MemberReplace": ROOT_WRITE},
     "quorumlogpb.Maintenance": {"Snapshot": ROOT_READ},

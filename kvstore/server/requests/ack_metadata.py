@@ -116,8 +116,7 @@ def check_leader_ack(request: Message | None, *, is_allowed: bool) -> None:
         raise _invalid("x-ack: leader requires a single put or delete, without lease, prev_kv or ignore_*")
 
 
-def trailers_of(result: AckedResult) -> Trailers:
-    """Return the response trailers for a write."""
+def ack_trailers(result: AckedResult) -> Trailers:
     return _trailers("yes" if result.is_met else "no", result)
 
 

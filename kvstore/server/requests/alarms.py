@@ -48,7 +48,6 @@ class Member(command_kinds.Member, Protocol):
 
 
 def active(member: Member) -> list[Alarm]:
-    """Return all alarms known to this member, sorted."""
     return sorted(
         member.store.alarms
         | {Alarm(each, AlarmType.NOSPACE) for each in member.shortages}
@@ -56,7 +55,7 @@ def active(member: Member) -> list[Alarm]:
     )
 
 
-def in_force(member: Member) -> set[AlarmType]:
+def enforced(member: Member) -> set[AlarmType]:
     """Return the alarm types that make this member reject at least some writes."""
     return blocking(member) | ({AlarmType.NOSPACE} if member.shortages else set())
 

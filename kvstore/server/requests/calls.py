@@ -27,7 +27,6 @@ SLOW_TRAILERS: Trailers = (("quorumlog-slow", "true"),)
 
 
 def error_trailers(failure: ApiError) -> Trailers:
-    """Return the trailers to send with an error."""
     return (
         (APPLIED_KEY, failure.applied),
         (RETRYABLE_KEY, "true" if failure.retryable else "false"),

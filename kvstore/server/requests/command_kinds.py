@@ -39,8 +39,8 @@ class Member(Protocol):
 
 
 def started_members(member: Member) -> list[int]:
-    """Return the ids of the members that have ever run. The others have no release yet, so, like members
-    added later, they do not hold back any feature."""
+    """Return the ids of the members that have ever run. A member that has never run has no known release, so
+    it does not hold back any feature. Neither does a member that is added later."""
     replica = member.replica
     seen = {replica.node_id, *replica.status().connected, *member.store.published_members()}
     return [member_id for member_id, info in replica.members.items() if info.incarnation or member_id in seen]

@@ -37,19 +37,19 @@ from kvstore.server.requests import alarms, command_kinds
 from kvstore.server.requests.access import Access, OptimisticCall
 from kvstore.server.requests.ack_metadata import (
     ACK_KEY,
+    ack_trailers,
     check_leader_ack,
     check_possible,
     leader_trailers,
     parse_ack_options,
     policy_unmet,
-    trailers_of,
 )
 from kvstore.server.requests.calls import RETRY_KEY, SLOW_TRAILERS, Call, DirectCall
 from kvstore.server.requests.disk_admission import DiskAdmission
 from kvstore.server.requests.large_writes import LargeWrites
 from kvstore.server.requests.reserved import SPARED_TRAILER, Narrowed, ReservedKeys
 from kvstore.server.requests.version import learner_refusal
-from kvstore.server.requests.write_batches import REQUEST_BYTES_MAX, Write, WriteBatches, command_of
+from kvstore.server.requests.write_batches import REQUEST_BYTES_MAX, Write, WriteBatches, build_command
 from kvstore.store import Store
 from kvstore.watch.hub import WatchHub
 from raft import AckedResult, PolicyUnmet, RaftError
@@ -138,8 +138,8 @@ class ApiContext:
         """Held while updating this member's published record (kvstore.tasks.publication)."""
         self._kind_locks: defaultdict[CommandKind, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._large_writes = LargeWrites(self.settings.request_timeout_s)
-        self._answers = ResponseMemory()
-        self._only_header = PutResponse()
+        self._response_memory = ResponseMemory()
+        self._header_message = PutResponse()
         self._header, self._header_key = b"", (-1, -1)
         self.write_batches = WriteBatches(
             replica, self.settings.max_request_bytes, self.settings.max_txn_ops, self.settings.reserved_prefix
@@ -192,10 +192,10 @@ class ApiContext:
         self.activity += 1
         header_key = revision, self.replica.term
         if header_key != self._header_key:
-            header = self._only_header.header
+            header = self._header_message.header
             header.cluster_id, header.member_id = self.replica.cluster_id, self.replica.node_id
             header.revision, header.raft_term = self._header_key = header_key
-            self._header = self._only_header.SerializeToString()
+            self._header = self._header_message.SerializeToString()
         return self._header
 
     def with_header[Answer: _HasHeader](self, answer: Answer, revision: int = 0) -> Answer:
@@ -235,7 +235,7 @@ class ApiContext:
 
     def share_for(self, call: Call) -> ResponseShare:
         """Return the object that accounts for the memory of a read's response."""
-        return ResponseShare(self._answers, call.when_sent)
+        return ResponseShare(self._response_memory, call.when_sent)
 
     async def propose(
         self,
@@ -261,7 +261,7 @@ class ApiContext:
         if narrowed := self.reserved.guard(request, call):
             write = partial(self._propose_narrowed, narrowed, call, tag)
         else:
-            write = partial(self._propose_if_it_fits, kind, call, request, request, data, tag, timeout_s)
+            write = partial(self._admit_and_propose, kind, call, request, request, data, tag, timeout_s)
         if REQUEST_BYTES_MAX < len(data) <= self.settings.max_request_bytes:
             result, trailers = await self._large_writes.run(write, len(data), self._queue_timeout_s(call))
         else:
@@ -296,13 +296,13 @@ class ApiContext:
         reserved, (original, proposed) = self.reserved, narrowed
         has_reserved_keys = bool(await self.store.scan(reserved.prefix, reserved.end, 1))
         data = proposed.SerializeToString()
-        result, trailers = await self._propose_if_it_fits(narrowed.kind, call, original, proposed, data, tag)
+        result, trailers = await self._admit_and_propose(narrowed.kind, call, original, proposed, data, tag)
         result, was_executed = reserved.result(narrowed, result)
         if has_reserved_keys and was_executed:
             trailers += ((SPARED_TRAILER, reserved.prefix.decode()),)
         return result, trailers
 
-    async def _propose_if_it_fits(
+    async def _admit_and_propose(
         self,
         kind: CommandKind,
         call: Call,
@@ -347,7 +347,7 @@ class ApiContext:
         replica = self.replica
         timeout_s = timeout_s or self.write_timeout_s(call, options.request.timeout_ms if options else None)
         precondition = call.precondition if isinstance(call, OptimisticCall) else None
-        command = partial(command_of, kind, data, tag, precondition)
+        command = partial(build_command, kind, data, tag, precondition)
         try:
             if options is None:
                 if batch_kind := self.write_batches.validate(kind, data):
@@ -363,11 +363,11 @@ class ApiContext:
             else:
                 check_possible(options.request, replica.acks)
                 proposed = replica.propose_acked_nowait(command(), timeout_s=timeout_s, ack=options.request)
-            done = await proposed
+            ack = await proposed
         except RaftError as error:
             raise self.api_error(error) from error
-        # `done` reflects the policy at apply time: one may have been set since the request arrived.
-        return cast(Result, done.result), () if options is None and done.state is None else trailers_of(done)
+        # `ack` reflects the policy at apply time: one may have been set since the request arrived.
+        return cast(Result, ack.result), () if options is None and ack.state is None else ack_trailers(ack)
 
     async def allow(self, kind: CommandKind, call: Call) -> None:
         """Wait until the log may contain commands of `kind`. Raises ApiError."""

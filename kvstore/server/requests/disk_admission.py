@@ -102,7 +102,7 @@ class DiskAdmission:
         self, store: Store, count_members: Callable[[], int], on_refusal: Callable[[], None]
     ) -> None:
         """Start without limits. `on_refusal` is called when a request is rejected even though no member
-        reports a shortage; see `has_refused`."""
+        reports a shortage; see `has_recent_refusal`."""
         self._store = store
         self._on_refusal = on_refusal
         self._refused_bytes = 0
@@ -131,7 +131,7 @@ class DiskAdmission:
         left = min(limit.remaining_bytes(written_bytes) for limit in self._limits)
         return left / max(self._count_members(), 1)
 
-    def has_refused(self, limit: DiskLimit) -> bool:
+    def has_recent_refusal(self, limit: DiskLimit) -> bool:
         """Return whether a recently rejected request would still exceed `limit`."""
         is_recent = asyncio.get_running_loop().time() - self._refused_s < REFUSAL_REPORTED_S
         return is_recent and not limit.is_collecting and self._exceeds(self._refused_bytes, limit)
@@ -167,7 +167,7 @@ class DiskAdmission:
         self._waiting += 1
         try:
             while now_s() < end_s and self._may_fit_later(needed_bytes, now_s() - idle_since_s):
-                if any(limit.is_collecting for limit in self._limits) or not self._exceeded(needed_bytes):
+                if any(limit.is_collecting for limit in self._limits) or not self._over_limits(needed_bytes):
                     idle_since_s = now_s()
                 await asyncio.sleep(POLL_S)
         finally:
@@ -176,14 +176,14 @@ class DiskAdmission:
     def _may_fit_later(self, needed_bytes: int, waited_s: float) -> bool:
         """Return whether a request exceeds only limits that may soon rise. `waited_s` is the time it has
         spent waiting solely for a new measurement."""
-        exceeded = () if self._is_short else self._exceeded(needed_bytes + self._reserved_bytes)
+        exceeded = () if self._is_short else self._over_limits(needed_bytes + self._reserved_bytes)
         measured_bytes = needed_bytes * self._count_members() if waited_s < MEASUREMENT_WAIT_S else math.inf
         return bool(exceeded) and all(
             limit.is_collecting or measured_bytes <= limit.headroom_bytes
-            for limit in self._exceeded(needed_bytes)
+            for limit in self._over_limits(needed_bytes)
         )
 
-    def _exceeded(self, needed_bytes: int) -> Sequence[DiskLimit]:
+    def _over_limits(self, needed_bytes: int) -> Sequence[DiskLimit]:
         """Return the limits where this member's share is less than `needed_bytes`."""
         self._store.finish_write()
         return [limit for limit in self._limits if self._exceeds(needed_bytes, limit)]
@@ -199,7 +199,7 @@ class DiskAdmission:
             if self._is_short:
                 raise NO_SPACE.error()
             if self._limits and needed_bytes > self.remaining_bytes() - self._reserved_bytes:
-                if all(limit.is_collecting for limit in self._exceeded(needed_bytes)):
+                if all(limit.is_collecting for limit in self._over_limits(needed_bytes)):
                     raise TOO_MANY_REQUESTS.error()
                 self._refused_bytes, self._refused_s = needed_bytes, asyncio.get_running_loop().time()
                 self._on_refusal()

@@ -82,7 +82,7 @@ def _parse(method: AnyMethod, request: bytes) -> Message:
         raise UNPARSABLE.error() from None
 
 
-def why_unimplemented(path: str) -> str:
+def unimplemented_message(path: str) -> str:
     """Return grpc-go's message for a method that is not served."""
     service, _, name = path[1:].rpartition("/")
     if service in _KNOWN_SERVICES:

@@ -26,13 +26,13 @@ from kvstore.pb.rpc_pb2 import (
     RangeRequest,
 )
 from kvstore.results import Result
-from kvstore.server.requests.ack_metadata import ACK_KEY, trailers_of
+from kvstore.server.requests.ack_metadata import ACK_KEY, ack_trailers
 from kvstore.server.requests.calls import DirectCall
 from kvstore.server.requests.context import ApiContext
 from kvstore.server.requests.dispatch import as_api_error
 from kvstore.server.requests.reserved import REPAIR_KEY
 from kvstore.server.requests.responses import encoded_write_response, get_response, small_range_response
-from kvstore.server.requests.sessions import tag_of
+from kvstore.server.requests.sessions import session_tag
 from kvstore.server.requests.write_batches import REQUEST_BYTES_MAX, Write, timeout_bucket
 from kvstore.slices import Sliced, run_sliced
 from kvstore.state import ValueUnavailable
@@ -67,14 +67,14 @@ class FastPathKv:
         """The open batches of the current event loop iteration, by `timeout_bucket`."""
         self._waiting = 0
         """The number of requests waiting at the read barrier."""
-        self._reading: set[asyncio.Task[None]] = set()
+        self._range_tasks: set[asyncio.Task[None]] = set()
         """The tasks that serve range requests."""
 
     def write_in_session(self, kind: CommandKind, data: bytes, call: DirectCall) -> bool:
         if len(data) > REQUEST_BYTES_MAX:
             return False
         try:
-            tag = tag_of(self._context, data, call)
+            tag = session_tag(self._context, data, call)
         except ApiError:
             return False
         return self.write(kind, data, call, tag)
@@ -97,12 +97,12 @@ class FastPathKv:
         if not (context.store.auth.is_enabled and batch_kind == CommandKind.PUTS):
             return False
         key = PutRequest.FromString(data).key
-        if self._refusal(call, key, is_write=True):
+        if self._permission_error(call, key, is_write=True):
             return False
         if context.access.is_optimistic:
             self._propose_put(data, tag, timeout_s, call, Precondition(context.store.auth.revision))
             return True
-        if (batch := self._join(timeout_s)) is None:
+        if (batch := self._join_batch(timeout_s)) is None:
             return False
         batch.puts.append((key, data, tag, call))
         return True
@@ -119,11 +119,11 @@ class FastPathKv:
             return False
         if not is_plain_get(request):
             return self._range(request, data, timeout_s, call)
-        if context.store.auth.is_enabled and self._refusal(call, request.key):
+        if context.store.auth.is_enabled and self._permission_error(call, request.key):
             return False
         if request.serializable:
             return self._answer(request.key, call)
-        if (batch := self._join(timeout_s)) is None:
+        if (batch := self._join_batch(timeout_s)) is None:
             return False
         batch.gets.append((request.key, call))
         context.store.prefetch(request.key)
@@ -133,14 +133,14 @@ class FastPathKv:
         store = self._context.store
         if request.serializable or store.auth.is_enabled or not store.looks_small(request):
             return False
-        if (batch := self._join(timeout_s)) is None:
+        if (batch := self._join_batch(timeout_s)) is None:
             return False
         batch.ranges.append((data, call))
         if not (request.keys_only or request.count_only):
             store.prefetch(request.key, request.range_end, request.limit)
         return True
 
-    def _refusal(
+    def _permission_error(
         self, call: DirectCall, key: bytes, *, is_write: bool = False, may_have_expired: bool = False
     ) -> ApiError | None:
         """Return an error if the caller may not read the key (or write it, if `is_write`)."""
@@ -151,7 +151,7 @@ class FastPathKv:
             return error
         return None if access.allows_key(permissions, key, is_write=is_write) else PERMISSION_DENIED.error()
 
-    def _join(self, timeout_s: float) -> _BarrierGroup | None:
+    def _join_batch(self, timeout_s: float) -> _BarrierGroup | None:
         """Return the batch for one more request; None if the request must take the general path."""
         if self._waiting >= WAITING_MAX:
             return None
@@ -166,7 +166,7 @@ class FastPathKv:
 
     def _close(self, bucket: int, batch: _BarrierGroup) -> None:
         """Close a batch to new requests, since the barrier must start after the last one arrived."""
-        if self._open.get(bucket) is batch:  # otherwise it was full, and a new batch replaced it
+        if self._open.get(bucket) is batch:  # a full batch may have been replaced already
             del self._open[bucket]
         try:
             self._wait_for_log(batch)
@@ -188,7 +188,7 @@ class FastPathKv:
             return
         self._context.access.has_caught_up = True
         for key, data, tag, call in batch.puts:
-            if refusal := self._refusal_since(batch, call, key, is_write=True):
+            if refusal := self._recheck_permission(batch, call, key, is_write=True):
                 call.fail(refusal)
             elif (left_s := batch.timeout_s - batch.waited_s()) <= 0:
                 call.fail(TIMEOUT.error())
@@ -197,22 +197,22 @@ class FastPathKv:
             elif not call.is_over:
                 self._propose_put(data, tag, left_s, call)
         for key, call in batch.gets:
-            if refusal := self._refusal_since(batch, call, key):
+            if refusal := self._recheck_permission(batch, call, key):
                 call.fail(refusal)
             elif not self._answer(key, call):
                 call.fall_back(batch.waited_s())
         if batch.ranges:
             task = asyncio.create_task(run_sliced(self._answer_ranges(batch)))
-            self._reading.add(task)
-            task.add_done_callback(self._reading.discard)
+            self._range_tasks.add(task)
+            task.add_done_callback(self._range_tasks.discard)
 
-    def _refusal_since(
+    def _recheck_permission(
         self, batch: _BarrierGroup, call: DirectCall, key: bytes, *, is_write: bool = False
     ) -> ApiError | None:
         """Recheck a request if users or roles changed while it waited."""
         if self._context.store.auth is batch.auth:
             return None
-        return self._refusal(call, key, is_write=is_write, may_have_expired=True)
+        return self._permission_error(call, key, is_write=is_write, may_have_expired=True)
 
     def _propose_put(
         self,
@@ -318,7 +318,7 @@ class _Responder:
         except ApiError as error:
             self._call.fail(error)
             return
-        acks = () if result.state is None else trailers_of(result)
+        acks = () if result.state is None else ack_trailers(result)
         self._call.answer(response, acks + context.hints())
 
     def set_exception(self, exception: Exception) -> None:

@@ -28,7 +28,7 @@ class LargeWrites:
         self._held_bytes = self._proposed_bytes = 0
         self._head = asyncio.Lock()
         """Held by the write that has waited longest."""
-        self._has_freed = asyncio.Event()
+        self._capacity_freed = asyncio.Event()
 
     async def run[T](self, write: Callable[[], Awaitable[T]], size_bytes: int, wait_s: float) -> T:
         """Run `write` once it reaches the head of the queue, waiting up to `wait_s`. Raises ApiError."""
@@ -40,10 +40,10 @@ class LargeWrites:
             await self._wait_for_turn(size_bytes, end_s)
             self._proposed_bytes += size_bytes
             try:
-                return await self._retry_refusals(write, end_s)
+                return await self._run_with_retries(write, end_s)
             finally:
                 self._proposed_bytes -= size_bytes
-                self._has_freed.set()
+                self._capacity_freed.set()
         finally:
             self._held_bytes -= size_bytes
 
@@ -51,14 +51,14 @@ class LargeWrites:
         try:
             async with asyncio.timeout_at(end_s), self._head:
                 while self._proposed_bytes and self._proposed_bytes + size_bytes > PROPOSED_BYTES_MAX:
-                    self._has_freed.clear()
-                    await self._has_freed.wait()
+                    self._capacity_freed.clear()
+                    await self._capacity_freed.wait()
         except TimeoutError:
             raise TOO_MANY_REQUESTS.error() from None
 
-    async def _retry_refusals[T](self, write: Callable[[], Awaitable[T]], end_s: float) -> T:
-        """Run `write`, retrying while the log is overloaded. With less than the request timeout left, a
-        rejection is final, because the log based it on the deadline."""
+    async def _run_with_retries[T](self, write: Callable[[], Awaitable[T]], end_s: float) -> T:
+        """Run `write`, retrying while the log is overloaded. Stop retrying once less than the request timeout
+        is left. By then the log rejects the write because it could not commit it before the deadline."""
         while True:
             is_final = end_s - asyncio.get_running_loop().time() <= self._request_timeout_s
             try:

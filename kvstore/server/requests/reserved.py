@@ -90,13 +90,13 @@ class ReservedKeys:
                 raise self._refusal("They cannot have a lease, whose end would delete them")
             logger.warning("a client asks to repair reserved keys: %s", _describe(writes))
             return None
-        if any(isinstance(write, PutRequest) or not self._parts(write) for write in writes):
+        if any(isinstance(write, PutRequest) or not self._split(write) for write in writes):
             raise self._refusal(f"To repair one, pass --repair (gRPC metadata {REPAIR_KEY}: true)")
         if isinstance(request, TxnRequest):
-            return Narrowed(request, self._narrowed(request))
+            return Narrowed(request, self._narrow_txn(request))
         assert isinstance(request, DeleteRangeRequest)
-        parts = self._parts(request)
-        return Narrowed(request, parts[0] if len(parts) == 1 else TxnRequest(success=_ops(parts)))
+        parts = self._split(request)
+        return Narrowed(request, parts[0] if len(parts) == 1 else TxnRequest(success=_delete_ops(parts)))
 
     def result(self, narrowed: Narrowed, result: Result) -> tuple[Result, bool]:
         """Convert the proposed request's result to the original request's result. Also return whether a
@@ -105,7 +105,7 @@ class ReservedKeys:
             return result, True
         if isinstance(narrowed.asked, TxnRequest):
             return result, self._merge_responses(narrowed.asked, result)
-        return _merged(result.responses), True
+        return _merge_deletes(result.responses), True
 
     def _refusal(self, advice: str) -> ApiError:
         text = f"etcdserver: keys that begin with {self.prefix.decode()} are reserved. {advice}"
@@ -125,13 +125,12 @@ class ReservedKeys:
         return writes
 
     def _may_change(self, write: _Write) -> bool:
-        """Return whether a write may change a reserved key."""
         if isinstance(write, PutRequest) or not write.range_end:
             return write.key.startswith(self.prefix)
         start = max(write.key, self.prefix)
         return start < self.end and (write.range_end == EVERY_KEY_FROM or start < write.range_end)
 
-    def _parts(self, delete: DeleteRangeRequest) -> list[DeleteRangeRequest]:
+    def _split(self, delete: DeleteRangeRequest) -> list[DeleteRangeRequest]:
         """Return the parts of an overlapping delete that lie before and after the prefix."""
         return [
             DeleteRangeRequest(key=part.key, range_end=part.end or EVERY_KEY_FROM, prev_kv=delete.prev_kv)
@@ -141,13 +140,13 @@ class ReservedKeys:
     def _replacement(self, op: RequestOp) -> list[RequestOp]:
         """Return the operations to propose in place of one txn operation."""
         if op.HasField("request_txn"):
-            return [RequestOp(request_txn=self._narrowed(op.request_txn))]
-        return _ops(self._parts(op.request_delete_range)) if self._is_narrowed(op) else [op]
+            return [RequestOp(request_txn=self._narrow_txn(op.request_txn))]
+        return _delete_ops(self._split(op.request_delete_range)) if self._hits_prefix(op) else [op]
 
-    def _is_narrowed(self, op: RequestOp) -> bool:
+    def _hits_prefix(self, op: RequestOp) -> bool:
         return op.HasField("request_delete_range") and self._may_change(op.request_delete_range)
 
-    def _narrowed(self, txn: TxnRequest) -> TxnRequest:
+    def _narrow_txn(self, txn: TxnRequest) -> TxnRequest:
         return TxnRequest(
             compare=txn.compare,
             success=[part for op in txn.success for part in self._replacement(op)],
@@ -160,20 +159,19 @@ class ReservedKeys:
         for index, op in enumerate(original.success if response.succeeded else original.failure):
             if op.HasField("request_txn"):
                 was_narrowed |= self._merge_responses(op.request_txn, responses[index].response_txn)
-            elif self._is_narrowed(op):
-                end = index + len(self._parts(op.request_delete_range))
-                responses[index].response_delete_range.CopyFrom(_merged(responses[index:end]))
+            elif self._hits_prefix(op):
+                end = index + len(self._split(op.request_delete_range))
+                responses[index].response_delete_range.CopyFrom(_merge_deletes(responses[index:end]))
                 del responses[index + 1 : end]
                 was_narrowed = True
         return was_narrowed
 
 
-def _ops(deletes: Sequence[DeleteRangeRequest]) -> list[RequestOp]:
+def _delete_ops(deletes: Sequence[DeleteRangeRequest]) -> list[RequestOp]:
     return [RequestOp(request_delete_range=delete) for delete in deletes]
 
 
-def _merged(responses: Sequence[ResponseOp]) -> DeleteRangeResponse:
-    """Merge the responses to the parts of a delete into one."""
+def _merge_deletes(responses: Sequence[ResponseOp]) -> DeleteRangeResponse:
     merged = DeleteRangeResponse()
     for response in responses:
         merged.MergeFrom(response.response_delete_range)  # appends `prev_kvs`, and keeps the last revision

@@ -41,7 +41,7 @@ class SessionService:
         return context.with_header(response, context.store.revision)
 
 
-def tag_of(context: ApiContext, request: bytes, call: Call | DirectCall) -> bytes:
+def session_tag(context: ApiContext, request: bytes, call: Call | DirectCall) -> bytes:
     """Return the tag of a write in a session. Raises ApiError.
 
     The tag's fingerprint covers the user, so no other user can get the stored response.

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple, cast
 from kvstore.auth.checked import Precondition, only_if
 from kvstore.batches import check_small_write, encode_batch
 from kvstore.commands import PREFIXES, CommandKind
-from kvstore.mvcc.sessions import in_sessions
+from kvstore.mvcc.sessions import wrap_in_session
 from kvstore.replica import Replica, Waiter
 from kvstore.results import PlainOutcome, Result, split_result
 from raft import AckedResult, PolicyUnmet
@@ -48,10 +48,9 @@ def timeout_bucket(timeout_s: float) -> int:
     return floor(log(max(timeout_s, 1e-6), 1 + TIMEOUT_SPREAD_MAX))
 
 
-def command_of(kind: CommandKind, data: bytes, tag: bytes, precondition: Precondition | None) -> bytes:
-    """Return the log command for a single request."""
+def build_command(kind: CommandKind, data: bytes, tag: bytes, precondition: Precondition | None) -> bytes:
     command = PREFIXES[kind] + data
-    return only_if(precondition, in_sessions([tag], command) if tag else command)
+    return only_if(precondition, wrap_in_session([tag], command) if tag else command)
 
 
 class Write(NamedTuple):
@@ -84,32 +83,32 @@ class _Batch:
             requests = [write.data for write in writes]
         command = encode_batch(first.batch_kind, requests)
         if first.tag:
-            command = in_sessions([write.tag for write in writes], command)
+            command = wrap_in_session([write.tag for write in writes], command)
         return only_if(first.precondition, command)
 
     def done(self) -> bool:
         return all(write.waiter.done() for write in self._writes)
 
-    def set_result(self, done: AckedResult) -> None:
+    def set_result(self, outcome: AckedResult) -> None:
         # Deferred, since hundreds of responses would delay the messages that the node is about to send.
-        asyncio.get_running_loop().call_soon(self._succeed, done)
+        asyncio.get_running_loop().call_soon(self._succeed, outcome)
 
-    def _succeed(self, done: AckedResult) -> None:
-        """Distribute the command's result, `done`, to the requests."""
-        result, *acks = done
-        for waiter, write_result in self._applied(cast(Result, result)):
+    def _succeed(self, outcome: AckedResult) -> None:
+        """Distribute the command's result, `outcome`, to the requests."""
+        result, *acks = outcome
+        for waiter, write_result in self._split_results(cast(Result, result)):
             waiter.set_result(AckedResult(write_result, *acks))  # type: ignore[arg-type]
 
     def set_exception(self, error: Exception) -> None:
         if isinstance(error, PolicyUnmet):  # the command was applied, so each request has a result
-            for waiter, write_result in self._applied(cast(Result, error.result)):
+            for waiter, write_result in self._split_results(cast(Result, error.result)):
                 waiter.set_exception(_with_result(error, write_result))
             return
         for write in self._writes:
             if not write.waiter.done():
                 write.waiter.set_exception(error)
 
-    def _applied(self, result: Result) -> Iterator[tuple[Waiter, Result]]:
+    def _split_results(self, result: Result) -> Iterator[tuple[Waiter, Result]]:
         """Fail the requests that the store rejected, and yield the others with their own results."""
         for write, write_result in zip(self._writes, split_result(result), strict=False):
             waiter = write.waiter
@@ -161,7 +160,7 @@ class WriteBatches:
         self._open[key] = writes, free_bytes - needed_bytes
 
     def _close(self, key: BatchKey, writes: list[Write]) -> None:
-        if self._open[key][0] is writes:  # otherwise it was full, and a new batch replaced it
+        if self._open[key][0] is writes:  # a full batch may have been replaced already
             del self._open[key]
         self._propose(writes)
 
@@ -171,7 +170,7 @@ class WriteBatches:
             waiter = batch = _Batch(writes)
             command = batch.command()
         else:
-            command = command_of(kind, data, tag, precondition)
+            command = build_command(kind, data, tag, precondition)
         try:
             self._replica.propose_for(waiter, command, timeout_s=timeout_s)
         except Exception as error:

@@ -118,7 +118,7 @@ class AckService:
             await context.read_barrier(call)
             before = replica.acks.settings.policy
             try:
-                policy = _updated(before, request.settings)
+                policy = _apply_update(before, request.settings)
             except ValueError as error:
                 raise _invalid(error) from None
             change = partial(replica.set_ack_policy, policy, before=before)
@@ -175,9 +175,9 @@ class AckService:
         return context.with_header(pb.ConfirmWriteResponse(fate=_FATES[fate]))
 
     async def _apply_change(
-        self, call: Call, wanted: AckRequirement | None, change: Callable[..., Awaitable[None]]
+        self, call: Call, requested: AckRequirement | None, change: Callable[..., Awaitable[None]]
     ) -> None:
-        """Apply a change. `wanted` is the new ack requirement, if any. Raises ApiError."""
+        """Apply a change. `requested` is the new ack requirement, if any. Raises ApiError."""
         context = self._context
         try:
             await change(timeout_s=context.timeout_s(call))
@@ -185,11 +185,11 @@ class AckService:
             if error.refusal is ChangeRefusal.NOTHING_TO_DO:
                 return
             membership = context.replica.acks.membership
-            reasons = unsatisfiable_reasons(wanted, membership) if wanted is not None else ()
+            reasons = unsatisfiable_reasons(requested, membership) if requested is not None else ()
             if error.refusal is ChangeRefusal.ACKS_IMPOSSIBLE and reasons:
                 text = f"etcdserver: no such ack policy with these members: {'; '.join(reasons)}"
                 shown = sorted({f"{name}={value}" for _, pairs in membership.labels for name, value in pairs})
-                if wanted is not None and wanted.rules:
+                if requested is not None and requested.rules:
                     text += f" (their labels are {', '.join(shown) or 'none'})"
                 raise ApiError(Code.FAILED_PRECONDITION, text) from error
             raise context.api_error(error) from error
@@ -231,16 +231,16 @@ def checked_labels(labels: Iterable[tuple[str, str]]) -> tuple[tuple[str, str], 
     return pairs
 
 
-def _updated(policy: AckPolicy, update: pb.AckSettings) -> AckPolicy:
+def _apply_update(policy: AckPolicy, update: pb.AckSettings) -> AckPolicy:
     """Return `policy` with the given settings. Raises ValueError."""
-    before = policy.requirement
+    current = policy.requirement
     has = update.HasField
     return AckPolicy(
         requirement=AckRequirement(
-            replicas=update.replicas if has("replicas") else before.replicas,
-            rules=_rules(update.rules) if has("rules") else before.rules,
-            stage=_from_number(_STAGES, update.stage) if has("stage") else before.stage,
-            counts_learners=update.counts_learners if has("counts_learners") else before.counts_learners,
+            replicas=update.replicas if has("replicas") else current.replicas,
+            rules=_rules(update.rules) if has("rules") else current.rules,
+            stage=_from_number(_STAGES, update.stage) if has("stage") else current.stage,
+            counts_learners=update.counts_learners if has("counts_learners") else current.counts_learners,
         ),
         wait_point=_from_number(_WAIT_POINTS, update.wait_point) if has("wait_point") else policy.wait_point,
         wait_timeout_ms=update.wait_timeout_ms if has("wait_timeout_ms") else policy.wait_timeout_ms,

@@ -97,7 +97,6 @@ def _flags(policy: AckPolicy) -> list[str]:
 
 
 def status_lines(context: ApiContext) -> Iterator[str]:
-    """Yield the policy's problems, for a member's status."""
     state = context.replica.acks.settings.state
     if state is not AckState.SYNC:
         yield f"{ACK_POLICY} {state.value}"

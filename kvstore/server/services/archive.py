@@ -1,7 +1,7 @@
 """quorumlogpb.Archive: the log and the state, for a continuous backup (quorumlog_server.archive).
 
-The archiver polls for the log, so a member retains neither a queue nor entries for it. Every response passes
-a read barrier, so a partitioned member cannot be mistaken for an idle cluster.
+The archiver polls for the log, so a member needs no queue for it and does not retain log entries on its
+behalf. Every response passes a read barrier, so a partitioned member cannot be mistaken for an idle cluster.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _AUTH: Final = PREFIXES[CommandKind.AUTH]
 class ArchiveService:
     def __init__(self, context: ApiContext) -> None:
         self._context = context
-        self._bases = 0
+        self._active_bases = 0
         """The number of bases being sent."""
 
     def methods(self) -> list[AnyMethod]:
@@ -73,7 +73,7 @@ class ArchiveService:
         node, size_bytes = self._context.replica, 0
         assert isinstance(node, Node), "only a Raft node has a log to archive"
         async for index, term, data in node.committed(after, through=record.index):
-            record.commands.add(index=index, term=term, data=_blanked(data, _token_key_in(data)))
+            record.commands.add(index=index, term=term, data=_redact(data, _token_key(data)))
             size_bytes += len(data)
             if size_bytes >= BULK_REPLY_BYTES and index < record.index:
                 record.index, record.revision = index, 0
@@ -83,9 +83,9 @@ class ArchiveService:
         context, store = self._context, self._context.store
         context.admit(call, for_learners=True)
         await context.read_barrier(call)
-        if self._bases >= BACKUPS_MAX:
+        if self._active_bases >= BACKUPS_MAX:
             raise TOO_MANY_REQUESTS.error()
-        self._bases += 1
+        self._active_bases += 1
         try:
             with closing(store.open_snapshot()) as source:
                 started_s, chunks = time.time(), _chunks(source, store.auth.token_key)
@@ -97,13 +97,13 @@ class ArchiveService:
                     ack_policy=own_policy_to_back_up(context),
                 )
                 yield ArchiveBaseResponse(header=header)
-                pieces = paced(chunks, lambda: self._bases, store.activity)
+                pieces = paced(chunks, lambda: self._active_bases, store.activity)
                 async with aclosing(chunks), aclosing(pieces):
                     async for piece in pieces:
                         yield ArchiveBaseResponse(chunk=piece)
             context.last_backup_unix_s = max(context.last_backup_unix_s, started_s)
         finally:
-            self._bases -= 1
+            self._active_bases -= 1
 
     def _origin(self) -> ArchiveOrigin:
         context, replica = self._context, self._context.replica
@@ -119,10 +119,10 @@ class ArchiveService:
 
 async def _chunks(source: SnapshotSource, token_key: bytes) -> AsyncGenerator[bytes]:
     for chunk in source.chunks(None):
-        yield _blanked(chunk.data, token_key)
+        yield _redact(chunk.data, token_key)
 
 
-def _token_key_in(command: bytes) -> bytes:
+def _token_key(command: bytes) -> bytes:
     """Return the token signing key that a command carries; empty if it has none."""
     _, command = split_checked(command)
     if not command.startswith(_AUTH):
@@ -134,7 +134,7 @@ def _token_key_in(command: bytes) -> bytes:
     return request.token_key or request.enable.token_key
 
 
-def _blanked(data: bytes, token_key: bytes) -> bytes:
+def _redact(data: bytes, token_key: bytes) -> bytes:
     """Replace the key with zeros. It is 32 random bytes, so it never occurs by chance. No command's effect
     depends on its value, and a backup of the replayed state omits it."""
     return data.replace(token_key, bytes(len(token_key))) if token_key else data

@@ -30,7 +30,7 @@ from kvstore.key_ranges import EVERY_KEY_FROM
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb.auth_pb2 import Permission
 from kvstore.pb.auth_state_pb2 import AuthCommand, Credentials, Enable, User
-from kvstore.replica import propose_own
+from kvstore.replica import propose_internal
 from kvstore.results import revision_of
 from kvstore.server.requests.access_rules import ROOT_WRITE
 from kvstore.server.requests.calls import Call, Method
@@ -123,7 +123,9 @@ class AuthService:
         await context.allow(CommandKind.AUTH, call)
         command = AuthCommand(token_key=secrets.token_bytes(KEY_BYTES))
         try:
-            await propose_own(context.replica, CommandKind.AUTH, command, timeout_s=context.timeout_s(call))
+            await propose_internal(
+                context.replica, CommandKind.AUTH, command, timeout_s=context.timeout_s(call)
+            )
         except RaftError as error:
             raise context.api_error(error) from error
         if not context.store.auth.token_key:

@@ -71,7 +71,7 @@ class ClusterService:
     def __init__(self, context: ApiContext) -> None:
         self._context = context
         self._change_lock = asyncio.Lock()
-        self._unanswered: set[asyncio.Task[None]] = set()
+        self._pending_additions: set[asyncio.Task[None]] = set()
         """Additions of a second voter, which may continue after the response is sent."""
 
     def methods(self) -> list[Method]:
@@ -94,7 +94,7 @@ class ClusterService:
         if request.linearizable:
             await context.read_barrier(call)
         members = self._member_messages()
-        if name := _name_in(call):
+        if name := _requested_name(call):
             for member in members:
                 if not member.name and bootstrap.has_name(member.ID, name, context.initial_names):
                     member.name = name
@@ -104,7 +104,7 @@ class ClusterService:
         """Add a member to be started afterwards. The response has its id; see new_member_id."""
         context = self._context
         context.admit(call)
-        urls = self._checked_urls(request.peerURLs)
+        urls = self._normalize_urls(request.peerURLs)
         new_id = self._new_id(urls, call)
         is_learner = request.isLearner
 
@@ -144,7 +144,7 @@ class ClusterService:
                     request.ID, is_strict=context.settings.strict_reconfig_check, timeout_s=timeout_s
                 )
             else:
-                await self._retire(request.ID, _name_in(call), timeout_s)
+                await self._retire(request.ID, _requested_name(call), timeout_s)
 
         await self._apply_change(call, lambda: None, change, voters=self._voters() - {request.ID})
         return context.with_header(MemberRemoveResponse(members=self._member_messages(without=request.ID)))
@@ -153,7 +153,7 @@ class ClusterService:
         """Update a member's peer URLs. The member itself must be reconfigured to listen on them."""
         context = self._context
         context.admit(call)
-        urls = self._checked_urls(request.peerURLs)
+        urls = self._normalize_urls(request.peerURLs)
 
         def check() -> None:
             self._check_known(request.ID)
@@ -166,7 +166,6 @@ class ClusterService:
         return context.with_header(MemberUpdateResponse(members=self._member_messages()))
 
     async def member_promote(self, request: MemberPromoteRequest, call: Call) -> MemberPromoteResponse:
-        """Promote a caught-up learner to a voter."""
         context = self._context
         context.admit(call)
 
@@ -187,7 +186,7 @@ class ClusterService:
         """Replace a member in a single change. The new member is started afterwards."""
         context = self._context
         context.admit(call)
-        urls = self._checked_urls(request.peerURLs)
+        urls = self._normalize_urls(request.peerURLs)
         new_id = self._new_id(urls, call)
 
         def check() -> None:
@@ -245,7 +244,7 @@ class ClusterService:
             await change(max(deadline - loop.time(), TIMEOUT_S_MIN))
         except ChangeRefused as error:
             if error.refusal is not ChangeRefusal.NOTHING_TO_DO:
-                raise self._refused(error, voters) from error
+                raise self._refusal_error(error, voters) from error
         except RaftError as error:
             raise context.api_error(error) from error
         finally:
@@ -273,9 +272,9 @@ class ClusterService:
 
         The change takes effect as soon as it is in the log, so it cannot be committed until the new voter
         runs. But that voter cannot be started without its id, which is in the response. Once the change is in
-        the only voter's log it cannot be undone, so it is safe to respond. That is not true before it is
-        proposed: there may be no leader yet, or another addition may be in progress, which makes this one an
-        ordinary addition.
+        the only voter's log it cannot be undone, so it is safe to respond. Responding before the change is
+        proposed would not be safe: there may be no leader yet, or another voter may be added first, in which
+        case this becomes an ordinary addition.
         """
         is_proposed = asyncio.Event()
 
@@ -285,7 +284,7 @@ class ClusterService:
             await change(timeout_s)
 
         task = asyncio.ensure_future(self._apply_change(call, check, signalled_change))
-        self._unanswered.add(task)
+        self._pending_additions.add(task)
         task.add_done_callback(self._second_voter_added)
         task.add_done_callback(lambda _: is_proposed.set())
         await is_proposed.wait()
@@ -294,11 +293,11 @@ class ClusterService:
             await task
 
     def _second_voter_added(self, task: asyncio.Task[None]) -> None:
-        self._unanswered.discard(task)
+        self._pending_additions.discard(task)
         if not task.cancelled() and task.exception() is not None:
             logger.info("the addition of a second voter was not confirmed: %s", task.exception())
 
-    def _refused(self, error: ChangeRefused, voters: Iterable[int]) -> ApiError:
+    def _refusal_error(self, error: ChangeRefused, voters: Iterable[int]) -> ApiError:
         """Return the error for a rejected change. etcd distinguishes two kinds of missing majority: members
         that were added and never started, and members that are down."""
         if error.refusal is ChangeRefusal.QUORUM_AT_RISK:
@@ -315,7 +314,7 @@ class ClusterService:
             return False
         return member.incarnation != 0 or member_id in self._context.store.published_members()
 
-    def _checked_urls(self, urls: Sequence[str]) -> tuple[str, ...]:
+    def _normalize_urls(self, urls: Sequence[str]) -> tuple[str, ...]:
         """Return peer URLs in the form http://host:port, sorted for comparison between members.
 
         Raises ApiError. etcd accepts no path; here one slash may follow the port.
@@ -328,7 +327,6 @@ class ClusterService:
             raise MEMBER_BAD_URLS.error() from None
 
     def _client_facing_urls(self, urls: Iterable[str]) -> Iterable[str]:
-        """Return peer URLs in the form shown to clients."""
         return map(shown_with_tls, urls) if self._context.settings.has_peer_tls else urls
 
     def _voters(self) -> set[int]:
@@ -346,7 +344,7 @@ class ClusterService:
     def _new_id(self, urls: Sequence[str], call: Call) -> int:
         replica = self._context.replica
         new_id = new_member_id(urls, replica.cluster_id, sorted(replica.members), replica.removed_members)
-        return bootstrap.id_with_name(new_id, name) if (name := _name_in(call)) else new_id
+        return bootstrap.id_with_name(new_id, name) if (name := _requested_name(call)) else new_id
 
     def _member_messages(self, *, added: Member | None = None, without: int = 0) -> list[Member]:
         """Return the members in the configuration, sorted by id. Published attributes outlive a member, so
@@ -368,7 +366,7 @@ class ClusterService:
         return sorted(listed, key=lambda member: member.ID)
 
 
-def _name_in(call: Call) -> str:
+def _requested_name(call: Call) -> str:
     return unquote(call.metadata(NAME_KEY) or "")
 
 

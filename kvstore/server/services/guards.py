@@ -25,11 +25,11 @@ from kvstore.auth.checked import was_skipped
 from kvstore.auth.state import Account
 from kvstore.errors import PERMISSION_DENIED, ApiError
 from kvstore.pb.rpc_pb2 import LeaseKeepAliveResponse, TxnRequest, WatchRequest
-from kvstore.server.requests.access import Access, OptimisticCall, reconnect_error, token_of
+from kvstore.server.requests.access import Access, OptimisticCall, get_token, reconnect_error
 from kvstore.server.requests.access_rules import ANONYMOUS, LEASE_RENEWAL, RULES, USER_READ, Required, Rule
 from kvstore.server.requests.calls import AnyMethod, BidiMethod, Call, Method, Reply, StreamMethod
 from kvstore.server.requests.context import ApiContext
-from kvstore.server.services.watch import reason_for, refusal
+from kvstore.server.services.watch import format_cancel_reason, refusal
 from kvstore.store import Store
 from kvstore.validation import check_txn
 
@@ -50,7 +50,7 @@ class Guards:
         self._open_paths = {ANONYMOUS[kind] for kind in context.settings.auth_allow_anonymous}
         self._max_txn_ops = context.settings.max_txn_ops
         self._refused_watches = RefusedWatches(context)
-        self._hinted_s: dict[str, float] = {}
+        self._last_hint_s: dict[str, float] = {}
 
     def guard(self, method: AnyMethod) -> AnyMethod:
         """Return `method` with its rule enforced. `Method.fast_path` must do its own checks."""
@@ -160,15 +160,15 @@ class Guards:
         try:
             await authorize(call, USER_READ, may_have_expired=may_have_expired)
         except ApiError:
-            if not token_of(call):
+            if not get_token(call):
                 self._log_hint(method.path)
             raise
 
     def _log_hint(self, path: str) -> None:
         now_s = time.monotonic()
         for kind, allowed_path in ANONYMOUS.items():
-            if path == allowed_path and now_s - self._hinted_s.get(kind, -math.inf) >= HINT_INTERVAL_S:
-                self._hinted_s[kind] = now_s
+            if path == allowed_path and now_s - self._last_hint_s.get(kind, -math.inf) >= HINT_INTERVAL_S:
+                self._last_hint_s[kind] = now_s
                 logger.warning(
                     "auth: refused a %s without a login. If the client needs it, as with etcd before 3.5.28, "
                     "start every member with --auth-allow-anonymous=%s",
@@ -189,7 +189,6 @@ class _Renewer:
         self._renewed: set[int] = set()
 
     async def authorize(self, lease_id: int, required: Required) -> None:
-        """Raise ApiError unless the caller may renew the lease."""
         with suppress(ApiError):
             return await self._check(lease_id, required)
         await self._access.catch_up()
@@ -246,12 +245,12 @@ class RefusedWatches:
                 break
             except ApiError as latest:
                 error = latest
-            response = refusal(reason_for(error))
+            response = refusal(format_cancel_reason(error))
             self._context.fill_header(response.header, self._context.store.revision)
             yield response
             if getattr(call, "is_json", False):
                 raise error
-        async with aclosing(method.handler(_chained(request, requests), call)) as replies:
+        async with aclosing(method.handler(_prepend(request, requests), call)) as replies:
             async for reply in replies:
                 yield reply
 
@@ -274,7 +273,7 @@ class RefusedWatches:
         raise reconnect_error(error)
 
 
-async def _chained(first: WatchRequest, others: AsyncIterator[WatchRequest]) -> AsyncIterator[WatchRequest]:
+async def _prepend(first: WatchRequest, others: AsyncIterator[WatchRequest]) -> AsyncIterator[WatchRequest]:
     yield first
     async for request in others:
         yield request

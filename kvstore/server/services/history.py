@@ -19,7 +19,7 @@ from kvstore.server.requests.calls import Call, Method
 from kvstore.server.requests.context import ApiContext
 from kvstore.slices import Sliced
 
-_EVENTS_AT_ONCE = 256
+_SLICE_EVENTS = 256
 """The number of events checked between yield points."""
 
 
@@ -58,7 +58,7 @@ def _allows_all_keys(allows: Callable[[bytes], bool], revision: int, view: View)
         for checked, (_, event) in enumerate(records, 1):
             if not allows(key_of_event(event)):
                 return False
-            if not checked % _EVENTS_AT_ONCE:
+            if not checked % _SLICE_EVENTS:
                 yield
         yield
     return True

@@ -91,7 +91,7 @@ class KvService:
 
         def in_session(request: Message, call: Call) -> Awaitable[Reply]:
             self._context.admit(call)
-            return write(request, call, sessions.tag_of(self._context, call.request_bytes, call))
+            return write(request, call, sessions.session_tag(self._context, call.request_bytes, call))
 
         def is_read(request: bytes) -> bool:
             return kind == CommandKind.TXN and is_read_only(TxnRequest.FromString(request))

@@ -28,7 +28,7 @@ from kvstore.pb.rpc_pb2 import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
-from kvstore.replica import Replica, propose_own
+from kvstore.replica import Replica, propose_internal
 from kvstore.results import Renewed
 from kvstore.server.requests.calls import AnyMethod, BidiMethod, Call, Method, Reply
 from kvstore.server.requests.context import ApiContext
@@ -38,10 +38,10 @@ from raft import RaftError
 RENEWALS_MAX: Final = 1024
 """The maximum renewals in flight per stream. A client may renew thousands of leases on a single stream."""
 
-LEASES_AT_ONCE_MAX: Final = 1000
+BATCH_LEASES_MAX: Final = 1000
 """The maximum leases renewed by one command. Applying such a command takes a few milliseconds."""
 
-FEW_RENEWALS: Final = 4
+UNBATCHED_RENEWALS_MAX: Final = 4
 """Up to this many renewals in flight, a renewal does not wait for others."""
 
 LINGER_S: Final = 0.001
@@ -108,7 +108,7 @@ class LeaseService:
             reader.cancel()
             while not in_flight.empty():
                 if (item := in_flight.get_nowait()) is not None and not item[1].cancel():
-                    item[1].exception()  # otherwise asyncio logs that it was never retrieved
+                    item[1].exception()  # mark it as retrieved, or asyncio logs it
 
     async def _read_renewals(
         self,
@@ -211,7 +211,6 @@ class Renewals:
         return future
 
     def _begin_batch(self) -> None:
-        """Start the next command, if any renewals are queued."""
         self._next_batch, self._is_idle = None, not self._waiting
         if self._waiting:
             task = asyncio.create_task(self._run_batch())
@@ -220,9 +219,9 @@ class Renewals:
 
     async def _run_batch(self) -> None:
         """Renew the queued leases. Under load, the next batch waits until this one completes or is late."""
-        batch = [each for each in self._waiting[:LEASES_AT_ONCE_MAX] if not each[1].done()]
-        del self._waiting[:LEASES_AT_ONCE_MAX]
-        if not batch or self._renewals_in_flight + len(batch) <= FEW_RENEWALS:
+        batch = [each for each in self._waiting[:BATCH_LEASES_MAX] if not each[1].done()]
+        del self._waiting[:BATCH_LEASES_MAX]
+        if not batch or self._renewals_in_flight + len(batch) <= UNBATCHED_RENEWALS_MAX:
             self._begin_batch()
             if batch:
                 await self._renew(batch, patience_s=0.0)
@@ -254,7 +253,7 @@ class Renewals:
     async def _propose(self, lease_ids: list[int], patience_s: float) -> Renewed:
         command = LeaseCommand(renew=Leases(ids=lease_ids))
         try:
-            result = await propose_own(
+            result = await propose_internal(
                 self._replica,
                 CommandKind.LEASE,
                 command,

@@ -54,8 +54,8 @@ class LockService:
         if not request.key:
             raise KEY_NOT_PROVIDED.error()
         delete = RequestOp(request_delete_range=DeleteRangeRequest(key=request.key))
-        done = await self._candidates.change(TxnRequest(success=[delete]), call)
-        return self._context.with_header(UnlockResponse(), done.header.revision)
+        response = await self._candidates.change(TxnRequest(success=[delete]), call)
+        return self._context.with_header(UnlockResponse(), response.header.revision)
 
 
 class ElectionService:
@@ -84,7 +84,7 @@ class ElectionService:
 
     async def proclaim(self, request: ProclaimRequest, call: Call) -> ProclaimResponse:
         put = PutRequest(key=request.leader.key, value=request.value, lease=request.leader.lease)
-        succeeded, revision = await self._as_leader(request, RequestOp(request_put=put), call)
+        succeeded, revision = await self._execute_as_leader(request, RequestOp(request_put=put), call)
         if not succeeded:
             raise NOT_ELECTED.error()
         return self._context.with_header(ProclaimResponse(), revision)
@@ -92,10 +92,10 @@ class ElectionService:
     async def resign(self, request: ResignRequest, call: Call) -> ResignResponse:
         """Give up leadership. This does nothing if the caller is no longer the leader."""
         delete = DeleteRangeRequest(key=request.leader.key)
-        _, revision = await self._as_leader(request, RequestOp(request_delete_range=delete), call)
+        _, revision = await self._execute_as_leader(request, RequestOp(request_delete_range=delete), call)
         return self._context.with_header(ResignResponse(), revision)
 
-    async def _as_leader(
+    async def _execute_as_leader(
         self, request: ProclaimRequest | ResignRequest, op: RequestOp, call: Call
     ) -> tuple[bool, int]:
         """Execute `op` if the caller still holds its leader key. Return whether it did, and the revision."""
@@ -103,8 +103,8 @@ class ElectionService:
         if not request.HasField("leader"):
             raise NO_LEADER_KEY.error()
         held = Compare(key=request.leader.key, target=Compare.CREATE, create_revision=request.leader.rev)
-        done = await self._candidates.change(TxnRequest(compare=[held], success=[op]), call)
-        return done.succeeded, done.header.revision
+        response = await self._candidates.change(TxnRequest(compare=[held], success=[op]), call)
+        return response.succeeded, response.header.revision
 
     async def leader(self, request: LeaderRequest, call: Call) -> LeaderResponse:
         self._context.admit(call)

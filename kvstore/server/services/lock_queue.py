@@ -10,16 +10,17 @@ is deleted with its lease.
 
 A failed or cancelled call must not leave its key in the queue. However, calls with the same lease share a
 key, and one of them may hold the lock. Each call puts the key once, so the key's version counts the calls.
-The key is deleted only if its version equals the number of its calls that failed on this member. If this
-member stops first, the key remains and the client may retry elsewhere. Therefore, as in etcd, cancelling a
-key's latest call also deletes the key, but only while it is behind another key and has no other local waiter.
+The key is deleted only if its version equals the number of its calls that failed on this member. That count
+misses calls that failed on another member, for example one that stopped before the client retried here. So,
+as in etcd, cancelling a key's latest call also deletes the key, provided that it is still behind another key
+and has no other local waiter.
 
 The txn that puts a key also counts the queue, so acquiring a free lock takes one write. A waiter follows this
 member's local state, since no key can overtake it. It checks with the leader only when it reaches the front,
 because its own key may have been deleted by then.
 
 Under an ack policy, a candidate wins only once the policy is met for the deletion of the keys before it.
-Otherwise a failover to the second site could bring back the previous holder.
+Without that wait, a failover to the second site could bring back the previous holder.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from kvstore.replica import ack_wait_s, propose_own
+from kvstore.replica import ack_wait_s, propose_internal
 from kvstore.server.requests.calls import Call
 from kvstore.server.requests.context import ApiContext
 from kvstore.server.services.lease import LeaseService
@@ -67,7 +68,7 @@ FAILED_KEYS_MAX: Final = 10_000
 """The number of keys whose failed calls are counted. Any older key is forgotten and stays queued."""
 
 EXPIRED: Final = Fault(Code.UNKNOWN, "mutex: session is expired")
-_KEY_MAY_STAY: Final = "the key of a failed lock or election call may stay queued until its lease ends: %s"
+_STALE_KEY_LOG: Final = "the key of a failed lock or election call may stay queued until its lease ends: %s"
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +77,7 @@ class Candidate:
     revision: int
     """The create revision of the key: the fencing token."""
     lease_id: int
-    joined: int = field(compare=False)
+    put_revision: int = field(compare=False)
     """The revision at which this call put the key. Calls that share a key have equal candidates."""
     was_alone: bool = field(compare=False)
     """Whether the queue had no other key at that revision."""
@@ -87,7 +88,7 @@ class Candidates:
         self._context = context
         self._leases = LeaseService(context)
         self.waits = Waits(context.store)
-        self._leaving: set[asyncio.Task[None]] = set()
+        self._cleanup_tasks: set[asyncio.Task[None]] = set()
         self._failed_calls: Counter[Candidate] = Counter()
         self._waiting_calls: Counter[Candidate] = Counter()
 
@@ -101,9 +102,10 @@ class Candidates:
             await context.read_barrier(call)  # so that a call without a leader is guaranteed to put nothing
         put = PutRequest(key=prefix_of(name) + b"%x" % lease_id, value=value, lease=lease_id, prev_kv=True)
         is_new = Compare(key=put.key, target=Compare.VERSION, version=0)
-        count = _for_queue(name, RangeRequest(count_only=True))
+        count = _set_queue_range(name, RangeRequest(count_only=True))
         ops = [RequestOp(request_put=put), RequestOp(request_range=count)]
-        # Use two steps, so that a retry that fails like the previous call does not touch that call's key.
+        # Try to create the key before overwriting it. If a retry fails in the same way as the previous call,
+        # it then fails in the first step and leaves that call's key unchanged.
         candidate = await self._try_put(TxnRequest(compare=[is_new], success=ops), call)
         candidate = candidate or await self._try_put(TxnRequest(success=ops), call)
         assert candidate is not None
@@ -113,29 +115,29 @@ class Candidates:
         """Put the key; return None if a condition fails. The write outlives the call, to allow cleanup."""
         context, put = self._context, txn.success[0].request_put
         call_s, outcome_s = context.write_timeout_s(call), context.write_timeout_s() + OUTCOME_S_MAX
-        joining = asyncio.create_task(
+        put_task = asyncio.create_task(
             context.propose(CommandKind.TXN, call, txn, data=txn.SerializeToString(), timeout_s=outcome_s)
         )
         try:
-            await asyncio.wait([joining], timeout=call_s)
-            if not joining.done():
+            await asyncio.wait([put_task], timeout=call_s)
+            if not put_task.done():
                 raise TIMEOUT.error(applied="unknown")
-            return _candidate(put, joining.result())
+            return _parse_candidate(put, put_task.result())
         except BaseException:
-            self._in_background(self._leave_once_joined(put, joining))
+            self._spawn_cleanup(self._leave_after_put(put, put_task))
             raise
 
     async def change(self, txn: TxnRequest, call: Call) -> TxnResponse:
         """Execute a write txn. Raises ApiError."""
-        done = await self._context.propose(CommandKind.TXN, call, txn, data=txn.SerializeToString())
-        assert isinstance(done, TxnResponse)
-        return done
+        response = await self._context.propose(CommandKind.TXN, call, txn, data=txn.SerializeToString())
+        assert isinstance(response, TxnResponse)
+        return response
 
     async def wait_for_turn(self, name: bytes, candidate: Candidate, call: Call) -> int:
         """Wait until the candidate is first in the queue, and return that revision. If the call is cancelled,
         the candidate leaves the queue. Raises ApiError, for example if the lease expired."""
         if candidate.was_alone and self._is_queued(candidate):
-            return candidate.joined
+            return candidate.put_revision
         request = RangeRequest(
             max_create_revision=candidate.revision,
             sort_target=RangeRequest.CREATE,
@@ -157,8 +159,8 @@ class Candidates:
                     if all(map(self._exists, newest)):
                         await changed.wait()
         except BaseException as error:
-            gives_up = isinstance(error, asyncio.CancelledError) and self._waiting_calls[candidate] == 1
-            self._in_background(self._leave(candidate, newest[1] if gives_up and newest[1:] else None))
+            is_last_waiter = isinstance(error, asyncio.CancelledError) and self._waiting_calls[candidate] == 1
+            self._spawn_cleanup(self._leave(candidate, newest[1] if is_last_waiter and newest[1:] else None))
             raise
         finally:
             self._waiting_calls[candidate] -= 1
@@ -190,7 +192,7 @@ class Candidates:
         return (kvs[0] if kvs else None), revision
 
     async def _range(self, name: bytes, request: RangeRequest) -> tuple[list[KeyValue], int]:
-        result = await self._context.store.range(_for_queue(name, request))
+        result = await self._context.store.range(_set_queue_range(name, request))
         kvs = [KeyValue() for _ in result.items]
         for kv, (key, stored) in zip(kvs, result.items, strict=True):
             fill_kv(kv, key, stored)
@@ -203,28 +205,28 @@ class Candidates:
         stored = self._context.store.get_nowait(kv.key)
         return stored is not None and unpack_header(stored)[0] == kv.create_revision
 
-    def _in_background(self, leaving: Coroutine[None, None, None]) -> None:
-        task = asyncio.create_task(leaving)
-        self._leaving.add(task)
-        task.add_done_callback(self._leaving.discard)
+    def _spawn_cleanup(self, cleanup: Coroutine[None, None, None]) -> None:
+        task = asyncio.create_task(cleanup)
+        self._cleanup_tasks.add(task)
+        task.add_done_callback(self._cleanup_tasks.discard)
 
-    async def _leave_once_joined(self, put: PutRequest, joining: asyncio.Task[object]) -> None:
+    async def _leave_after_put(self, put: PutRequest, put_task: asyncio.Task[object]) -> None:
         try:
-            done = await joining
+            response = await put_task
         except ApiError as error:
             if not isinstance(error.__cause__, PolicyUnmet):
                 if error.applied != "no":
-                    logger.info(_KEY_MAY_STAY, error)
+                    logger.info(_STALE_KEY_LOG, error)
                 return
-            done = error.__cause__.result
-        if candidate := _candidate(put, done):
+            response = error.__cause__.result
+        if candidate := _parse_candidate(put, response):
             await self._leave(candidate)
 
-    async def _leave(self, candidate: Candidate, behind: KeyValue | None = None) -> None:
+    async def _leave(self, candidate: Candidate, blocker: KeyValue | None = None) -> None:
         """Count a failed call, and delete its key if no other call put it. Retry while the cluster accepts no
         writes. No call can join meanwhile, so the retries do not pile up.
 
-        While the key `behind` exists, only a later call prevents the deletion.
+        While the key `blocker` exists, ours is deleted despite earlier calls, unless a later one put it.
         """
         context, failed, key = self._context, self._failed_calls, candidate.key
         failed[candidate] += 1
@@ -233,21 +235,23 @@ class Candidates:
             Compare(key=key, target=Compare.CREATE, create_revision=candidate.revision),
             Compare(key=key, target=Compare.VERSION, version=failed[candidate]),
         )
-        if behind is not None:
-            is_latest = Compare(key=key, target=Compare.MOD, mod_revision=candidate.joined)
-            is_behind = Compare(key=behind.key, target=Compare.CREATE, create_revision=behind.create_revision)
+        if blocker is not None:
+            is_latest = Compare(key=key, target=Compare.MOD, mod_revision=candidate.put_revision)
+            is_behind = Compare(
+                key=blocker.key, target=Compare.CREATE, create_revision=blocker.create_revision
+            )
             txn.failure.add(request_txn=_delete_if(key, is_latest, is_behind))
         if len(failed) > FAILED_KEYS_MAX:
             del failed[next(iter(failed))]
         timeout_s = context.write_timeout_s()
         while True:
             try:
-                await propose_own(context.replica, CommandKind.TXN, txn, timeout_s=timeout_s)
+                await propose_internal(context.replica, CommandKind.TXN, txn, timeout_s=timeout_s)
                 if not self._is_queued(candidate):
                     del failed[candidate]
                 return
             except (Stopping, ProposalTooLarge, ApiError) as error:
-                logger.info(_KEY_MAY_STAY, error)
+                logger.info(_STALE_KEY_LOG, error)
                 return
             except RaftError:
                 await asyncio.sleep(BACKOFF_S)
@@ -259,25 +263,24 @@ def _delete_if(key: bytes, *conditions: Compare) -> TxnRequest:
     )
 
 
-def _candidate(put: PutRequest, done: object) -> Candidate | None:
+def _parse_candidate(put: PutRequest, response: object) -> Candidate | None:
     """Return the candidate that `put` created, if any, given the result of its txn."""
-    assert isinstance(done, TxnResponse)
-    if not done.succeeded:
+    assert isinstance(response, TxnResponse)
+    if not response.succeeded:
         return None
-    written, counted = done.responses
-    joined = done.header.revision
-    created = written.response_put.prev_kv.create_revision or joined
-    return Candidate(put.key, created, put.lease, joined, was_alone=counted.response_range.count == 1)
+    written, counted = response.responses
+    put_revision = response.header.revision
+    created = written.response_put.prev_kv.create_revision or put_revision
+    return Candidate(put.key, created, put.lease, put_revision, was_alone=counted.response_range.count == 1)
 
 
-def _for_queue(name: bytes, request: RangeRequest) -> RangeRequest:
+def _set_queue_range(name: bytes, request: RangeRequest) -> RangeRequest:
     """Set the range of `request` to the keys of all candidates, and return it."""
     request.key, request.range_end = prefix_of(name), name + b"0"  # "0" follows "/"
     return request
 
 
 def prefix_of(name: bytes) -> bytes:
-    """Return the key prefix of all candidates."""
     return name + b"/"
 
 

@@ -108,7 +108,7 @@ class MaintenanceService:
             response.unreached.add(ID=member, reason=reason)
         response.errors.extend([*_status_errors(status), *lost, *context.store.damage.status_lines()])
         published = {} if context.store.is_lost else context.store.published_members()
-        response.errors.extend(_delays(status, {i: member.name for i, member in published.items()}))
+        response.errors.extend(_delay_warnings(status, {i: member.name for i, member in published.items()}))
         for member, shortage in context.shortages.items():
             name = published[member].name if member in published else f"{member:x}"
             response.errors.append(f"{name}: no space for new writes: {describe_shortage(shortage)}")
@@ -223,7 +223,7 @@ def _alarm_errors(context: ApiContext) -> Iterator[str]:
         yield f"{member}alarm:{AlarmType.Name(alarm.type)} "
 
 
-def _delays(status: NodeStatus, names: Mapping[int, str]) -> Iterator[str]:
+def _delay_warnings(status: NodeStatus, names: Mapping[int, str]) -> Iterator[str]:
     """Yield the causes of slow writes: this member's disk and, on the leader, the other members.
 
     A slow member whose own disk is fast has a slow network to the leader, or is overloaded.

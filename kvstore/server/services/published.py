@@ -7,7 +7,7 @@ import logging
 from kvstore.commands import CommandKind
 from kvstore.errors import ApiError
 from kvstore.pb.command_pb2 import PublishRequest
-from kvstore.replica import propose_own
+from kvstore.replica import propose_internal
 from kvstore.server.requests.context import ApiContext
 from raft import RaftError, Stopping
 
@@ -17,10 +17,10 @@ logger = logging.getLogger(__name__)
 async def change_published(context: ApiContext, **changed: int) -> bool:
     """Update fields of this member's existing PublishRequest. Return False if that failed or its outcome is
     unknown."""
-    async with context.publishing:  # otherwise one change would undo another
+    async with context.publishing:  # serializes the read-modify-write
         try:
             record = context.store.published_members()[context.replica.node_id]
-            record.comparison = 0  # otherwise the record would start another comparison
+            record.comparison = 0  # a nonzero value would start a new state comparison
             for name, value in changed.items():
                 setattr(record, name, value)
             return await publish(context, record)
@@ -33,7 +33,7 @@ async def publish(context: ApiContext, request: PublishRequest) -> bool:
     """Replace this member's record. Return False on failure or an unknown outcome. Raises Stopping."""
     timeout_s = context.settings.request_timeout_s
     try:
-        await propose_own(context.replica, CommandKind.PUBLISH, request, timeout_s=timeout_s)
+        await propose_internal(context.replica, CommandKind.PUBLISH, request, timeout_s=timeout_s)
     except Stopping:
         raise
     except RaftError as error:

@@ -36,7 +36,7 @@ same megabyte-sized value."""
 LARGE_REPLY_S_MAX: Final = 5.0
 """After this time a large reply releases its slot, so that a slow client does not block the others."""
 
-AWAITED_ELECTIONS: Final = 1.5
+LEADER_WAIT_ELECTIONS: Final = 1.5
 """The number of election timeouts that a new stream waits for a leader, if it requires one. By default this
 is shorter than the time after which quorumlog's client tries another member."""
 
@@ -46,12 +46,12 @@ def refusal(reason: str) -> WatchResponse:
     return WatchResponse(watch_id=REFUSED_ID, created=True, canceled=True, cancel_reason=reason)
 
 
-def reason_for(error: ApiError) -> str:
+def format_cancel_reason(error: ApiError) -> str:
     """Format `error` as a cancel reason in grpc-go's style, as etcd does."""
     return f"rpc error: code = {error.code.name.title().replace('_', '')} desc = {error.message}"
 
 
-DENIED: Final = reason_for(PERMISSION_DENIED.error())
+DENIED: Final = format_cancel_reason(PERMISSION_DENIED.error())
 
 
 class WatchService:
@@ -59,7 +59,7 @@ class WatchService:
         self._context = context
         self._hub = context.watches
         self._large_replies = asyncio.Semaphore(LARGE_REPLIES_MAX)
-        self._clock: asyncio.Task[None] | None = None
+        self._timer_task: asyncio.Task[None] | None = None
         self._callers: dict[WatchStream, tuple[Call, Permissions]] = {}
         """The call of each stream, with the permissions against which its watches were last checked."""
         self._checked_auth = context.store.auth
@@ -76,11 +76,11 @@ class WatchService:
             raise LEARNER_UNSUPPORTED.error()
         self._context.admit(call)
         permissions = self._context.access.permissions(call, may_have_expired=True)
-        stream = self._hub.open(self._writer_for(call))
+        stream = self._hub.open(self._direct_writer(call))
         self._callers[stream] = call, permissions
-        if self._clock is None:
-            self._clock = asyncio.create_task(self._run_timers())
-            self._unfollow = self._context.store.feed.follow_groups(self._check_again)
+        if self._timer_task is None:
+            self._timer_task = asyncio.create_task(self._run_timers())
+            self._unfollow = self._context.store.feed.follow_groups(self._recheck_permissions)
         reader = asyncio.create_task(self._read(requests, stream, call))
         try:
             while True:
@@ -90,18 +90,18 @@ class WatchService:
                     if reply.size_bytes <= LARGE_BYTES:
                         yield b"".join((header, *reply.parts))
                     else:
-                        async with self._large_reply():
+                        async with self._large_reply_slot():
                             yield b"".join((header, *reply.parts))
         finally:
             reader.cancel()
             del self._callers[stream]
             self._hub.close(stream)
             if not self._hub.streams:
-                self._clock.cancel()
-                self._clock = None
+                self._timer_task.cancel()
+                self._timer_task = None
                 self._unfollow()
 
-    def _writer_for(self, call: Call) -> WriteNowait:
+    def _direct_writer(self, call: Call) -> WriteNowait:
         """Return a function that sends events to a waiting client without waking the call's task."""
         write, header = getattr(call, "write_nowait", lambda _: False), self._context.encoded_header
 
@@ -114,19 +114,19 @@ class WatchService:
         """Wait until there is a leader or an election should have finished. etcd's clients abandon a
         watch permanently if they get "no leader"."""
         with suppress(RaftError):
-            limit_s = AWAITED_ELECTIONS * self._context.settings.election_timeout_s
+            limit_s = LEADER_WAIT_ELECTIONS * self._context.settings.election_timeout_s
             await self._context.replica.read_barrier(timeout_s=limit_s)
 
     @asynccontextmanager
-    async def _large_reply(self) -> AsyncGenerator[None]:
+    async def _large_reply_slot(self) -> AsyncGenerator[None]:
         """Hold one of the limited slots for writing a large reply."""
         await self._large_replies.acquire()
-        is_counted = True
+        holds_slot = True
 
         def release() -> None:
-            nonlocal is_counted
-            if is_counted:
-                is_counted = False
+            nonlocal holds_slot
+            if holds_slot:
+                holds_slot = False
                 self._large_replies.release()
 
         timer = asyncio.get_running_loop().call_later(LARGE_REPLY_S_MAX, release)
@@ -180,7 +180,7 @@ class WatchService:
         if reason:
             self._send(stream, refusal(reason))
             return
-        self._check_again(None)  # so that all watches of a stream are checked against the same permissions
+        self._recheck_permissions(None)  # all watches of a stream must use the same permissions
         watch_id = request.watch_id or stream.free_id()
         self._send(stream, WatchResponse(watch_id=watch_id, created=True))
         self._hub.add(
@@ -209,7 +209,7 @@ class WatchService:
             return False
         return True
 
-    def _check_again(self, _: object) -> None:
+    def _recheck_permissions(self, _: object) -> None:
         """Cancel the watches that a change to users or roles forbids. The store calls this for each group of
         commands, before the hub dispatches its events."""
         access, auth = self._context.access, self._context.store.auth

@@ -123,7 +123,6 @@ class BoltReader:
     """
 
     def __init__(self, file: BinaryIO, size_bytes: int) -> None:
-        """Open the database in the first `size_bytes` of `file`."""
         self._file = file
         self._size_bytes = size_bytes
         self._meta = self._newest_meta()
@@ -133,8 +132,8 @@ class BoltReader:
 
     def buckets(self) -> Iterator[tuple[bytes, Iterator[Entry]]]:
         """Yield the name of each bucket, with its entries in key order."""
-        for entry in self._entries(self._page(self._meta.root_page, 0)):
-            yield entry.key, self._entries(self._root_of(entry))
+        for entry in self._entries(self._read_page(self._meta.root_page, 0)):
+            yield entry.key, self._entries(self._bucket_root(entry))
 
     def bucket(self, name: bytes) -> Iterator[Entry] | None:
         """Return a bucket's entries in key order, or None if it does not exist."""
@@ -150,30 +149,30 @@ class BoltReader:
     def _newest_meta(self) -> Meta:
         """Return the newest valid meta page. A crash may have torn one of the two; if that is the first, the
         page size is unknown."""
-        first = self._meta_at(0)
+        first = self._read_meta(0)
         sizes = (first.page_bytes,) if first else PAGE_SIZES
-        valid = [meta for meta in (first, *map(self._meta_at, sizes)) if meta]
+        valid = [meta for meta in (first, *map(self._read_meta, sizes)) if meta]
         if not valid:
             raise SnapshotDamaged(0, "it has no valid meta page")
         return max(valid, key=lambda meta: meta.transaction)
 
-    def _meta_at(self, offset: int) -> Meta | None:
+    def _read_meta(self, offset: int) -> Meta | None:
         if offset + PAGE_HEADER.size + META_BYTES > self._size_bytes:
             return None
         meta = Meta.unpacked(self.read(offset + PAGE_HEADER.size, META_BYTES))
         return meta if meta and meta.page_bytes in PAGE_SIZES and offset in (0, meta.page_bytes) else None
 
-    def _root_of(self, bucket: Entry) -> _Node:
+    def _bucket_root(self, bucket: Entry) -> _Node:
         if bucket.is_bucket and len(bucket.value) >= BUCKET.size:
             root_page, _ = BUCKET.unpack_from(bucket.value)
             if root_page:
-                return self._page(root_page, bucket.offset)
+                return self._read_page(root_page, bucket.offset)
             if len(bucket.value) >= BUCKET.size + PAGE_HEADER.size:
                 _, kind, elements, _ = PAGE_HEADER.unpack_from(bucket.value, BUCKET.size)
                 return _Node(bucket.offset + BUCKET.size, bucket.offset + len(bucket.value), kind, elements)
         raise SnapshotDamaged(bucket.offset, "a bucket is invalid")
 
-    def _page(self, number: int, referrer: int) -> _Node:
+    def _read_page(self, number: int, referrer: int) -> _Node:
         """Read a page header. `referrer`: the file offset of the reference to this page."""
         if not META_PAGES <= number < self._meta.pages:
             raise SnapshotDamaged(referrer, f"it points to page {number}, which does not exist")
@@ -213,7 +212,7 @@ class BoltReader:
 
     def _children(self, branch: _Node) -> Iterator[_Node]:
         for _, _, number in BRANCH_ELEMENT.iter_unpack(self._elements(branch)):
-            yield self._page(number, branch.start)
+            yield self._read_page(number, branch.start)
 
     def _leaf_entries(self, leaf: _Node) -> Iterator[Entry]:
         element = leaf.start + PAGE_HEADER.size
@@ -265,7 +264,7 @@ class BoltWriter:
 
     def add_bucket(self, name: bytes, entries: Iterable[tuple[bytes, bytes]]) -> None:
         """Write a bucket. `entries` must be in strictly ascending key order."""
-        self.root_pages[name] = self._tree(LEAF_PAGE, (_Element(*entry) for entry in entries))
+        self.root_pages[name] = self._write_tree(LEAF_PAGE, (_Element(*entry) for entry in entries))
 
     def finish(self) -> int:
         """Complete the database, and return its size in bytes."""
@@ -273,7 +272,7 @@ class BoltWriter:
             _Element(name, BUCKET.pack(root_page, 0), BUCKET_FLAG)
             for name, root_page in sorted(self.root_pages.items())
         )
-        root_page = self._tree(LEAF_PAGE, buckets)
+        root_page = self._write_tree(LEAF_PAGE, buckets)
         free_list_page = self._append(FREE_LIST_PAGE, 0, [])
         self._file.seek(0)
         for number in range(META_PAGES):
@@ -282,14 +281,14 @@ class BoltWriter:
             self._file.write(page.ljust(self._page_bytes, b"\x00"))
         return self._pages * self._page_bytes
 
-    def _tree(self, kind: int, elements: Iterator[_Element]) -> int:
+    def _write_tree(self, kind: int, elements: Iterator[_Element]) -> int:
         """Write a level of nodes and all levels above it. Return the root page."""
-        groups = self._groups(elements, _CHILDREN_MIN if kind == BRANCH_PAGE else 1)
-        nodes = (self._node(kind, group) for group in groups)
+        groups = self._split_into_nodes(elements, _CHILDREN_MIN if kind == BRANCH_PAGE else 1)
+        nodes = (self._write_node(kind, group) for group in groups)
         first = list(islice(nodes, 2))
-        return first[0].child_page if len(first) == 1 else self._tree(BRANCH_PAGE, chain(first, nodes))
+        return first[0].child_page if len(first) == 1 else self._write_tree(BRANCH_PAGE, chain(first, nodes))
 
-    def _groups(self, elements: Iterator[_Element], count_min: int) -> Iterator[list[_Element]]:
+    def _split_into_nodes(self, elements: Iterator[_Element], count_min: int) -> Iterator[list[_Element]]:
         """Split `elements` into nodes of at least `count_min` each, unless there is only one node."""
         full: list[_Element] = []
         group: list[_Element] = []
@@ -305,7 +304,7 @@ class BoltWriter:
                 full = []
         yield full + group
 
-    def _node(self, kind: int, group: list[_Element]) -> _Element:
+    def _write_node(self, kind: int, group: list[_Element]) -> _Element:
         """Write a node, and return its element for the level above."""
         heads, bodies = list[bytes](), list[bytes]()
         position = len(group) * ELEMENT_BYTES

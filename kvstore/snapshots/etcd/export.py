@@ -61,7 +61,7 @@ def export(reader: SnapshotReader, file: BinaryIO, on_progress: OnProgress = no_
         elif family == keys.META_AUTH:
             for name, entries in users.to_etcd(parse_state(next(records)[1]), on_progress).items():
                 writer.add_bucket(name, entries)
-    events.reach(header.revision + 1)
+    events.advance_to(header.revision + 1)
     writer.add_bucket(schema.META, _compaction_entries(events.compact_revision))
     for name in schema.BUCKETS:
         if name not in writer.root_pages:
@@ -84,20 +84,20 @@ class _Events:
     def entry(self, record: Record) -> tuple[bytes, bytes]:
         name, event = record
         main, sub = keys.unpack_revision(name, len(keys.EVENT))
-        self.reach(main)
+        self.advance_to(main)
         key = keys.key_of_event(event)
         if event[0] == keys.EVENT_TOMBSTONE:
             return schema.pack_revision(main, sub) + schema.DELETE_MARK, KeyValue(key=key).SerializeToString()
-        header_at = keys.EVENT_HEAD_BYTES + len(key)
-        create, mod, version, lease = keys.unpack_header(event, header_at)
-        value = event[header_at + keys.HEADER_BYTES :]
+        header_offset = keys.EVENT_HEAD_BYTES + len(key)
+        create, mod, version, lease = keys.unpack_header(event, header_offset)
+        value = event[header_offset + keys.HEADER_BYTES :]
         self.largest_bytes = max(self.largest_bytes, len(key) + len(value))
         kv = KeyValue(
             key=key, create_revision=create, mod_revision=mod, version=version, value=value, lease=lease
         )
         return schema.pack_revision(main, sub), kv.SerializeToString()
 
-    def reach(self, revision: int) -> None:
+    def advance_to(self, revision: int) -> None:
         """Record that `revision` is the next one with an event."""
         if revision > self._revision + 1:
             self.compact_revision = revision - 1

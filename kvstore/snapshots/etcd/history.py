@@ -114,8 +114,8 @@ class History:
 def _retained(by_key: Iterable[Change], compact_revision: int) -> Iterator[tuple[object, ...]]:
     """Yield the changes that a finished compaction keeps, each with whether it is the live version."""
     existed = False
-    for change, following in pairwise(chain(by_key, [_NO_CHANGE])):
-        is_last = following.key != change.key
+    for change, next_change in pairwise(chain(by_key, [_NO_CHANGE])):
+        is_last = next_change.key != change.key
         if change.main > compact_revision:
             if existed == (change.version == 1):
                 raise SnapshotDamaged(
@@ -124,6 +124,6 @@ def _retained(by_key: Iterable[Change], compact_revision: int) -> Iterator[tuple
                     "If etcd itself is healthy, compact it at its current revision, and save it again",
                 )
             yield *change, is_last and change.version > 0
-        elif change.version and (is_last or following.main > compact_revision):
+        elif change.version and (is_last or next_change.main > compact_revision):
             yield *change, is_last
         existed = not is_last and change.version > 0

@@ -17,7 +17,7 @@ from typing import BinaryIO, Final
 from kvstore.auth.state import parse_state
 from kvstore.lock_leases import LOCK_LEASES
 from kvstore.mvcc import keys
-from kvstore.mvcc.compaction import swept_end, swept_whole
+from kvstore.mvcc.compaction import swept_end, swept_end_intact
 from kvstore.mvcc.leases import TTL_S_MAX, Lease
 from kvstore.mvcc.scans import Record
 from kvstore.pb import lease_pb2
@@ -85,7 +85,7 @@ class EtcdReader:
             self._bucket(schema.ROLES),
             self._warnings.append,
         )
-        self._warn_of_alarms()
+        self._warn_about_alarms()
         compact_revision = _compact_revision(meta)
         self._revision = max(FIRST_REVISION, compact_revision)
         history.load(self._changes(), self._lease_ids(), compact_revision, on_progress)
@@ -93,8 +93,8 @@ class EtcdReader:
             keys.FORMAT_WITH_VALUE_FILES,
             cluster_id=0,
             member_id=0,
-            raft_index=schema.number_of(meta.get(schema.APPLIED_INDEX)),
-            raft_term=schema.number_of(meta.get(schema.APPLIED_TERM)),
+            raft_index=schema.parse_number(meta.get(schema.APPLIED_INDEX)),
+            raft_term=schema.parse_number(meta.get(schema.APPLIED_TERM)),
             revision=self._revision,
             compact_revision=compact_revision,
             time_ms=0,
@@ -177,7 +177,7 @@ class EtcdReader:
     def _settings(self, name: bytes) -> dict[bytes, Entry]:
         return {entry.key: entry for entry in islice(self._bucket(name), SETTINGS_MAX)}
 
-    def _warn_of_alarms(self) -> None:
+    def _warn_about_alarms(self) -> None:
         alarms = self._settings(schema.ALARM).values()
         if any(
             schema.parse(AlarmMember, each.key, each.offset).alarm == AlarmType.CORRUPT for each in alarms
@@ -214,13 +214,13 @@ class EtcdReader:
             yield lease
 
     def _lease_ids(self) -> Iterator[int]:
-        like_locks = 0
+        lock_count = 0
         for lease in self._leases():
-            like_locks += lease.ID in LOCK_LEASES
+            lock_count += lease.ID in LOCK_LEASES
             yield lease.ID
-        if like_locks:
+        if lock_count:
             self._warnings.append(
-                f"leases whose ids mark them as locks of quorumlog's client: {like_locks}. After an outage "
+                f"leases whose ids mark them as locks of quorumlog's client: {lock_count}. After an outage "
                 "that is longer than its TTL, such a lease is revoked at once"
             )
 
@@ -228,14 +228,14 @@ class EtcdReader:
 
     def _records(self) -> Iterator[Record]:
         for change in self._history.live():
-            yield keys.LATEST + change.key, self._stored(change)
+            yield keys.LATEST + change.key, self._read_version(change)
         for change in self._history.by_key():
             flag = keys.INDEX_PUT if change.version else keys.INDEX_TOMBSTONE
             yield keys.index_prefix(change.key) + keys.pack_revision(change.main, change.sub), flag
         yield from self._meta_records()
         for change in self._history.by_revision():
             if change.version:
-                event = keys.put_event(change.key, self._stored(change))
+                event = keys.put_event(change.key, self._read_version(change))
             else:
                 event = keys.tombstone_event(change.key)
             yield keys.EVENT + keys.pack_revision(change.main, change.sub), event
@@ -253,13 +253,13 @@ class EtcdReader:
                     yield keys.META_KEPT_DELETES + keys.pack_revision(compacted, change.sub) + change.key, b""
                 yield keys.META_KEPT_DELETES + swept, b""
             else:
-                swept = swept_whole(compacted)
+                swept = swept_end_intact(compacted)
         for change in self._history.leased():
             yield keys.leased_meta(change.lease, change.key), b""
         if compacted > 0:
             yield keys.META_SWEPT, swept
 
-    def _stored(self, put: Change) -> bytes:
+    def _read_version(self, put: Change) -> bytes:
         kv = schema.parse(KeyValue, self._bolt.read(put.offset, put.size_bytes), put.offset)
         return keys.pack_header(kv.create_revision, kv.mod_revision, kv.version, kv.lease) + kv.value
 

@@ -16,7 +16,8 @@
 
 Numbers have 8 bytes, big endian. The other buckets describe the members, which every restore replaces.
 
-That is all there is from 3.4 to 3.7. A snapshot that holds more is refused, since we would drop it.
+This is the complete schema of etcd 3.4 to 3.7. A snapshot that holds anything else is rejected, since the
+conversion would drop that data.
 
 The current revision is not stored. It is the largest of 1, that of the last change, and the compact revision.
 """
@@ -92,7 +93,7 @@ def is_delete(revision_key: bytes) -> bool:
     return len(revision_key) > _REVISION.size
 
 
-def number_of(entry: Entry | None) -> int:
+def parse_number(entry: Entry | None) -> int:
     """Return the value of an entry as a number; 0 for a missing entry. Raises SnapshotDamaged."""
     if entry is None:
         return 0
@@ -127,7 +128,6 @@ def unknown(what: str) -> SnapshotVersionUnknown:
 
 
 def quoted(name: bytes) -> str:
-    """Quote a truncated name from the file for an error message."""
     return repr(name[:40].decode(errors="replace"))
 
 

@@ -34,11 +34,11 @@ def from_etcd(
         raise SnapshotDamaged(enabled.offset, "it does not say whether authentication is enabled")
     state = AuthState(
         enabled=enabled is not None and enabled.value == b"\x01",
-        revision=max(schema.number_of(settings.get(schema.AUTH_REVISION)), FIRST_REVISION),
+        revision=max(schema.parse_number(settings.get(schema.AUTH_REVISION)), FIRST_REVISION),
     )
-    state.roles.extend(_role(entry, warn) for entry in _bounded(roles))
+    state.roles.extend(_convert_role(entry, warn) for entry in _limit_size(roles))
     known = {ROOT, *(role.name for role in state.roles)}
-    state.users.extend(_user(entry, known, state.revision, warn) for entry in _bounded(users))
+    state.users.extend(_convert_user(entry, known, state.revision, warn) for entry in _limit_size(users))
     _check_size(state.ByteSize())
     return state
 
@@ -72,10 +72,10 @@ def _etcd_user(user: User) -> auth_pb2.User:
     )
 
 
-def _user(entry: Entry, known_roles: Container[str], revision: int, warn: Warn) -> User:
+def _convert_user(entry: Entry, known_roles: Container[str], revision: int, warn: Warn) -> User:
     user = schema.parse(auth_pb2.User, entry.value, entry.offset)
     schema.check_fields(user.options, entry.offset)
-    name = _name(entry, user.name)
+    name = _decode_name(entry, user.name)
     password_hash = b"" if user.options.no_password else user.password
     if password_hash and not is_valid_hash(password_hash):
         raise SnapshotUnusable(
@@ -88,14 +88,14 @@ def _user(entry: Entry, known_roles: Container[str], revision: int, warn: Warn) 
     return User(name=name, password_hash=password_hash, password_revision=revision, roles=roles)
 
 
-def _role(entry: Entry, warn: Warn) -> Role:
+def _convert_role(entry: Entry, warn: Warn) -> Role:
     """Convert a role from etcd. etcd may have several permissions for the same keys, and grants their
     union."""
     role = schema.parse(auth_pb2.Role, entry.value, entry.offset)
     for each in role.keyPermission:
         schema.check_fields(each, entry.offset)
-    name = _name(entry, role.name)
-    effective = list(filter(_grants_something, role.keyPermission))
+    name = _decode_name(entry, role.name)
+    effective = list(filter(_is_effective, role.keyPermission))
     if len(effective) < len(role.keyPermission):
         warn(f"the role {name!r} has a permission that grants nothing, which is left out")
     granted: dict[tuple[bytes, bytes], Permission.Type] = {}
@@ -108,13 +108,13 @@ def _role(entry: Entry, warn: Warn) -> Role:
     return Role(name=name, permissions=permissions)
 
 
-def _grants_something(permission: Permission) -> bool:
+def _is_effective(permission: Permission) -> bool:
     """Whether a permission covers any key. In etcd, an empty key sorts above all others."""
     has_keys = bool(permission.key) and not request_span(permission.key, permission.range_end).is_empty
     return has_keys and permission.permType in Permission.Type.values()
 
 
-def _name(entry: Entry, name: bytes) -> str:
+def _decode_name(entry: Entry, name: bytes) -> str:
     if name != entry.key:
         raise SnapshotDamaged(entry.offset, "a user or role is stored under another name")
     text = name.decode(errors="replace")
@@ -126,7 +126,7 @@ def _name(entry: Entry, name: bytes) -> str:
     return text
 
 
-def _bounded(entries: Iterable[Entry]) -> Iterator[Entry]:
+def _limit_size(entries: Iterable[Entry]) -> Iterator[Entry]:
     """Yield `entries`, failing early if the bucket is far too large. etcd's encoding is slightly longer."""
     size_bytes = 0
     for entry in entries:

@@ -106,7 +106,7 @@ def log_in(server: Server, name: str, password: str, *metadata: tuple[str, str])
 
 def test_a_busy_member_refuses_in_a_way_that_the_go_client_retries(server: Server, monkeypatch) -> None:
     monkeypatch.setattr(passwords, "WAITING_MAX", 0)
-    monkeypatch.setattr(passwords, "BUSY_TURN_S", 0)
+    monkeypatch.setattr(passwords, "OVERLOAD_LOCK_S", 0)
     refusal = log_in(server, "ada", PASSWORD)
     assert refusal[:2] == (grpc.StatusCode.UNAVAILABLE, "etcdserver: too many requests; retry the login")
 

@@ -122,7 +122,7 @@ def test_a_changed_token_is_invalid() -> None:
 
 
 def test_only_so_many_tokens_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tokens, "REMEMBERED_MAX", 2)
+    monkeypatch.setattr(tokens, "TRACKED_TOKENS_MAX", 2)
     now_s, issued = [0.0], []
     member = tokens.Tokens(300, lambda: now_s[0])
     for now_s[0] in (1.0, 2.0, 3.0):

@@ -30,7 +30,7 @@ from kvstore.checking.history import (
     Txn,
     TxnResult,
     is_mutation,
-    kvs_of,
+    result_kvs,
 )
 from kvstore.checking.linearizability import check_linearizable
 from kvstore.checking.logs import LogEntry, NodeLog, is_quorum
@@ -102,21 +102,21 @@ def read_of_the_past_under_a_new_revision(run: Run, rng: random.Random) -> set[s
 
 
 def phantom(run: Run, rng: random.Random) -> set[str] | None:
-    shown = [one for one in answered(run, Range) if kvs_of(one.result)]
+    shown = [one for one in answered(run, Range) if result_kvs(one.result)]
     if not shown:
         return None
     read = rng.choice(shown)
-    (kv,) = kvs_of(read.result)
+    (kv,) = result_kvs(read.result)
     read.result = RangeResult((kv._replace(value=b"nobody's"),))
     return {"phantom"}
 
 
 def wrong_bookkeeping(run: Run, rng: random.Random) -> set[str] | None:
-    shown = [one for one in answered(run, Range) if kvs_of(one.result)]
+    shown = [one for one in answered(run, Range) if result_kvs(one.result)]
     if not shown:
         return None
     read, field = rng.choice(shown), rng.choice(("version", "create_revision", "mod_revision"))
-    (kv,) = kvs_of(read.result)
+    (kv,) = result_kvs(read.result)
     read.result = RangeResult((kv._replace(**{field: getattr(kv, field) + 1}),))
     return {"response", "lost-write", "doubled-write"}
 
@@ -126,7 +126,7 @@ def wrong_prev_kv(run: Run, rng: random.Random) -> set[str] | None:
     if not found:
         return None
     write = rng.choice(found)
-    (kv,) = kvs_of(write.result)
+    (kv,) = result_kvs(write.result)
     write.result = rng.choice((PutResult(), PutResult(kv._replace(version=kv.version + 1))))
     return {"response", "lost-write"}
 
@@ -201,7 +201,7 @@ def store_went_back(run: Run, rng: random.Random) -> set[str] | None:
 
 
 def read_of_a_refused_write(run: Run, rng: random.Random) -> set[str] | None:
-    shown = {kv.value for one in run.operations if one.outcome == "ok" for kv in kvs_of(one.result)}
+    shown = {kv.value for one in run.operations if one.outcome == "ok" for kv in result_kvs(one.result)}
     found = [one for one in answered(run, Put) if one.request.value in shown]  # type: ignore[union-attr]
     if not found:
         return None

@@ -92,7 +92,7 @@ def test_the_drawing_of_a_long_history_shows_the_part_around_the_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(history_timeline, "OPERATIONS_DRAWN_MAX", 20)
-    monkeypatch.setattr(history_timeline, "SHORT_TEXTS_FROM", 5)
+    monkeypatch.setattr(history_timeline, "TRUNCATION_THRESHOLD", 5)
     scribe = Scribe()
     for i in range(100):
         scribe.ok(10 * i, 10 * i + 5, Put(A, b"%03d" % i + b"-" * 300), i + 2, PutResult())

@@ -35,7 +35,7 @@ async def client(history_endpoint: str) -> AsyncIterator[Client]:
 def version(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the client does not know the server's version, only reads can show it the end."""
     if request.param == "unknown":
-        monkeypatch.setattr(changes, "notifies_in_order", lambda _: None)
+        monkeypatch.setattr(changes, "has_ordered_progress", lambda _: None)
 
 
 async def listed(events) -> list[tuple]:
@@ -130,7 +130,7 @@ async def test_revisions_that_are_too_large_for_a_watch_are_listed(
 ) -> None:
     async with Client(ours, timeout_s=60) as client:
         whole = await write_large_revisions(client, key)
-        monkeypatch.setattr(stored_history, "FOUND_BYTES_MAX", 1000)
+        monkeypatch.setattr(stored_history, "RESULT_BYTES_MAX", 1000)
         both = await asyncio.gather(*(listed(client.history_prefix(key)) for _ in range(2)))
         assert len(whole) == 204 and both == [whole, whole]
 
@@ -140,7 +140,7 @@ async def test_it_fails_at_the_end_if_the_server_may_have_dropped_events(
 ) -> None:
     async with Client(ours, timeout_s=60) as client:
         await write_large_revisions(client, key)
-        monkeypatch.setattr(stored_history, "FOUND_BYTES_MAX", 1000)
+        monkeypatch.setattr(stored_history, "RESULT_BYTES_MAX", 1000)
         monkeypatch.setattr(history, "_CAUGHT_UP_TEXT", "what the server never says")
         deletes = 0
         with pytest.raises(RequestRefused, match=r"may lack changes.*too many events"):
@@ -178,6 +178,6 @@ async def test_a_stream_that_breaks_within_a_revision_repeats_nothing() -> None:
 
 
 def test_which_versions_notify_in_order() -> None:
-    assert all(map(changes.notifies_in_order, ("3.4.31", "3.5.13", "3.6.0-rc.1", "4.0.0")))
-    assert {changes.notifies_in_order(each) for each in ("3.3.40", "3.4.30", "3.5.0", "3.5.12")} == {False}
-    assert changes.notifies_in_order("") is None
+    assert all(map(changes.has_ordered_progress, ("3.4.31", "3.5.13", "3.6.0-rc.1", "4.0.0")))
+    assert {changes.has_ordered_progress(each) for each in ("3.3.40", "3.4.30", "3.5.0", "3.5.12")} == {False}
+    assert changes.has_ordered_progress("") is None

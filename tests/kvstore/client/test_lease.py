@@ -20,7 +20,7 @@ from kvstore.client import (
     SyncLock,
     Unavailable,
 )
-from kvstore.client.lease import Lease, slept_s
+from kvstore.client.lease import Lease, suspended_s
 from kvstore.lock_leases import LOCK_LEASES
 from kvstore.pb import rpc_pb2
 from tests.support.coordinator.world import virtually
@@ -73,7 +73,7 @@ async def test_the_code_inside_ends_when_the_lease_is_lost(endpoint: str) -> Non
 async def test_a_lease_that_ends_while_it_is_given_up_cancels_nobody(endpoint: str) -> None:
     async with Client(endpoint) as client:
         async with client.lease(60) as lease:
-            lease._renewing.cancel()
+            lease._renewal_task.cancel()
 
             async def end_slowly() -> None:
                 try:
@@ -83,7 +83,7 @@ async def test_a_lease_that_ends_while_it_is_given_up_cancels_nobody(endpoint: s
                         lease._expiry.reschedule(0)
                     await asyncio.sleep(0.01)
 
-            lease._renewing = asyncio.create_task(end_slowly())
+            lease._renewal_task = asyncio.create_task(end_slowly())
             await asyncio.sleep(0)
         assert await client.lease_status(lease.id) is None
 
@@ -142,8 +142,8 @@ async def test_a_lease_is_lost_while_the_machine_sleeps(monkeypatch: pytest.Monk
         async with Lease(Calls(), 9) as lease:
             await asyncio.sleep(20)
             assert lease.is_held
-            before_s = slept_s()
-            monkeypatch.setattr("kvstore.client.lease.slept_s", lambda: before_s + 10)
+            before_s = suspended_s()
+            monkeypatch.setattr("kvstore.client.lease.suspended_s", lambda: before_s + 10)
             assert not lease.is_held
             await asyncio.sleep(4)  # until the next renewal
 
@@ -208,7 +208,7 @@ async def test_a_plain_key_is_no_leader(endpoint: str, key: str, ttl_s: int | No
 
 @pytest.fixture
 def frequent_renewals(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Lease, "_until_renewal_s", lambda _: 0.01)
+    monkeypatch.setattr(Lease, "_renewal_delay_s", lambda _: 0.01)
 
 
 @pytest.mark.usefixtures("frequent_renewals")

@@ -18,7 +18,7 @@ def status(cluster_id=1, revision=5, leader=3, **others):
 
 
 def test_a_member_must_be_healthy_and_have_caught_up():
-    assert nearest.is_fit(status(errors=["memberID:77 alarm:CORRUPT "]), status())
+    assert nearest.is_healthy(status(errors=["memberID:77 alarm:CORRUPT "]), status())
     for unfit in (
         status(cluster_id=2),
         status(revision=4),
@@ -26,7 +26,7 @@ def test_a_member_must_be_healthy_and_have_caught_up():
         status(isLearner=True),
         status(errors=["memberID:7 alarm:NOSPACE "]),
     ):
-        assert not nearest.is_fit(unfit, status())
+        assert not nearest.is_healthy(unfit, status())
 
 
 def test_a_gain_must_be_large_in_relative_and_absolute_terms():

@@ -9,7 +9,7 @@ from contextlib import aclosing
 import pytest
 
 from kvstore.client import Client, ServiceInstance, SyncClient, Unavailable
-from kvstore.registry import instances_from
+from kvstore.registry import parse_instances
 from tests.cluster_simulator.scripted import on_virtual_time
 from tests.support.endpoints import refusing_endpoint
 
@@ -114,7 +114,7 @@ def test_what_others_have_stored_is_read_with_care():
         (b"services/pay/e7", b"[" * 100_000),
         (b"services/\xff/e8", b'{"Addr":"10.0.0.8:80"}'),
     ]
-    assert instances_from(items) == (
+    assert parse_instances(items) == (
         ServiceInstance("pay", "10.0.0.1:80", {"zone": "a"}),
         ServiceInstance("pay", "10.0.0.2:80"),
     )

@@ -116,7 +116,7 @@ async def test_a_put_with_an_unknown_outcome_keeps_its_lease(client, key) -> Non
     write, client._write_keys = client._write_keys, unanswered
     with pytest.raises(OutcomeUnknown):
         await put(client, key)
-    assert not client._calls._soon and await client.get(key)
+    assert not client._calls._background_writes and await client.get(key)
 
 
 async def test_a_put_whose_lease_is_in_doubt_is_not_applied(client, key) -> None:

@@ -238,7 +238,7 @@ async def test_a_repeated_delete_does_not_scan_deleted_records(store: Store) -> 
     assert pauses <= 2 and result.deleted == 3
     assert (await ask(store, everything())).count == 0
     # After too many writes it scans the range instead.
-    events = deletes.EVENTS_WALKED_MAX + 1
+    events = deletes.SCANNED_EVENTS_MAX + 1
     fill(store, *(PutRequest(key=b"m%05d" % i) for i in range(events)), PutRequest(key=b"k7"))
     pauses, [result] = steps_of(begin(store, DELETE_ALL))
     assert pauses > KEYS / 256 and result.deleted == 1

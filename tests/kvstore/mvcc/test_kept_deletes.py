@@ -73,7 +73,7 @@ async def watched(store):
 async def test_the_events_stay_the_same_throughout_the_sweep(store, name, slices_before):
     last, keys = WRITES[name]
     write(store, last)
-    await store.learn_keys()
+    await store.load_key_index()
     for _ in range(slices_before):
         store.sweep_slice()
     events = await watched(compact(store))
@@ -92,7 +92,7 @@ async def test_they_survive_a_snapshot_and_a_restart(store, tmp_path, slices):
     with closing(Store(str(tmp_path / "other"))) as other:
         install(other, store)
     with closing(Store(str(tmp_path / "other"))) as other:
-        await other.learn_keys()
+        await other.load_key_index()
         sweep_all(other)
         assert await watched(other) == events
 
@@ -148,7 +148,7 @@ def test_removing_them_leaves_a_revision_without_deletes_whole(store):
     sweep_all(compact(write(store, ALL)))
     fill(store, PutRequest(key=b"config"))
     sweep_all(compact(store))
-    assert store._swept == compaction.swept_whole(store.revision) and not kept(store)
+    assert store._swept == compaction.swept_end_intact(store.revision) and not kept(store)
 
 
 async def test_a_backup_has_them(store, tmp_path):

@@ -79,7 +79,7 @@ def test_a_lock_does_not_scan_what_earlier_holders_have_left(store, monkeypatch)
         fill(store, PutRequest(key=key))
         fill(store, DeleteRangeRequest(key=key))
     fill(store, PutRequest(key=b"lock/x"))
-    monkeypatch.delattr(SnapshotView, "_stepped")
+    monkeypatch.delattr(SnapshotView, "_iterate_from")
     holders = RangeRequest(key=b"lock/", range_end=b"lock0", limit=1, sort_target="CREATE")
     monkeypatch.delattr(Overlay, "items")
     [applied] = fill(

@@ -83,7 +83,7 @@ class Member:
     def __init__(self, store):
         fill(store, *(PutRequest(key=b"%d" % i, value=bytes(LARGE)) for i in range(8)))
         context = ApiContext(store, LocalReplica(store))
-        self.memory, self._methods = context._answers, build_methods(context)
+        self.memory, self._methods = context._response_memory, build_methods(context)
 
     async def read_unsent(self, request):
         """Return the response, and a function that reports it as sent."""

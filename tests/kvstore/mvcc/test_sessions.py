@@ -13,7 +13,7 @@ from kvstore.commands import CommandKind, encode_command
 from kvstore.errors import INVALID_COMMAND, KEY_NOT_FOUND, SESSION_EXPIRED, ApiError
 from kvstore.mvcc import sessions
 from kvstore.mvcc.deletes import LARGE_DELETE_KEYS
-from kvstore.mvcc.sessions import STORED_TRAILER, in_sessions
+from kvstore.mvcc.sessions import STORED_TRAILER, wrap_in_session
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 from kvstore.results import DeferredDelete
 from kvstore.store import Store
@@ -39,7 +39,7 @@ def puts(*keys: bytes) -> bytes:
 
 def apply(store: Store, data: bytes, *tags: bytes):
     index = store.applied_index + 1
-    return store.apply([Command(index, 1, in_sessions(tags, data) if tags else data)], index)[0]
+    return store.apply([Command(index, 1, wrap_in_session(tags, data) if tags else data)], index)[0]
 
 
 def is_expired(result) -> bool:
@@ -164,12 +164,12 @@ def test_responses_beyond_the_limits_are_dropped_but_not_their_sessions(store, m
     "data",
     [
         encode_command(CommandKind.SESSION, b"\xff"),
-        in_sessions([], command(SWAP)),
-        in_sessions([tag(1)[1:]], command(SWAP)),
-        in_sessions([tag(1), tag(2)], command(SWAP)),
-        in_sessions([tag(1)], puts(b"x", b"y")),
-        in_sessions([tag(1)], b""),
-        in_sessions([tag(1)], in_sessions([tag(2)], command(SWAP))),
+        wrap_in_session([], command(SWAP)),
+        wrap_in_session([tag(1)[1:]], command(SWAP)),
+        wrap_in_session([tag(1), tag(2)], command(SWAP)),
+        wrap_in_session([tag(1)], puts(b"x", b"y")),
+        wrap_in_session([tag(1)], b""),
+        wrap_in_session([tag(1)], wrap_in_session([tag(2)], command(SWAP))),
     ],
 )
 def test_a_malformed_command_changes_nothing(store, data) -> None:

@@ -55,7 +55,7 @@ from tests.support.kvstore.value_files import collect, with_value_files
 SMALL_LIMITS: list[tuple[Any, str, int]] = [
     (deletes, "LARGE_DELETE_KEYS", 1),
     (deletes, "SLICE_KEYS_MAX", 2),
-    (deletes, "EVENTS_WALKED_MAX", 3),
+    (deletes, "SCANNED_EVENTS_MAX", 3),
     (history, "VERSIONS_CHUNK", 3),
     (history, "VERSIONS_WALKED_MAX", 2),
     (store_module, "RANGE_TOMBSTONES_MAX", 3),

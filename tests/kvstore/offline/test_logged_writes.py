@@ -10,7 +10,7 @@ from kvstore.auth.checked import Precondition, only_if
 from kvstore.checking.history import Compare, Delete, Put, Range, Request, Txn
 from kvstore.checking.logs import records_of, resolve
 from kvstore.commands import CommandKind, encode_command
-from kvstore.mvcc.sessions import in_sessions
+from kvstore.mvcc.sessions import wrap_in_session
 from kvstore.offline.logged_writes import read_log
 from kvstore.pb import rpc_pb2
 from kvstore.pb.auth_state_pb2 import AuthCommand
@@ -133,7 +133,7 @@ def test_writes_that_share_an_entry_come_back_one_by_one(tmp_path: Path) -> None
 
 def test_a_skipped_write_does_not_count(tmp_path: Path) -> None:
     role_add = encode_command(CommandKind.AUTH, AuthCommand(role_add={"name": "r"}).SerializeToString())
-    put = in_sessions([bytes(32)], encoded(PUT))
+    put = wrap_in_session([bytes(32)], encoded(PUT))
     outdated, current = (only_if(Precondition(revision), put) for revision in (1, 2))
     commands = [role_add, role_add, outdated, current]  # the second one fails
     directory = DataDirectory.open(str(tmp_path / "n1"), cluster_id=0xC1, node_id=0xA1, members=MEMBERS)

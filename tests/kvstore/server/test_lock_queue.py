@@ -119,8 +119,8 @@ def run(tmp_path: Path) -> Iterator[Run]:
 
 
 async def all_have_left(run: Run) -> None:
-    while run.candidates._leaving:
-        await asyncio.gather(*run.candidates._leaving)
+    while run.candidates._cleanup_tasks:
+        await asyncio.gather(*run.candidates._cleanup_tasks)
 
 
 async def test_who_comes_back_with_the_same_lease_keeps_the_lock(run: Run) -> None:

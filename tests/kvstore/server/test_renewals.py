@@ -10,7 +10,7 @@ import pytest
 from kvstore.errors import ApiError, Code
 from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant
 from kvstore.results import Renewed
-from kvstore.server.services.lease import FEW_RENEWALS, Renewals
+from kvstore.server.services.lease import UNBATCHED_RENEWALS_MAX, Renewals
 from kvstore.store import Store
 from tests.support.kvstore.helpers import fill, until
 from tests.support.kvstore.replicas import LocalReplica
@@ -19,7 +19,7 @@ from tests.support.kvstore.replicas import LocalReplica
 async def test_a_lost_command_delays_only_its_own_renewals(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.server.services.lease.FEW_RENEWALS", 0)
+    monkeypatch.setattr("kvstore.server.services.lease.UNBATCHED_RENEWALS_MAX", 0)
     store = Store(str(tmp_path))
     fill(store, *(LeaseCommand(grant=LeaseGrant(id=lease_id, ttl_s=9)) for lease_id in (1, 2, 3)))
     replica = LocalReplica(store)
@@ -67,14 +67,14 @@ async def test_all_callers_hear_of_a_failure_that_nobody_foresaw(
 async def test_only_a_batch_of_many_may_wait_for_other_members(monkeypatch) -> None:
     patience_s = []
 
-    async def propose_own(replica, kind, command, **options):
+    async def propose_internal(replica, kind, command, **options):
         assert options["is_urgent"]
         patience_s.append(options["patience_s"])
         return Renewed(1, (10,) * len(command.renew.ids))
 
-    monkeypatch.setattr("kvstore.server.services.lease.propose_own", propose_own)
+    monkeypatch.setattr("kvstore.server.services.lease.propose_internal", propose_internal)
     batches = Renewals(None, lambda: 1.0)
-    for count in FEW_RENEWALS, FEW_RENEWALS, FEW_RENEWALS + 1:
+    for count in UNBATCHED_RENEWALS_MAX, UNBATCHED_RENEWALS_MAX, UNBATCHED_RENEWALS_MAX + 1:
         await asyncio.gather(*map(batches.begin, range(count)))
     assert patience_s[0] == patience_s[1] == 0 < patience_s[2]
 
@@ -84,24 +84,24 @@ def results(monkeypatch):
     """A future for each command that was proposed, with which the test ends it."""
     futures = []
 
-    async def propose_own(*_, **options):
+    async def propose_internal(*_, **options):
         futures.append(asyncio.get_running_loop().create_future())
         return await futures[-1]
 
-    monkeypatch.setattr("kvstore.server.services.lease.propose_own", propose_own)
+    monkeypatch.setattr("kvstore.server.services.lease.propose_internal", propose_internal)
     return futures
 
 
 async def test_a_renewal_waits_for_no_other_while_few_are_in_flight(results) -> None:
     renewals = Renewals(None, lambda: 1.0)
-    for lease_id in range(FEW_RENEWALS + 10):
+    for lease_id in range(UNBATCHED_RENEWALS_MAX + 10):
         renewals.begin(lease_id)
         await asyncio.sleep(0)
-        assert len(results) == min(lease_id, FEW_RENEWALS) + 1
+        assert len(results) == min(lease_id, UNBATCHED_RENEWALS_MAX) + 1
 
 
 async def test_the_late_end_of_an_overdue_command_starts_no_further_one(monkeypatch, results) -> None:
-    monkeypatch.setattr("kvstore.server.services.lease.FEW_RENEWALS", 0)
+    monkeypatch.setattr("kvstore.server.services.lease.UNBATCHED_RENEWALS_MAX", 0)
     monkeypatch.setattr("kvstore.server.services.lease.BATCH_WAIT_S_MAX", 0.001)
     renewals = Renewals(None, lambda: 1.0)
     overdue = renewals.begin(1)

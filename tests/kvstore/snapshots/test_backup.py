@@ -15,7 +15,7 @@ import grpc
 import pytest
 
 from kvstore.errors import ApiError
-from kvstore.mvcc.keys import EVENT, LATEST, META_BASE, META_RANGE_TOMBSTONE, is_own
+from kvstore.mvcc.keys import EVENT, LATEST, META_BASE, META_RANGE_TOMBSTONE, is_cluster_specific
 from kvstore.mvcc.scans import in_slices
 from kvstore.pb import rpc_pb2
 from kvstore.pb.backup_pb2 import SnapshotRequest, SnapshotResponse
@@ -167,7 +167,7 @@ async def test_own_records_stay_behind(store: Store, tmp_path: Path) -> None:
     fill(store)
     data = await taken(store)
     reader = SnapshotReader(io.BytesIO(data), len(data))
-    assert not [key for records in reader.chunks() for key, _ in records if is_own(key)]
+    assert not [key for records in reader.chunks() for key, _ in records if is_cluster_specific(key)]
     header = reader.header
     assert (header.raft_index, header.raft_term) == (store.applied_index, 3)
     assert (header.revision, header.compact_revision) == (store.revision, 200)

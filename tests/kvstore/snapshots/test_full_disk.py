@@ -77,6 +77,6 @@ async def test_on_a_full_disk_the_tables_of_a_reader_go_when_it_leaves(
     with monkeypatch.context() as full:
         full.setattr(sweeper, "disk_usage", lambda _: SimpleNamespace(free=0))
         full.setattr(store._sweeper, "_sync", None)  # it would fail, and end the member
-        store._sweeper._discard()
+        store._sweeper._flush_obsolete_files()
     store.report_space(is_short=True)
     await until(lambda: store.size_bytes() < 1_000_000)

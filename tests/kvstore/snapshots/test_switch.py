@@ -287,7 +287,7 @@ async def test_a_sink_says_where_its_state_is_and_gives_a_long_check_up(
     sink.finish()
     assert sink.index == other.applied_index > 0
     sink.discard()
-    monkeypatch.setattr("kvstore.snapshots.sink._COUNTED_AT_ONCE", 1)
+    monkeypatch.setattr("kvstore.snapshots.sink._STOP_CHECK_RECORDS", 1)
     sink = written(store, taken(other))
     assert isinstance(sink, StateSink)
     sink.give_up()
@@ -381,19 +381,19 @@ async def test_a_store_that_is_closed_in_the_middle(tmp_path: Path, other: Store
 async def test_a_store_that_is_closed_while_the_sink_works(
     tmp_path: Path, other: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.snapshots.sink._COUNTED_AT_ONCE", 10)
+    monkeypatch.setattr("kvstore.snapshots.sink._STOP_CHECK_RECORDS", 10)
     store = Store(str(tmp_path / "closing"))
     filled(other, 2000)
     sink = written(store, taken(other))
     counting, closing = threading.Event(), threading.Event()
-    count = sink._builder._count  # type: ignore[attr-defined]
+    count = sink._builder._verify_count  # type: ignore[attr-defined]
 
     def slow_count(should_stop: Any) -> None:
         counting.set()
         closing.wait(DEADLINE_S)
         count(should_stop)
 
-    monkeypatch.setattr(sink._builder, "_count", slow_count)
+    monkeypatch.setattr(sink._builder, "_verify_count", slow_count)
     finishing = asyncio.ensure_future(asyncio.to_thread(sink.finish))
     await asyncio.to_thread(counting.wait, DEADLINE_S)
     close = asyncio.ensure_future(asyncio.to_thread(store.close))

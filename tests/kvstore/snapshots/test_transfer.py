@@ -35,7 +35,7 @@ from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
 from kvstore.slices import run_at_once
 from kvstore.snapshots import chunks, source
-from kvstore.snapshots.chunks import ChunkDecoder, pack_chunk, position_of
+from kvstore.snapshots.chunks import ChunkDecoder, pack_chunk, position_after
 from kvstore.snapshots.records import pack_records
 from kvstore.storage import plyvel
 from kvstore.storage.errors import (
@@ -357,7 +357,7 @@ def state(**changes: bytes | None) -> list[tuple[bytes, bytes]]:
 
 
 def as_chunks(records: list[tuple[bytes, bytes]]) -> list[SnapshotChunk]:
-    return [SnapshotChunk(pack_chunk(b"", pack_records(records)), position_of(records[-1][0]))]
+    return [SnapshotChunk(pack_chunk(b"", pack_records(records)), position_after(records[-1][0]))]
 
 
 def test_the_small_state_is_whole(store: Store) -> None:
@@ -461,7 +461,7 @@ BAD_CHUNKS = {
     "a head and no more": pack_chunk(b"", pack_records([])),
     "another format": bytes([FORMAT + 1]) + GOOD[1:],
     "a position beyond the chunk": GOOD[:1] + b"\x00\xff\xff\xff" + GOOD[5:],
-    "a position that is not there yet": pack_chunk(position_of(b"ca"), pack_records(state())),
+    "a position that is not there yet": pack_chunk(position_after(b"ca"), pack_records(state())),
     "a byte too many": GOOD + b"\x00",
     "a byte too few": GOOD[:-1],
     "an empty key": pack_chunk(b"", pack_records([(b"", b"")])),

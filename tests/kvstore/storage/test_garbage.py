@@ -12,7 +12,7 @@ import pytest
 from kvstore.mvcc.keys import HEADER_BYTES
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from kvstore.storage import collector
-from kvstore.storage.collector import worth_rewriting
+from kvstore.storage.collector import files_to_rewrite
 from kvstore.store import Store
 from tests.kvstore.transfer import data_records
 from tests.support.kvstore.files import copy_state
@@ -50,7 +50,7 @@ def full_disk(monkeypatch):
 @pytest.mark.parametrize(("garbage_max", "chosen"), [(99, [1]), (34, [1]), (33, [1, 3]), (0, [1, 3, 2])])
 def test_dense_files_are_rewritten_only_as_far_as_necessary(garbage_max, chosen):
     live = {1: 50, 2: 90, 3: 80, 4: 96}
-    assert worth_rewriting(dict.fromkeys(live, 100), live, garbage_max) == chosen
+    assert files_to_rewrite(dict.fromkeys(live, 100), live, garbage_max) == chosen
 
 
 async def test_a_collection_is_due_once_the_garbage_exceeds_the_room(large):

@@ -17,7 +17,7 @@ from kvstore.batches import encode_batch
 from kvstore.commands import CommandKind
 from kvstore.mvcc import deletes, stubs
 from kvstore.mvcc.keys import HEADER_BYTES, Span
-from kvstore.mvcc.sessions import in_sessions
+from kvstore.mvcc.sessions import wrap_in_session
 from kvstore.pb.command_pb2 import LeaseCommand
 from kvstore.pb.rpc_pb2 import (
     Compare,
@@ -230,10 +230,10 @@ BATCH = [compare_and_put(key, b"new" + key) for key in (b"k1", b"k2", BAD, b"k4"
 TXNS = encode_batch(CommandKind.TXNS, [each.SerializeToString() for each in BATCH])
 COMMANDS = {
     **{name: command_of(request) for name, request in NEEDING.items()},
-    **{f"{name} in a session": in_sessions([tag(1)], command_of(each)) for name, each in NEEDING.items()},
+    **{f"{name} in a session": wrap_in_session([tag(1)], command_of(each)) for name, each in NEEDING.items()},
     "txns": TXNS,
-    "txns in sessions": in_sessions([tag(1), tag(2), tag(3), tag(4)], TXNS),
-    "txns with a retry": in_sessions([tag(1), tag(1), tag(3), tag(4)], TXNS),
+    "txns in sessions": wrap_in_session([tag(1), tag(2), tag(3), tag(4)], TXNS),
+    "txns with a retry": wrap_in_session([tag(1), tag(1), tag(3), tag(4)], TXNS),
     "writes": encode_batch(CommandKind.WRITES, [*map(command_of, BATCH)]),
     "writes with a long txn": encode_batch(
         CommandKind.WRITES, [*map(command_of, [BATCH[0], NEEDING["nested"]])]
@@ -286,7 +286,7 @@ async def test_a_damaged_value_can_be_overwritten_or_deleted(store, other, situa
     store.close()
     with closing(Store(store._path)) as again:
         if situation != "no index":
-            await again.learn_keys()
+            await again.load_key_index()
         again.feed.previous_wanted = situation == "watched"
         await again.check_values(request_)
         assert fill(again, request_) == fill(other, request_)
@@ -324,7 +324,7 @@ def random_command(random, requests, number):
     if pick < 0.3:
         return encode_batch(CommandKind.WRITES, [command_of(requests.put()) for _ in range(3)])
     command = command_of(requests.write())
-    return in_sessions([tag(number)], command) if pick < 0.5 else command
+    return wrap_in_session([tag(number)], command) if pick < 0.5 else command
 
 
 @pytest.mark.parametrize("seed", range(4))

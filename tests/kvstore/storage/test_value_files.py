@@ -25,7 +25,7 @@ from kvstore.mvcc.keys import (
     pack_header,
     put_event,
 )
-from kvstore.mvcc.scans import one_by_one
+from kvstore.mvcc.scans import flatten_scan
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 from kvstore.results import DeferredDelete
 from kvstore.state import ValueUnavailable
@@ -147,7 +147,7 @@ async def test_work_that_needs_no_values_reads_none(store, crash, monkeypatch, d
     for _ in ("without the index", "with it"):
         for fields in ({"count_only": True}, {"keys_only": True}, {"keys_only": True, "revision": 9}):
             assert await again.range(everything(**fields)) == await store.range(everything(**fields))
-        await again.learn_keys()
+        await again.load_key_index()
     fill(again, large(0, 1), delete)
     assert not (await again.range(everything())).count
     discard(again, 10)
@@ -181,7 +181,7 @@ async def test_large_values_are_found_without_leveldb_after_a_write_a_move_and_a
     assert not set(before) & set(value_files(store))
     check(store)
     restarted = crash()
-    await restarted.learn_keys()
+    await restarted.load_key_index()
     check(restarted)
 
 
@@ -441,7 +441,7 @@ async def test_a_reader_keeps_the_files_that_it_needs(store, is_view):
     reader = store._view() if is_view else store._db.iterator()
     discard(store, 8)
     await collect(store)
-    assert list(one_by_one(reader.everything()) if is_view else reader) == before
+    assert list(flatten_scan(reader.everything()) if is_view else reader) == before
     reader.close() if is_view else reader.__exit__()
     await collect(store)
     assert value_bytes(store) == 2 * STORED_BYTES

@@ -22,7 +22,7 @@ from kvstore.pb.command_pb2 import LeaseCommand, LeaseGrant, Leases, LeaseTime
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.server import ApiContext
 from kvstore.store import Store
-from kvstore.tasks.lease_expiry import LEASES_AT_ONCE_MAX, LeaseExpiry, Stopwatch
+from kvstore.tasks.lease_expiry import BATCH_LEASES_MAX, LeaseExpiry, Stopwatch
 from raft import RaftError
 from tests.kvstore.transfer import install
 from tests.support.kvstore.helpers import fill
@@ -40,10 +40,10 @@ class Member:
 
     def proposals(self, store: Store) -> list[LeaseCommand]:
         clock_ms = store.leases.clock_ms
-        passed_ms = self.stopwatch.passed_ms(clock_ms, self.now_s)
+        elapsed_ms = self.stopwatch.elapsed_ms(clock_ms, self.now_s)
         proposals = [LeaseCommand(expire=Leases(ids=store.leases.expired(3)))]
-        if passed_ms:
-            proposals.append(LeaseCommand(time=LeaseTime(from_ms=clock_ms, to_ms=clock_ms + passed_ms)))
+        if elapsed_ms:
+            proposals.append(LeaseCommand(time=LeaseTime(from_ms=clock_ms, to_ms=clock_ms + elapsed_ms)))
         return proposals
 
 
@@ -142,11 +142,11 @@ def test_planted_bugs_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
 
 def test_time_that_nobody_saw_does_not_count() -> None:
     stopwatch = Stopwatch()
-    assert stopwatch.passed_ms(0, 100.0) == 0, "nobody knows for how long the clock has shown this"
-    assert stopwatch.passed_ms(0, 100.25) == 250
-    assert stopwatch.passed_ms(0, 130.0) == ADVANCE_MS_MAX, "after a pause"
-    assert stopwatch.passed_ms(0, 99.0) == 0, "a clock that went back"
-    assert stopwatch.passed_ms(600, 130.0) == 0
+    assert stopwatch.elapsed_ms(0, 100.0) == 0, "nobody knows for how long the clock has shown this"
+    assert stopwatch.elapsed_ms(0, 100.25) == 250
+    assert stopwatch.elapsed_ms(0, 130.0) == ADVANCE_MS_MAX, "after a pause"
+    assert stopwatch.elapsed_ms(0, 99.0) == 0, "a clock that went back"
+    assert stopwatch.elapsed_ms(600, 130.0) == 0
 
 
 class Clocked:
@@ -283,7 +283,7 @@ async def test_steps_expire_a_lease_too(clocked: Clocked) -> None:
 async def test_a_round_of_revocations_grows_only_while_it_is_mostly_idle(
     clocked: Clocked, monkeypatch: pytest.MonkeyPatch, commit_s: float, command_s: float, windows: list[int]
 ) -> None:
-    ids = range(2, 47 * LEASES_AT_ONCE_MAX + 1)
+    ids = range(2, 47 * BATCH_LEASES_MAX + 1)
     fill(clocked.store, *(LeaseCommand(grant=LeaseGrant(id=each, ttl_s=1)) for each in ids))
     clocked.replica.command_kinds = (CommandKind.LEASE,)
     await clocked.half_seconds(4)

@@ -307,7 +307,7 @@ async def test_a_request_that_is_refused_for_its_size_is_reported_and_blocks_no_
     await member.watch.check()
     with pytest.raises(ApiError, match="space exceeded"):
         await member.ask("KV/Put", PutRequest(key=b"k", value=bytes(2000)))
-    assert alarms.in_force(member.context) == {AlarmType.NOSPACE}
+    assert alarms.enforced(member.context) == {AlarmType.NOSPACE}
     assert "has no room for a large request. Smaller writes" in caplog.text
     await member.watch.check()
     assert member.context.shortages == {member.replica.node_id: Shortage.LARGE_REQUEST}
@@ -530,7 +530,7 @@ async def test_garbage_does_not_make_equal_disks_unequal(trio: Trio, monkeypatch
     await trio.publish(1, 2)
     has_garbage(trio, monkeypatch, 3000)
     await trio.check(3)
-    assert not trio.members[3].watch._steps_aside
+    assert not trio.members[3].watch._would_step_aside
 
 
 @pytest.mark.parametrize("size_bytes", [900, 5000])

@@ -377,7 +377,7 @@ async def test_a_delete_of_too_many_keys_cancels_only_the_watches_of_them_all(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deletes, "LARGE_DELETE_KEYS", 2)
-    monkeypatch.setattr(history, "FOUND_BYTES_MAX", 5000)
+    monkeypatch.setattr(history, "RESULT_BYTES_MAX", 5000)
     hub = WatchHub(store, 400, lambda: True)
     fill(store, *(PutRequest(key=b"a%03d" % i) for i in range(100)))
     stream = hub.open()
@@ -401,7 +401,7 @@ async def test_parked_watches_without_events_do_not_block_the_others(
     hub = WatchHub(store, 400, lambda: True)
     stream = hub.open()
     stream.send(2, WatchResponse())
-    count = 3 * hub_module.UNPARKED_AT_ONCE
+    count = 3 * hub_module.UNPARK_BATCH_SIZE
     for id_ in range(count):
         hub.add(Watcher(stream, id_, Span(b"b%d" % id_, None), 2))
     assert len(stream.parked) == count
@@ -413,7 +413,7 @@ async def test_parked_watches_without_events_do_not_block_the_others(
 
 async def test_a_client_with_many_watches_disconnects(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its watches are removed in batches, and are sent nothing meanwhile."""
-    monkeypatch.setattr(hub_module, "REMOVED_AT_ONCE", 2)
+    monkeypatch.setattr(hub_module, "REMOVE_BATCH_SIZE", 2)
     hub = WatchHub(store, 400, lambda: True)
     other, stream = hub.open(), hub.open()
     for id_ in range(50):

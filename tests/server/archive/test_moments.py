@@ -17,7 +17,7 @@ from kvstore.auth.checked import Precondition, only_if
 from kvstore.batches import encode_batch, encode_txn
 from kvstore.commands import CommandKind, encode_command
 from kvstore.mvcc import deletes
-from kvstore.mvcc.sessions import in_sessions
+from kvstore.mvcc.sessions import wrap_in_session
 from kvstore.pb.archive_pb2 import ArchiveHeader
 from kvstore.pb.command_pb2 import LeaseCommand
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest
@@ -79,8 +79,8 @@ def test_a_revision_within_a_log_entry_is_exact(archive):
         puts("a", "b", "a"),
         encode_batch(CommandKind.TXNS, [encode_txn({"a": n}, {"t": b"1", "u": b"2"}, []) for n in (5, 1, 5)]),
         encode_batch(CommandKind.WRITES, [put("w"), put("lost", lease=9), put("x")]),
-        in_sessions([tag(1)], put("once")),
-        only_if(Precondition(1), in_sessions([tag(2), tag(1), tag(3)], puts("s", "once", "z"))),
+        wrap_in_session([tag(1)], put("once")),
+        only_if(Precondition(1), wrap_in_session([tag(2), tag(1), tag(3)], puts("s", "once", "z"))),
         *(lease(grant={"id": n, "ttl_s": 1}) for n in (1, 2)),
         *(put(f"leased{n}", lease=n) for n in (1, 2)),
         *(lease(time={"from_ms": ms, "to_ms": ms + 250}) for ms in range(0, 5000, 250)),
@@ -94,9 +94,9 @@ def test_a_revision_within_a_log_entry_is_exact(archive):
 
 
 def test_a_retry_of_a_write_from_before_the_base_is_not_applied_again(archive):
-    archive.apply(in_sessions([tag(1)], put("once")))
+    archive.apply(wrap_in_session([tag(1)], put("once")))
     archive.base(101)
-    archive.poll(102, in_sessions([tag(1)], put("once")))
+    archive.poll(102, wrap_in_session([tag(1)], put("once")))
     assert hash_of(saved(archive.directory)) == expected(archive, 3)
 
 
