@@ -98,7 +98,7 @@ class ParticipantClient:
 
     async def call(self, path: str) -> str:
         """Return the body of the response. Raises Failed, ConnectionError."""
-        connection = self._idle.pop() if self._idle else await Connection.to(self._port)
+        connection = self._idle.pop() if self._idle else await Connection.open(self._port)
         answer = await connection.exchange(post(path, b"{}"))
         self._idle.append(connection)
         if status(answer) != 200:

@@ -13,7 +13,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from quorumlog_cli.bench.loops import FOREVER_NS, NS_PER_S, Now, RequestFailed, Send, Tally
+from quorumlog_cli.bench.loops import FOREVER_NS, NS_PER_S, Clock, RequestFailed, Send, Tally
 from quorumlog_cli.bench.workload import Request
 
 BURST_MAX = 64
@@ -32,7 +32,7 @@ async def run_open(
     timeout_s: float,
     count: int = 0,
     phase: float = 0.0,
-    now_ns: Now = time.perf_counter_ns,
+    now_ns: Clock = time.perf_counter_ns,
 ) -> float:
     """Send requests when they are due, with `sends` in turn. Return the seconds to divide throughput by.
 
@@ -54,9 +54,9 @@ async def run_open(
         try:
             await send(request)
         except RequestFailed as failure:
-            tally.failed(failure, now_ns())
+            tally.record_failure(failure, now_ns())
         else:
-            tally.succeeded(request.op, due_ns, now_ns())
+            tally.record_success(request.op, due_ns, now_ns())
         outstanding -= 1
         slot_free.set()
 

@@ -27,7 +27,7 @@ async def register(admin_port: int, own_port: int) -> None:
     """Tell the server where the function is. Either side may still be starting."""
     request = post("/deployments", json.dumps({"uri": f"http://127.0.0.1:{own_port}"}).encode())
     async with asyncio.timeout(REGISTRATION_S_MAX):
-        connection = await Connection.to(admin_port)
+        connection = await Connection.open(admin_port)
         while status(await connection.exchange(request)) not in (200, 201):  # noqa: ASYNC110
             await asyncio.sleep(RETRY_S)
     connection.close()

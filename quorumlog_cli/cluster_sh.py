@@ -4,10 +4,10 @@ import sys
 
 from quorumlog_cli.commands.cluster import main
 from quorumlog_cli.console.exits import Exit, complain
-from quorumlog_cli.console.process import configure_grpcio, occupy_standard_streams, run_with_checked_output
+from quorumlog_cli.console.process import configure_grpcio, ensure_standard_streams, run_with_checked_output
 
 if __name__ == "__main__":
-    occupy_standard_streams()
+    ensure_standard_streams()
     configure_grpcio()
     try:
         sys.exit(run_with_checked_output("cluster.sh", lambda: main(sys.argv[1:], "./cluster.sh")))

@@ -10,7 +10,7 @@ type Answers = dict[str, MemberStatus | ClientError]
 """The status or error of each endpoint."""
 
 
-async def ask_endpoints(client: Client) -> Answers:
+async def query_endpoints(client: Client) -> Answers:
     """Query the status of the client's endpoints. Raises ClientError if all fail and at least one rejects the
     user, since the members may well be healthy in that case."""
     answers = await client.status_all()
@@ -21,10 +21,10 @@ async def ask_endpoints(client: Client) -> Answers:
     return answers
 
 
-async def ask_members(client: Client) -> tuple[Answers, tuple[Member, ...]]:
+async def query_members(client: Client) -> tuple[Answers, tuple[Member, ...]]:
     """Query the client's endpoints, then every member that did not respond on any of them. Return the
     responses and the member list, which is empty if no endpoint responded. Raises ClientError."""
-    answers = await ask_endpoints(client)
+    answers = await query_endpoints(client)
     statuses = {
         endpoint: answer for endpoint, answer in answers.items() if not isinstance(answer, ClientError)
     }

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 _RUNS: Final[pytest.StashKey[PytestRuns]] = pytest.StashKey()
 """The runs of a test under fault search."""
-_REFUSAL: Final = pytest.StashKey[str]()
+_MARKER_ERROR: Final = pytest.StashKey[str]()
 """The reason why the fault search cannot run on a test."""
 _CASE: Final[pytest.StashKey[Case]] = pytest.StashKey()
 _TIMER: Final = pytest.StashKey[Any]()
@@ -105,7 +105,7 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
     if marker is None or item.config.getoption("setuponly", False):
         return None
     if "quorumlog_cluster" not in getattr(item, "fixturenames", ()):
-        item.stash[_REFUSAL] = "the test must use the fixture quorumlog_cluster"
+        item.stash[_MARKER_ERROR] = "the test must use the fixture quorumlog_cluster"
         return None
     try:
         from quorumlog_cli.testing.search.pytest_runs import PytestRuns
@@ -114,7 +114,7 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
         options = Options(*marker.args, **marker.kwargs)
         runs = item.stash[_RUNS] = PytestRuns(item, options, item.stash.get(_TIMER, None))
     except Exception as error:  # raising here would abort the whole session, so the test's setup reports it
-        item.stash[_REFUSAL] = str(error)
+        item.stash[_MARKER_ERROR] = str(error)
         return None
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
     try:
@@ -153,9 +153,9 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 @pytest.hookimpl(specname="pytest_runtest_setup", trylast=True)
-def pytest_refuse_wrong_marker(item: pytest.Item) -> None:
-    if refusal := item.stash.get(_REFUSAL, ""):
-        pytest.fail(f"quorumlog_everywhere: {refusal}", pytrace=False)
+def pytest_reject_invalid_marker(item: pytest.Item) -> None:
+    if error_text := item.stash.get(_MARKER_ERROR, ""):
+        pytest.fail(f"quorumlog_everywhere: {error_text}", pytrace=False)
 
 
 # An old-style wrapper, which pytest 7 also supports.

@@ -54,7 +54,7 @@ class DelayingRelay(Relay):
         writer.close()
         return True
 
-    async def carry(
+    async def pump(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, splice: Splice, *, is_outward: bool
     ) -> None:
         now_s = asyncio.get_running_loop().time

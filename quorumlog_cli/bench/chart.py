@@ -30,7 +30,7 @@ _LEGEND: Final = (
 class _Metric(NamedTuple):
     title: str
     left: int
-    of: Callable[[Result], float]
+    value: Callable[[Result], float]
     label: str
 
 
@@ -45,19 +45,19 @@ def as_svg(settings: Settings, rows: Sequence[Row], caption: Sequence[str]) -> s
     parts, y = [], _MARGIN + _LINE // 2
     for in_flight in dict.fromkeys(settings.in_flight):
         section = [row for row in rows if row.step.in_flight == in_flight]
-        parts.append(_text(_MARGIN, y, f"{in_flight} in flight", "bold"))
-        parts += (_text(metric.left, y, metric.title, "bold") for metric in _METRICS)
+        parts.append(_draw_text(_MARGIN, y, f"{in_flight} in flight", "bold"))
+        parts += (_draw_text(metric.left, y, metric.title, "bold") for metric in _METRICS)
         for workload in dict.fromkeys(row.step.workload for row in section):
             y += _LINE // 3
-            parts.append(_text(_MARGIN, y + _LINE, workload))
+            parts.append(_draw_text(_MARGIN, y + _LINE, workload))
             for row in (row for row in section if row.step.workload == workload):
                 y += _LINE
                 colour = _COLOURS[settings.headings.index(row.step.heading) % len(_COLOURS)]
-                parts += _bars(row, section, y, colour)
+                parts += _draw_bars(row, section, y, colour)
         y += 2 * _LINE
     for line in (_LEGEND, *caption):
         for wrapped in textwrap.wrap(line, _CAPTION_COLUMNS):
-            parts.append(_text(_MARGIN, y, wrapped))
+            parts.append(_draw_text(_MARGIN, y, wrapped))
             y += _LINE
     start = (
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{_WIDTH}" height="{y}" viewBox="0 0 {_WIDTH} {y}" '
@@ -67,22 +67,22 @@ def as_svg(settings: Settings, rows: Sequence[Row], caption: Sequence[str]) -> s
     return "\n".join([start, *parts, "</svg>\n"])
 
 
-def _bars(row: Row, section: Sequence[Row], y: int, colour: str) -> Iterator[str]:
+def _draw_bars(row: Row, section: Sequence[Row], y: int, colour: str) -> Iterator[str]:
     """Draw a row in both charts, at scales that fit all rows of its section."""
-    yield _text(_CLUSTER_LEFT, y, f"{row.step.heading}{' *' if row.total.is_driver_bound else ''}")
+    yield _draw_text(_CLUSTER_LEFT, y, f"{row.step.heading}{' *' if row.total.is_driver_bound else ''}")
     for metric in _METRICS:
-        scale = _BAR_MAX / (max(metric.of(result) for other in section for result in other.rounds) or 1)
-        dots = [metric.left + scale * metric.of(result) for result in row.rounds if result.latencies.count]
+        scale = _BAR_MAX / (max(metric.value(result) for other in section for result in other.rounds) or 1)
+        dots = [metric.left + scale * metric.value(result) for result in row.rounds if result.latencies.count]
         if not dots:
-            yield _text(metric.left, y, "no request succeeded")
+            yield _draw_text(metric.left, y, "no request succeeded")
             continue
-        value = metric.of(row.total)
+        value = metric.value(row.total)
         yield f'<rect x="{metric.left}" y="{y - 8}" width="{scale * value:.1f}" height="16" fill="{colour}"/>'
         yield from (f'<circle cx="{x:.1f}" cy="{y}" r="2.2" fill-opacity="0.55"/>' for x in dots)
-        yield _text(metric.left - 6, y, metric.label.format(value), anchor="end")
+        yield _draw_text(metric.left - 6, y, metric.label.format(value), anchor="end")
 
 
-def _text(x: float, y: int, text: str, weight: str = "normal", anchor: str = "start") -> str:
+def _draw_text(x: float, y: int, text: str, weight: str = "normal", anchor: str = "start") -> str:
     """Draw text, vertically centred on `y`."""
     return (
         f'<text x="{x:.0f}" y="{y + 4}" font-weight="{weight}" text-anchor="{anchor}">{escape(text)}</text>'

@@ -70,14 +70,14 @@ def versions() -> dict[str, str | None]:
 
 def commit(checkout: Path) -> str | None:
     """Return a checkout's commit, with a "+" appended if it has uncommitted changes."""
-    head = _output("git", "-C", str(checkout), "rev-parse", "--short=12", "HEAD")
+    head = _command_output("git", "-C", str(checkout), "rev-parse", "--short=12", "HEAD")
     if head is None:
         return None
-    dirty = _output("git", "-C", str(checkout), "status", "--porcelain", "--untracked-files=no")
+    dirty = _command_output("git", "-C", str(checkout), "status", "--porcelain", "--untracked-files=no")
     return head + ("+" if dirty else "")
 
 
-def _output(*command: str) -> str | None:
+def _command_output(*command: str) -> str | None:
     try:
         result = subprocess.run(command, capture_output=True, text=True, timeout=10, check=True)
     except OSError, subprocess.SubprocessError:
@@ -95,16 +95,16 @@ def _cpu_model() -> str:
 
 
 def _disk(directory: Path) -> dict[str, Any]:
-    file_system, options = mount_of(directory)
+    file_system, options = mount_info(directory)
     return {
         "file_system": file_system,
         "mount_options": options,
         "sync_bytes": PROBE_BYTES,
-        "sync_us": _probe(directory).summary(),
+        "sync_us": _measure_sync_latency(directory).summary(),
     }
 
 
-def mount_of(directory: Path) -> tuple[str, str]:
+def mount_info(directory: Path) -> tuple[str, str]:
     """Return the type and options of a directory's file system. If mounts are stacked, the last one wins."""
     longest, result = -1, ("unknown", "")
     path = directory.resolve()
@@ -114,7 +114,7 @@ def mount_of(directory: Path) -> tuple[str, str]:
     return result
 
 
-def _probe(directory: Path) -> Histogram:
+def _measure_sync_latency(directory: Path) -> Histogram:
     """Time 4 KiB appends, each synced like a log write. This is the disk cost of a single put."""
     histogram = Histogram()
     page = os.urandom(PROBE_BYTES)

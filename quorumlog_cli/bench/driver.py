@@ -21,7 +21,7 @@ CHANNEL_OPTIONS = [
     ("grpc.enable_http_proxy", 0),
     ("grpc.max_receive_message_length", -1),
 ]
-NO_EFFECT = frozenset({"INVALID_ARGUMENT", "PERMISSION_DENIED", "UNAUTHENTICATED", "UNIMPLEMENTED"})
+REJECTIONS = frozenset({"INVALID_ARGUMENT", "PERMISSION_DENIED", "UNAUTHENTICATED", "UNIMPLEMENTED"})
 """Status codes with which a store rejects a request before executing it. After any other code, a write's
 outcome is unknown, unless a trailer reports that it was not applied."""
 
@@ -38,12 +38,14 @@ def unary(channel: Any, path: str) -> Callable[..., Awaitable[bytes]]:
     return call
 
 
-def failure_of(error: Any, *, writes: bool) -> RequestFailed:
+def classify_failure(error: Any, *, writes: bool) -> RequestFailed:
     """Convert the status of a request into a RequestFailed."""
     trailer: Any = error.trailing_metadata() or ()
     is_not_applied = ("quorumlog-applied", "no") in tuple(trailer)
-    certain = is_not_applied or error.code().name in NO_EFFECT
-    return RequestFailed(f"{error.code().name}: {error.details()}", may_have_applied=writes and not certain)
+    is_certain = is_not_applied or error.code().name in REJECTIONS
+    return RequestFailed(
+        f"{error.code().name}: {error.details()}", may_have_applied=writes and not is_certain
+    )
 
 
 async def preload(endpoint: str, requests: Requests, timeout_s: float, client: Any = ngrpc) -> None:
@@ -89,6 +91,6 @@ def _sender(channel: Any, timeout_s: float, client: Any) -> Send:
         try:
             await calls[request.path](request.body, timeout=timeout_s)
         except client.AioRpcError as error:
-            raise failure_of(error, writes=request.writes) from None
+            raise classify_failure(error, writes=request.writes) from None
 
     return send

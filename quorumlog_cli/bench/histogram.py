@@ -50,7 +50,6 @@ class Histogram:
         self.count += 1
 
     def add(self, other: Histogram) -> None:
-        """Add the counts of `other`."""
         if not other.count:
             return
         for index, count in enumerate(other._counters):
@@ -61,17 +60,17 @@ class Histogram:
         self.sum_us += other.sum_us
         self.count += other.count
 
-    def quantile(self, share: float) -> int:
-        """Return the nearest-rank quantile for `share` in microseconds, or 0 if the histogram is empty. See
-        the module docstring for the error bound."""
+    def quantile(self, fraction: float) -> int:
+        """Return the nearest-rank quantile for `fraction` in microseconds, or 0 if the histogram is empty.
+        See the module docstring for the error bound."""
         if not self.count:
             return 0
-        rank = max(1, min(self.count, -int(-share * self.count // 1)))
+        rank = max(1, min(self.count, -int(-fraction * self.count // 1)))
         seen = 0
         for index, count in enumerate(self._counters):
             seen += count
             if seen >= rank:
-                return max(self.min_us, min(_upper(index), self.max_us))
+                return max(self.min_us, min(_upper_bound(index), self.max_us))
         raise AssertionError("the counters hold fewer values than were counted")
 
     @property
@@ -84,7 +83,7 @@ class Histogram:
             "count": self.count,
             "mean": round(self.mean_us, 1),
             "min": self.min_us,
-            **{name: self.quantile(share) for name, share in PERCENTILES.items()},
+            **{name: self.quantile(fraction) for name, fraction in PERCENTILES.items()},
             "max": self.max_us,
         }
 
@@ -95,7 +94,7 @@ def _index(value_us: int) -> int:
     return shift * _HALF + (value_us >> shift)
 
 
-def _upper(index: int) -> int:
+def _upper_bound(index: int) -> int:
     """Return the largest value that maps to the counter at `index`."""
     if index < 2 * _HALF:
         return index

@@ -35,7 +35,7 @@ class Connection(asyncio.Protocol):
         self._response: asyncio.Future[bytes] | None = None
 
     @classmethod
-    async def to(cls, port: int) -> Connection:
+    async def open(cls, port: int) -> Connection:
         _, connection = await asyncio.get_running_loop().create_connection(cls, "127.0.0.1", port)
         return connection
 

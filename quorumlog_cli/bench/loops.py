@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from quorumlog_cli.bench.histogram import Histogram
 from quorumlog_cli.bench.workload import Request
 
-Now = Callable[[], int]
+Clock = Callable[[], int]
 Send = Callable[[Request], Awaitable[None]]
 """Sends a request and returns once it succeeds. Raises RequestFailed."""
 
@@ -65,7 +65,7 @@ class Tally:
     end_ns: int = FOREVER_NS
     last_end_ns: int = 0
 
-    def succeeded(self, op: str, begun_ns: int, ended_ns: int) -> None:
+    def record_success(self, op: str, begun_ns: int, ended_ns: int) -> None:
         if self.begin_ns <= ended_ns < self.end_ns:
             self.ok[op] += 1
         if self.begin_ns <= begun_ns < self.end_ns:
@@ -75,7 +75,7 @@ class Tally:
             histogram.record((ended_ns - begun_ns) // 1000)
         self.last_end_ns = max(self.last_end_ns, ended_ns)
 
-    def failed(self, failure: RequestFailed, ended_ns: int) -> None:
+    def record_failure(self, failure: RequestFailed, ended_ns: int) -> None:
         if ended_ns < self.begin_ns:
             self.warmup_failures[failure.reason] += 1
         else:
@@ -107,25 +107,25 @@ async def run_closed(
     warmup_s: float,
     duration_s: float,
     count: int = 0,
-    now_ns: Now = time.perf_counter_ns,
+    now_ns: Clock = time.perf_counter_ns,
 ) -> float:
     """Keep one request in flight for each of `sends`. Return the seconds to divide throughput by.
 
     With `count`, the window ends after that many requests instead of after `duration_s`.
     """
     if count and warmup_s:
-        warming = Tally()
-        await run_closed(next_request, sends, warming, warmup_s=0.0, duration_s=warmup_s, now_ns=now_ns)
-        tally.warmup_failures += warming.errors + warming.unknown + warming.warmup_failures
+        warmup_tally = Tally()
+        await run_closed(next_request, sends, warmup_tally, warmup_s=0.0, duration_s=warmup_s, now_ns=now_ns)
+        tally.warmup_failures += warmup_tally.errors + warmup_tally.unknown + warmup_tally.warmup_failures
         warmup_s = 0.0
     tally.begin_ns = now_ns() + round(warmup_s * NS_PER_S)
     tally.end_ns = FOREVER_NS if count else tally.begin_ns + round(duration_s * NS_PER_S)
-    left = count or FOREVER_NS
+    remaining = count or FOREVER_NS
 
     async def keep_one_in_flight(send: Send) -> None:
-        nonlocal left
-        while left:
-            left -= 1
+        nonlocal remaining
+        while remaining:
+            remaining -= 1
             start_ns = now_ns()
             if start_ns >= tally.end_ns:
                 return
@@ -133,10 +133,10 @@ async def run_closed(
             try:
                 await send(request)
             except RequestFailed as failure:
-                tally.failed(failure, now_ns())
+                tally.record_failure(failure, now_ns())
                 await asyncio.sleep(FAILURE_BACKOFF_S)
             else:
-                tally.succeeded(request.op, start_ns, now_ns())
+                tally.record_success(request.op, start_ns, now_ns())
 
     async with asyncio.TaskGroup() as group:
         for send in sends:

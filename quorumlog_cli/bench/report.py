@@ -58,10 +58,10 @@ def table(settings: Settings, rows: Sequence[Row]) -> Iterator[str]:
     for heading, group in groupby(rows, lambda row: row.step.heading):
         if len(settings.headings) > 1:
             yield from ("", f"{heading}:")
-        yield from map(_line, group)
+        yield from map(_format_row, group)
 
 
-def _line(row: Row) -> str:
+def _format_row(row: Row) -> str:
     total, latencies = row.total, row.total.latencies
     rates = [result.throughput_per_s for result in row.rounds]
     cells = (
@@ -90,14 +90,14 @@ def differences(rows: Sequence[Row]) -> Iterator[str]:
         yield from ("", f"{title}:", _DIFFERENCE.format("WORKLOAD", "IN FLIGHT", "REQUESTS/S", "P50 LATENCY"))
         for pair in group:
             step = pair.row.step
-            cells = _verdict(pair.throughput, "{:+,.1%}"), _verdict(pair.p50_ms, "{:+,.2f}", " ms")
+            cells = (_change(pair.throughput, "{:+,.1%}"), _change(pair.p50_ms, "{:+,.2f}", " ms"))
             yield _DIFFERENCE.format(step.workload, step.in_flight, *cells) + _star(pair.row, pair.baseline)
     yield ""
     yield "In parentheses is the 99% confidence interval of the change, from a paired t-test over the rounds."
     yield '"Within noise" means that it includes zero. To detect smaller changes, raise --rounds.'
 
 
-def _verdict(change: Change | None, number: str, unit: str = "") -> str:
+def _change(change: Change | None, number: str, unit: str = "") -> str:
     """Describe a change, with `number` as the format. Its mean is shown only if it is significant."""
     if change is None:
         return "unknown (a round failed)"
@@ -119,18 +119,18 @@ def notes(settings: Settings) -> Iterator[str]:
         yield f"A round trip between any two nodes takes {2 * link_ms} ms. Clients have no delay."
 
 
-def caveats(rows: Sequence[Row], warned: Sequence[str]) -> Iterator[str]:
+def caveats(rows: Sequence[Row], warnings: Sequence[str]) -> Iterator[str]:
     """Yield the lines that must accompany the figures, as text or as a chart."""
     yield "The nodes and the load generator share this machine's CPUs (100% is one core)."
     if len({row.step.topology.nodes for row in rows}) > 1:
         yield "Additional nodes compete for these CPUs and for one disk. On separate machines they do not."
     if _star(*rows):
         yield "* The load generator was saturated or busier than any node, and so probably the bottleneck."
-    yield from warning_lines(warned)
+    yield from warning_lines(warnings)
 
 
-def warning_lines(warned: Sequence[str]) -> list[str]:
-    return [f"WARNING: {warning}" for warning in warned]
+def warning_lines(warnings: Sequence[str]) -> list[str]:
+    return [f"WARNING: {warning}" for warning in warnings]
 
 
 def setup_warnings(conditions: dict[str, Any], why_grpcio: str | None) -> Iterator[str]:
@@ -165,7 +165,7 @@ def run_warnings(settings: Settings, rows: Sequence[Row]) -> Iterator[str]:
 
 
 def as_json(
-    settings: Settings, conditions: dict[str, Any], rows: Sequence[Row], warned: Sequence[str]
+    settings: Settings, conditions: dict[str, Any], rows: Sequence[Row], warnings: Sequence[str]
 ) -> dict[str, Any]:
     """Return the whole report. The field names are a public interface: bench/README.md documents them."""
     runs = [
@@ -187,7 +187,7 @@ def as_json(
         "settings": {"nodes": settings.sizes[0], **_without_none(asdict(settings))},
         "runs": runs,
         "comparisons": comparisons,
-        "warnings": list(warned),
+        "warnings": list(warnings),
     }
 
 

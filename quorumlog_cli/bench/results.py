@@ -3,7 +3,7 @@
 Two rows are compared if they differ in one respect: cluster size, distant replica, target or semi-sync. Each
 round gives one sample of their difference, so a slowdown of the machine that affects both cancels out. A
 difference is significant if the 99% confidence interval of its mean excludes zero (a paired t-test). The
-level is not the usual 95% because a report has dozens of intervals, and one in 20 would then be wrong.
+level is not the usual 95% because a report has dozens of intervals, and one in 20 would be a false alarm.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Result:
 
     @property
     def is_empty(self) -> bool:
-        """Whether there is no throughput or no latency: no successful request completed, or none started."""
+        """Whether the measured window lacks data: no successful request completed in it, or none started."""
         return not (self.ok and self.latencies.count)
 
     @property

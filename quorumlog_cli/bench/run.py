@@ -23,7 +23,7 @@ import uvloop
 import ngrpc
 from kvstore.client import Client, ClientError
 from quorumlog_cli.bench import chart, driver, report, transactions
-from quorumlog_cli.bench.conditions import MEMORY_FILE_SYSTEMS, Conditions, mount_of
+from quorumlog_cli.bench.conditions import MEMORY_FILE_SYSTEMS, Conditions, mount_info
 from quorumlog_cli.bench.cpu import MemberDied, cpu_s
 from quorumlog_cli.bench.driver import DriverError
 from quorumlog_cli.bench.histogram import Histogram
@@ -50,7 +50,7 @@ SETUP_TIMEOUT_S: Final = 60.0
 _CONNECTIONS_PER_NODE: Final = 4
 
 _COMMAND: Final = "quorumlog bench"
-_ON_DISK: Final = Path("/var/tmp")  # noqa: S108 (only the parent of a private directory)
+_FALLBACK_DIRECTORY: Final = Path("/var/tmp")  # noqa: S108 (only the parent of a private directory)
 """The fallback directory. Its files survive a reboot, so it is on a disk even if the default one is not."""
 _PROGRESS_DELAY_S: Final = 0.25
 """`Progress` shows nothing during its first 0.2 s."""
@@ -77,21 +77,21 @@ class Suite:
         await driver.preload(leader.endpoint, Requests(self._settings.value_bytes), SETUP_TIMEOUT_S)
         if topology.delay_ms:
             self._distant = next(node for node in self._nodes.members if node != leader)
-            await _delay(faults.slow(self._nodes.record, self._distant, str(topology.delay_ms)))
+            await _inject_delays(faults.slow(self._nodes.record, self._distant, str(topology.delay_ms)))
         if self._settings.link_delay_ms:
-            await _delay(faults.slow_links(self._nodes.record, self._settings.link_delay_ms))
+            await _inject_delays(faults.slow_links(self._nodes.record, self._settings.link_delay_ms))
 
     async def measure(self, step: Step) -> Result:
         """Run one round of a step. Raises ClusterError, ClientError, DriverError, MemberDied."""
         leader = await self._leader()
         async with Client(leader.endpoint, timeout_s=SETUP_TIMEOUT_S) as client:
             await client.ack_set(step.ack_policy)
-        await self._wait_caught_up()  # otherwise this step would pay for the backlog of the previous one
+        await self._wait_caught_up()  # keep the previous step's replication backlog out of this one
         targets = self._targets(step, leader)
-        start_s, before = time.monotonic(), self._cpu_times()
-        counts = await (self._sagas if step.workload == "saga" else self._puts_or_gets)(step, targets)
+        start_s, start_times = time.monotonic(), self._cpu_times()
+        counts = await (self._run_sagas if step.workload == "saga" else self._run_puts_or_gets)(step, targets)
         elapsed_s = time.monotonic() - start_s
-        cores = [(end - start) / elapsed_s for end, start in zip(self._cpu_times(), before, strict=True)]
+        cores = [(end - start) / elapsed_s for end, start in zip(self._cpu_times(), start_times, strict=True)]
         if self._distant:
             await self._leader()  # fails if the distant replica was elected meanwhile
         if step.target and await self._leader() != leader:
@@ -132,7 +132,7 @@ class Suite:
             times.append(cpu_s(pid))
         return times
 
-    async def _puts_or_gets(self, step: Step, targets: Sequence[Node]) -> _Counts:
+    async def _run_puts_or_gets(self, step: Step, targets: Sequence[Node]) -> _Counts:
         settings, tally = self._settings, Tally()
         requests = Requests(settings.value_bytes, seed=1)
         op, next_request = ("get", requests.get) if step.workload == "get" else ("put", requests.put)
@@ -145,7 +145,7 @@ class Suite:
         errors = tally.errors + tally.unknown + tally.warmup_failures
         return seconds, tally.ok_total, tally.latency.get(op, Histogram()), errors
 
-    async def _sagas(self, step: Step, targets: Sequence[Node]) -> _Counts:
+    async def _run_sagas(self, step: Step, targets: Sequence[Node]) -> _Counts:
         participant = await asyncio.get_running_loop().create_server(IdleParticipant, "127.0.0.1", 0)
         port = participant.sockets[0].getsockname()[1]
         coordinators = [node.coordinator_port for node in targets]
@@ -158,7 +158,7 @@ class Suite:
         return outcome.seconds, outcome.latencies.count, outcome.latencies, warmup.errors + outcome.errors
 
 
-async def _delay(requests: faults.Requests) -> None:
+async def _inject_delays(requests: faults.Requests) -> None:
     """Inject message delays into the nodes. Raises ClusterError."""
     answers = await asyncio.to_thread(faults.ask, requests, SETUP_TIMEOUT_S)
     for node in requests:
@@ -171,7 +171,7 @@ def run(settings: Settings, directory: Path | None, chart_file: Path | None, out
     """Run the benchmark with its data below `directory`, and return the exit status."""
     raise_limit()  # each saga in flight takes up to four file descriptors
     try:
-        parent = directory or first_on_disk([Path(tempfile.gettempdir()), _ON_DISK])
+        parent = directory or first_on_disk([Path(tempfile.gettempdir()), _FALLBACK_DIRECTORY])
         return uvloop.run(interruptible(_run(settings, parent, chart_file, output)))
     except asyncio.CancelledError:
         complain(_COMMAND, "interrupted; the temporary cluster and its data are removed")
@@ -186,7 +186,7 @@ def run(settings: Settings, directory: Path | None, chart_file: Path | None, out
 def first_on_disk(directories: Sequence[Path]) -> Path:
     """Return the first directory that is writable and not in memory. If there is none, return the first."""
     for directory in directories:
-        if os.access(directory, os.W_OK | os.X_OK) and mount_of(directory)[0] not in MEMORY_FILE_SYSTEMS:
+        if os.access(directory, os.W_OK | os.X_OK) and mount_info(directory)[0] not in MEMORY_FILE_SYSTEMS:
             return directory
     return directories[0]
 

@@ -20,8 +20,8 @@ from quorumlog_cli.bench.http1 import Connection, post, status
 GID = b"0" * 16
 """A placeholder for the transaction id in the prebuilt requests. Real ids have the same length."""
 SCATTER = 0x9E3779B97F4A7C15
-"""A multiplier that spreads ids as evenly as UUIDs, which cost a large store more than ascending ids do. It
-is odd, so the ids stay unique."""
+"""A multiplier that spreads ids as evenly as UUIDs, since scattered ids cost a large store more than
+ascending ones. The multiplier is odd, so the ids stay unique."""
 
 TOO_EARLY = 425
 """The HTTP status if the transaction is still running after a few seconds' wait. The client retries."""
@@ -67,7 +67,7 @@ class Client:
         """Connect to the servers on these local ports, for `in_flight` concurrent transactions."""
         for number in range(max(in_flight, len(coordinators))):
             ports = coordinators[number % len(coordinators)], participant
-            self._idle.append((await Connection.to(ports[0]), await Connection.to(ports[1])))
+            self._idle.append((await Connection.open(ports[0]), await Connection.open(ports[1])))
 
     async def run(self, number: int) -> None:
         """Run the transaction with this number. Raises Failed, ConnectionError."""
@@ -133,12 +133,12 @@ async def keep_in_flight(
                 outcome.latencies.record(round((now_s() - call_start_s) * 1e6))
 
     tasks = [asyncio.create_task(keep_one_in_flight()) for _ in range(in_flight)]
-    done, late = await asyncio.wait(tasks, timeout=seconds + DRAIN_TIMEOUT_S, return_when=FIRST_EXCEPTION)
-    for task in late:
+    done, pending = await asyncio.wait(tasks, timeout=seconds + DRAIN_TIMEOUT_S, return_when=FIRST_EXCEPTION)
+    for task in pending:
         task.cancel()
     for task in done:
         task.result()
-    if late:
-        outcome.errors[f"still in flight {DRAIN_TIMEOUT_S} s after the end"] = len(late)
+    if pending:
+        outcome.errors[f"still in flight {DRAIN_TIMEOUT_S} s after the end"] = len(pending)
     outcome.seconds = now_s() - start_s
     return outcome

@@ -2,7 +2,8 @@
 
 This also runs in users' tests, whose process may use grpcio. On macOS its fork handlers can abort a child
 before the exec (grpc/grpc#43062). `subprocess` avoids them with posix_spawn, but only without `close_fds`,
-`pass_fds`, `cwd` and `start_new_session`. The guard therefore closes the descriptors and starts the session.
+`pass_fds`, `cwd` and `start_new_session`. So the guard process (die_with_parent.py) closes the descriptors
+and starts the session instead.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ def start_child(
 ) -> subprocess.Popen[bytes]:
     """Start `command`, and append its output to `log_path`. The process dies with this one.
 
-    `is_piped`: its standard input and output are pipes to the caller, and only stderr goes to the log.
+    If `is_piped` is true, stdin and stdout are pipes to the caller, and only stderr goes to the log.
 
     Returns once the process is guarded (about 20 ms), so the caller may stop it (SIGSTOP) immediately."""
     ready, ready_child = os.pipe()

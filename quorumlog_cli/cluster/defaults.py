@@ -14,15 +14,15 @@ from quorumlog_cli.cluster.numbering import (
     FIRST_PORT,
     PORT_VARIABLE,
     PORTS_PER_NODE,
-    chosen_port,
+    default_coordinator_port,
     is_listening,
-    usual_coordinator_port,
+    read_port,
 )
 
 
 def default_endpoints(environ: Mapping[str, str]) -> list[str]:
     """Return the endpoints for requests to the store. Raises UsageError."""
-    port = chosen_port(environ, PORT_VARIABLE) or FIRST_PORT
+    port = read_port(environ, PORT_VARIABLE) or FIRST_PORT
     first = f"127.0.0.1:{port}"
     if is_listening(port):
         return [first]
@@ -33,11 +33,11 @@ def default_endpoints(environ: Mapping[str, str]) -> list[str]:
 
 def default_coordinator_urls(environ: Mapping[str, str]) -> list[str]:
     """Return the URLs for requests about distributed transactions. Raises UsageError."""
-    from quorumlog_cli.cluster.record import cluster_at
+    from quorumlog_cli.cluster.record import find_local_cluster
 
-    port = chosen_port(environ, PORT_VARIABLE) or FIRST_PORT
-    if cluster := cluster_at([f"127.0.0.1:{port}"], environ):
+    port = read_port(environ, PORT_VARIABLE) or FIRST_PORT
+    if cluster := find_local_cluster([f"127.0.0.1:{port}"], environ):
         return [node.coordinator_url for node in cluster.nodes]
-    first = chosen_port(environ, COORDINATOR_PORT_VARIABLE) or usual_coordinator_port(port)
-    count = 3 if first == FIRST_COORDINATOR_PORT else 1  # the library's default, which compose.yaml serves
+    first = read_port(environ, COORDINATOR_PORT_VARIABLE) or default_coordinator_port(port)
+    count = 3 if first == FIRST_COORDINATOR_PORT else 1  # the library and compose.yaml assume three nodes
     return [f"http://127.0.0.1:{first + PORTS_PER_NODE * index}" for index in range(count)]

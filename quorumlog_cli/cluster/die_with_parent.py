@@ -10,8 +10,8 @@ LIFELINE_FD, a pipe whose write end only the parent holds.
 This is a separate program because a preexec_fn would run Python between fork and exec, in a process with
 gRPC threads. The command inherits only the standard streams, and gets a new session if HAS_SESSION is 1.
 
-exec closes READY_FD. This signals to the parent that the command is guarded. Without it, a
-test could stop a member (SIGSTOP) too early, and that process would survive the test run.
+exec closes READY_FD, which tells the parent that the guard is in place. Without this handshake, a test could
+freeze a member (SIGSTOP) before the guard is set up, and the member would survive the test run.
 """
 
 import ctypes
@@ -56,9 +56,9 @@ def _start_watchdog(lifeline_fd: int, ready_fd: int) -> None:
     try:
         os.setsid()  # so that Ctrl-C does not reach the watchdog
         os.dup2(lifeline_fd, 0)
-        for descriptor in (1, 2, ready_fd):  # their readers wait for EOF
+        for descriptor in (1, 2, ready_fd):  # a copy held here would keep readers from seeing EOF
             os.close(descriptor)
-        while os.getppid() == guarded:  # after that, the pid may be reused
+        while os.getppid() == guarded:  # once the guarded process exits, its pid may be reused
             if select.select([0], [], [], POLL_S)[0] and os.getppid() == guarded:
                 os.kill(guarded, signal.SIGKILL)
                 break

@@ -12,7 +12,7 @@ from typing import Any, Final
 from quorumlog._text.words import split_list
 from quorumlog_cli.cluster.node import Node
 from quorumlog_cli.cluster.numbering import SIZE_MAX
-from quorumlog_cli.cluster.record import Cluster, no_such_node, node_called
+from quorumlog_cli.cluster.record import Cluster, no_such_node, resolve_node
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output, OutputError
 from quorumlog_cli.console.runner import report_output_failure
@@ -38,11 +38,11 @@ def _set_request(*links: dict[str, Any]) -> Request:
     return {"op": "set", "links": list(links)}
 
 
-def groups_of(text: str, cluster: Cluster) -> list[list[Node]]:
+def parse_groups(text: str, cluster: Cluster) -> list[list[Node]]:
     """Parse groups such as "1,2|3,4,5". Unlisted nodes form one more group. Raises UsageError."""
     named_groups = [split_list(group) or [""] for group in text.split("|")]
     _check_size({name for names in named_groups for name in names}, cluster)
-    groups = [[node_called(name, cluster) for name in names] for names in named_groups]
+    groups = [[resolve_node(name, cluster) for name in names] for names in named_groups]
     named = [node for group in groups for node in group]
     for node in named:
         if named.count(node) > 1:
@@ -166,12 +166,12 @@ def send_and_report(requests: Requests, output: Output, program: str, *, first_l
             report.line(f"{node.name}  {links}{counters}")
         elif answer is not None:
             reason = answer if isinstance(answer, AskError) else answer.get("error")
-            report.refuse(f"{node.name} could not be {'asked' if is_query else 'told'}: {reason}")
+            report.add_error(f"{node.name} could not be {'asked' if is_query else 'told'}: {reason}")
         elif state == "paused":
-            report.refuse(f"{node.name} is paused, and keeps its faults")
+            report.add_error(f"{node.name} is paused, and keeps its faults")
         else:
             report.line(f"{node.name}  {state}: will start without faults of its own")
-    return report.end()
+    return report.exit_status()
 
 
 def compact_logs(cluster: Cluster, output: Output) -> int:
@@ -185,10 +185,10 @@ def compact_logs(cluster: Cluster, output: Output) -> int:
             case {"compacted_index": index}:
                 report.line(f"{node.name}  compacted its log up to entry {index}")
             case {"error": reason} | reason:
-                report.refuse(f"{node.name}: {reason}")
+                report.add_error(f"{node.name}: {reason}")
     if not answers:
-        report.refuse("no node is running")
-    return report.end()
+        report.add_error("no node is running")
+    return report.exit_status()
 
 
 class _Report:
@@ -198,7 +198,7 @@ class _Report:
         self._program = program
         self._output = output
         self._failure: OutputError | None = None
-        self._was_refused = False
+        self._has_errors = False
 
     def line(self, text: str) -> None:
         """Print a line on standard output. If that fails, errors are still printed."""
@@ -209,11 +209,10 @@ class _Report:
             except OutputError as error:
                 self._failure = error
 
-    def refuse(self, text: str) -> None:
+    def add_error(self, text: str) -> None:
         complain(self._program, text)
-        self._was_refused = True
+        self._has_errors = True
 
-    def end(self) -> int:
-        """Return the exit status."""
+    def exit_status(self) -> int:
         status = Exit.OK if self._failure is None else report_output_failure(self._program, self._failure)
-        return Exit.REFUSED if self._was_refused else status
+        return Exit.REFUSED if self._has_errors else status

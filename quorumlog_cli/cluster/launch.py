@@ -18,7 +18,7 @@ from quorumlog_server.environment import plain_setting, without_etcd_variables
 from quorumlog_server.faults.client import socket_path
 
 LAST_LINES_MAX: Final = 12
-_STARTING: Final = " quorumlog.cluster: starting "
+_START_MARKER: Final = " quorumlog.cluster: starting "
 _UNSUPPORTED: Final = (errno.EOPNOTSUPP, errno.ENOTSUP, errno.EPERM)
 """EOPNOTSUPP comes from Windows drives in WSL, and EPERM from Linux file systems without special files."""
 
@@ -26,9 +26,9 @@ _UNSUPPORTED: Final = (errno.EOPNOTSUPP, errno.ENOTSUP, errno.EPERM)
 def launch(cluster: Cluster, node: Node, environ: Mapping[str, str]) -> None:
     """Start a node, and write its pid file. The node outlives this process."""
     node.home.mkdir(exist_ok=True)
-    command = [*serve_command(cluster, node), *labels_of(node, environ)]
+    command = [*serve_command(cluster, node), *label_flags(node, environ)]
     with node.log.open("ab") as log:
-        log.write(f"{_first_line(node)}\n".encode())
+        log.write(f"{_start_marker(node)}\n".encode())
         log.flush()
         # In its own session, the node survives Ctrl-C and a terminal hangup.
         process = subprocess.Popen(
@@ -45,11 +45,11 @@ def launch(cluster: Cluster, node: Node, environ: Mapping[str, str]) -> None:
 def last_log_lines(node: Node) -> list[str]:
     """Return the last lines that the node logged since it was last started."""
     lines = node.log.read_text(errors="replace").splitlines() if node.log.exists() else []
-    starts = [number for number, line in enumerate(lines) if _STARTING in line]
+    starts = [number for number, line in enumerate(lines) if _START_MARKER in line]
     return lines[starts[-1] + 1 if starts else 0 :][-LAST_LINES_MAX:]
 
 
-def _first_line(node: Node) -> str:
+def _start_marker(node: Node) -> str:
     """Return the log line that marks a start, even if the process dies before it logs anything."""
     import logging  # imported late: it is slow, and most commands start no node
 
@@ -60,7 +60,6 @@ def _first_line(node: Node) -> str:
 
 
 def serve_command(cluster: Cluster, node: Node) -> list[str]:
-    """Return the command line that runs this node."""
     # Initial nodes always get the original member list; nodes added later get the current list.
     joins = node.number in cluster.joined
     members = cluster.nodes if joins else [cluster.node(number) for number in range(1, cluster.size + 1)]
@@ -89,7 +88,7 @@ def member_flags(member: Node, members: Iterable[Node], token: str, *, joins: bo
     }
 
 
-def labels_of(node: Node, environ: Mapping[str, str]) -> list[str]:
+def label_flags(node: Node, environ: Mapping[str, str]) -> list[str]:
     """Return the node's --labels flag, if any. QUORUMLOG_CLUSTER_LABELS holds one word per node."""
     words = (plain_setting(environ, "QUORUMLOG_CLUSTER_LABELS") or "").split()
     return ["--labels", words[node.number - 1]] if node.number <= len(words) else []

@@ -16,28 +16,28 @@ REQUEST_S: Final = 5.0
 RETRY_INTERVAL_S: Final = 0.2
 
 
-def request[T](cluster: Cluster, action: Callable[[Client], Awaitable[T]], failed: str) -> T:
-    """Run `action` with a client of the cluster. Raises ClusterError, whose message begins with `failed`."""
+def request[T](cluster: Cluster, action: Callable[[Client], Awaitable[T]], error_prefix: str) -> T:
+    """Run `action` with a client of the cluster. Raises ClusterError, prefixed with `error_prefix`."""
 
-    async def connected() -> T:
+    async def run_action() -> T:
         endpoints = [node.client_url for node in cluster.nodes]
         user, password = cluster.login.user, cluster.login.password
         async with Client(endpoints, timeout_s=REQUEST_S, user=user, password=password) as client:
             return await action(client)
 
     try:
-        return asyncio.run(connected())
+        return asyncio.run(run_action())
     except OutcomeUnknown as error:
         raise ClusterError(
-            f"{failed}, or the outcome is unknown: {error.message}; retry the command"
+            f"{error_prefix}, or the outcome is unknown: {error.message}; retry the command"
         ) from error
     except ClientError as error:
         if hint := login_hint(error):
             raise ClusterError(f"refused: {error.message}{hint}") from error
-        raise ClusterError(f"{failed}: {error.message}") from error
+        raise ClusterError(f"{error_prefix}: {error.message}") from error
 
 
-def member_of(cluster: Cluster, node: Node) -> int | None:
+def find_member_id(cluster: Cluster, node: Node) -> int | None:
     """Return the id of the member with this node's peer URL; None if there is none. Raises ClusterError."""
     response = request(
         cluster,
@@ -59,7 +59,7 @@ def voters(cluster: Cluster) -> list[Node]:
 
 def promote(cluster: Cluster, node: Node, timeout_s: float) -> None:
     """Promote a learner to a voter as soon as it has caught up. Raises ClusterError."""
-    member = member_of(cluster, node)
+    member = find_member_id(cluster, node)
     deadline = time.monotonic() + timeout_s
     while True:
         try:

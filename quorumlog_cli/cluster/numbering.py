@@ -22,18 +22,18 @@ COORDINATOR_PORT_VARIABLE: Final = "QUORUMLOG_COORDINATOR_PORT"
 _TIMEOUT_S: Final = 1.0
 
 
-def chosen_port(environ: Mapping[str, str], name: str) -> int | None:
+def read_port(environ: Mapping[str, str], name: str) -> int | None:
     """Return the base port in the variable `name`, or None if it is unset. Raises UsageError."""
     text = plain_setting(environ, name)
     if text is None or text.startswith("tcp://"):  # Kubernetes sets this for a service of the same name
         return None
-    above = PORTS_PER_NODE * SIZE_MAX
-    if not re.fullmatch(r"[1-9][0-9]{0,4}", text, re.ASCII) or int(text) + above > 65535:
-        raise UsageError(f"{name} is not a port with {above} more above it: {text}")
+    range_size = PORTS_PER_NODE * SIZE_MAX
+    if not re.fullmatch(r"[1-9][0-9]{0,4}", text, re.ASCII) or int(text) + range_size > 65535:
+        raise UsageError(f"{name} is not a port with {range_size} more above it: {text}")
     return int(text)
 
 
-def usual_coordinator_port(client_port: int) -> int:
+def default_coordinator_port(client_port: int) -> int:
     """Return the default base port for distributed transactions."""
     return FIRST_COORDINATOR_PORT if client_port == FIRST_PORT else client_port + 2
 
@@ -45,5 +45,5 @@ def is_listening(port: int) -> bool:
         try:
             probe.connect(("127.0.0.1", port))
         except OSError as error:
-            return isinstance(error, TimeoutError)  # its backlog is full
+            return isinstance(error, TimeoutError)  # a timeout means a listener whose backlog is full
         return bool(probe.getsockname()[1] != port)  # TCP lets a socket connect to itself

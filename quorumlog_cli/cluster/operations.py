@@ -25,7 +25,7 @@ from quorumlog_server.source_tree import SOURCE_TREE
 
 START_S: Final = 60.0
 """The startup timeout, long enough to replay a large log. If a node dies, the wait ends immediately."""
-LOST_DATA: Final = "quorumlog member replace"
+DATA_LOSS_MARKER: Final = "quorumlog member replace"
 """Appears in the last log line of a node that its peers reject because it lost its data."""
 STOP_S: Final = 20.0
 
@@ -49,11 +49,11 @@ def start_nodes(cluster: Cluster, output: Output, size: int | None) -> None:
     """Start a new cluster, or the stopped and paused nodes of an existing cluster."""
     is_new = cluster.size == 0
     if is_new:
-        _plan(cluster, size)
+        _plan_cluster(cluster, size)
     elif size not in (None, len(cluster.numbers)):
         raise ClusterError(_resize_hint(cluster, size))
     if moved := list(filter(stale.has_moved, cluster.nodes)):
-        complain(cluster.name, f"restarting {_names(moved)}, since the cluster's directory has moved")
+        complain(cluster.name, f"restarting {_join_names(moved)}, since the cluster's directory has moved")
         _stop_nodes(moved, output)
     read_is_linearizable = not has_faults(cluster, output)
     check_ports(node for node in cluster.nodes if node.state == "stopped")
@@ -70,12 +70,12 @@ def start_nodes(cluster: Cluster, output: Output, size: int | None) -> None:
 
 
 def _resize_hint(cluster: Cluster, size: int) -> str:
-    now, program = len(cluster.numbers), cluster.program
-    change = f"add {size - now}" if size > now else f"remove {now - size}"
-    command = f"{program} add" if size > now else f"{program} remove NODE"
+    current, program = len(cluster.numbers), cluster.program
+    change = f"add {size - current}" if size > current else f"remove {current - size}"
+    command = f"{program} add" if size > current else f"{program} remove NODE"
     return (
-        f"the cluster in {cluster.directory} has {now} node{'s' if now > 1 else ''}, not {size}. To keep its "
-        f"data, {change} with `{command}`. To start over, delete it with `{program} wipe`"
+        f"the cluster in {cluster.directory} has {current} node{'s' if current > 1 else ''}, not {size}. "
+        f"To keep its data, {change} with `{command}`. To start over, delete it with `{program} wipe`"
     )
 
 
@@ -88,18 +88,18 @@ def _next_steps(cluster: Cluster, is_new: bool) -> Iterator[str]:
     if cluster.coordinator_port != FIRST_COORDINATOR_PORT:
         yield f"Your services need QUORUMLOG_COORDINATOR={url}"
     if is_new:
-        yield f"The data is in {cluster.directory}. Try: {_client(cluster)} put greeting hello"
+        yield f"The data is in {cluster.directory}. Try: {_client_command(cluster)} put greeting hello"
 
 
 def _warn_if_slow(cluster: Cluster) -> None:
     from quorumlog_cli.cluster.probe import lacks_compiled_modules
 
     if slow := [node.name for node in cluster.nodes if lacks_compiled_modules(node)]:
-        remedy = local_remedy(_update_steps(cluster))
+        remedy = local_remedy(_restart_instructions(cluster))
         complain(cluster.name, f"warning: on {', '.join(slow)}, {CONSEQUENCE}. {remedy}")
 
 
-def _update_steps(cluster: Cluster) -> str:
+def _restart_instructions(cluster: Cluster) -> str:
     """Return instructions for restarting with the current code. In a clone, only cluster.sh recompiles."""
     program = cluster.program
     if SOURCE_TREE is not None:
@@ -110,12 +110,12 @@ def _update_steps(cluster: Cluster) -> str:
     return f"run `{program} stop`, then `{program} start`"
 
 
-def _client(cluster: Cluster) -> str:
+def _client_command(cluster: Cluster) -> str:
     """Return the command that sends requests to this cluster."""
     return "quorumlog" if cluster.port == FIRST_PORT else f"{cluster.program} ctl"
 
 
-def _plan(cluster: Cluster, size: int | None) -> None:
+def _plan_cluster(cluster: Cluster, size: int | None) -> None:
     """Choose a new cluster's size and token. Raises ClusterError if it cannot run here."""
     cluster.size = size or 3
     cluster.numbers = list(range(1, cluster.size + 1))
@@ -138,7 +138,7 @@ def restore(
     from quorumlog_cli.cluster.restore import restore_nodes
     from quorumlog_server.backup.report import backup_recovery
 
-    _plan(cluster, size)
+    _plan_cluster(cluster, size)
     summary, revision = restore_nodes(
         cluster, backup, bump_revision, lambda warning: _print(output, f"warning: {warning}")
     )
@@ -150,7 +150,7 @@ def restore(
         _print(output, f"warning: {warning}")
     start(cluster, output)
     if may_have_key(cluster.nodes[0], FORMAT):
-        tx = f"{_client(cluster)} tx"
+        tx = f"{_client_command(cluster)} tx"
         _print(
             output,
             f"Its distributed transactions wait for `{tx} resume`. `{tx} list --stuck 1s` shows what would "
@@ -160,11 +160,11 @@ def restore(
 
 def status(cluster: Cluster, output: Output) -> int:
     """Print the nodes, as a table or as JSON. Return 0 if all are running, and 1 otherwise."""
-    from quorumlog_cli.cluster.probe import PROBE_TIMEOUT_S, Serving, ask
+    from quorumlog_cli.cluster.probe import PROBE_TIMEOUT_S, Serving, query
 
     processes = {node: node.process() for node in cluster.nodes}
     running = [node for node, (_, state) in processes.items() if state == "running"]
-    answers = ask(running, PROBE_TIMEOUT_S, linearizable=False)
+    answers = query(running, PROBE_TIMEOUT_S, linearizable=False)
     links = faults.active(cluster)
     rows = []
     for node, (pid, state) in processes.items():
@@ -191,18 +191,18 @@ def warn_if_stale(cluster: Cluster) -> None:
     if moved := list(filter(stale.has_moved, cluster.nodes)):
         complain(
             cluster.name,
-            f"warning: the cluster's directory has moved, so {_names(moved)} will fail without a restart. "
-            f"Run `{cluster.program} start`",
+            f"warning: the cluster's directory has moved, so {_join_names(moved)} will fail without a "
+            f"restart. Run `{cluster.program} start`",
         )
-    elif older := stale.with_older_code(cluster.nodes):
+    elif older := stale.find_outdated(cluster.nodes):
         complain(
             cluster.name,
-            f"warning: quorumlog has changed, but the older code still runs on {_names(older)}. To use the "
-            f"new code, {_update_steps(cluster)}. The data is kept",
+            f"warning: quorumlog has changed, but the older code still runs on {_join_names(older)}. To use "
+            f"the new code, {_restart_instructions(cluster)}. The data is kept",
         )
 
 
-def _names(nodes: Sequence[Node]) -> str:
+def _join_names(nodes: Sequence[Node]) -> str:
     return ", ".join(node.name for node in nodes)
 
 
@@ -235,7 +235,7 @@ def _await_kill(node: Node) -> None:
         raise ClusterError(f"{node.name} has not exited after SIGKILL; its disk may be hanging")
 
 
-def send(output: Output, node: Node, number: int, expected: State) -> None:
+def send_signal(output: Output, node: Node, number: int, expected: State) -> None:
     """Signal a running node, and wait for the signal to take effect."""
     if not node.signal(number):
         raise ClusterError(f"{node.name} is not running")
@@ -266,7 +266,7 @@ def restart(cluster: Cluster, output: Output, node: Node) -> None:
 
 def add(cluster: Cluster, output: Output, option: str | None = None) -> None:
     """Add a node and start it. It becomes a voter unless `option` is --learner."""
-    from quorumlog_cli.cluster.members import member_of, promote, request
+    from quorumlog_cli.cluster.members import find_member_id, promote, request
 
     if option not in (None, "--learner"):
         raise UsageError("add takes nothing but --learner")
@@ -278,14 +278,14 @@ def add(cluster: Cluster, output: Output, option: str | None = None) -> None:
     check_unused(node)
     # The member already exists if an earlier call was killed after adding it. A new member starts as a
     # learner, since it must catch up.
-    if member_of(cluster, node) is None:
+    if find_member_id(cluster, node) is None:
         request(
             cluster,
             lambda client: client.member_add([node.peer_url], is_learner=True, name=node.name),
             f"{node.name} was not added (if there is a learner already, promote or remove that one first)",
         )
     _remove(node.data_dir)
-    cluster.joins(number)
+    cluster.record_join(number)
     launch(cluster, node, os.environ)
     wait_until_serving(cluster, [node], linearizable=False)
     if option is None:
@@ -296,16 +296,16 @@ def add(cluster: Cluster, output: Output, option: str | None = None) -> None:
 
 def remove(cluster: Cluster, output: Output, node: Node) -> None:
     """Remove a node from the cluster. Delete its data, but keep its log."""
-    from quorumlog_cli.cluster.members import member_of, request
+    from quorumlog_cli.cluster.members import find_member_id, request
 
     if len(cluster.numbers) == 1:
         raise ClusterError(f"{node.name} is the only node; to delete the cluster: {cluster.program} wipe")
-    member = member_of(cluster, node)
+    member = find_member_id(cluster, node)
     if member is not None:  # None if an earlier call was killed after removing it
         request(cluster, lambda client: client.member_remove(member), f"{node.name} was not removed")
     _stop_nodes([node], output)  # a removed node usually exits once it learns of its removal
     check_unused(node)
-    cluster.leaves(node.number)
+    cluster.record_removal(node.number)
     _remove(node.data_dir)
     node.pid_file.unlink(missing_ok=True)
     _print(output, f"{node.name} is removed; its log is in {node.log}")
@@ -313,9 +313,9 @@ def remove(cluster: Cluster, output: Output, node: Node) -> None:
 
 def replace(cluster: Cluster, output: Output, node: Node) -> None:
     """Replace a node with a new, empty member."""
-    from quorumlog_cli.cluster.members import member_of, request
+    from quorumlog_cli.cluster.members import find_member_id, request
 
-    member = member_of(cluster, node)
+    member = find_member_id(cluster, node)
     if member is None:
         raise ClusterError(
             f"no member is at {node.peer_url}: {cluster.program} remove {node.number}, then add"
@@ -334,7 +334,7 @@ def replace(cluster: Cluster, output: Output, node: Node) -> None:
         if not was_stopped:
             launch(cluster, node, os.environ)
         raise
-    cluster.joins(node.number)
+    cluster.record_join(node.number)
     _remove(node.data_dir)
     launch(cluster, node, os.environ)
     wait_until_serving(cluster, [node], linearizable=True)
@@ -351,10 +351,10 @@ def wipe(cluster: Cluster, output: Output, node: Node | None = None) -> None:
             check_unused(member)
     for member in cluster.nodes:
         member.signal(signal.SIGKILL)
-    for member in (*cluster.nodes, *map(cluster.node, cluster.gone)):
+    for member in (*cluster.nodes, *map(cluster.node, cluster.removed)):
         _await_kill(member)
         _remove(member.home)
-    _remove(cluster.restoring)
+    _remove(cluster.staging_directory)
     (cluster.directory / "cluster").unlink()
     if not any(cluster.directory.iterdir()):  # other files in it are not ours
         cluster.directory.rmdir()
@@ -399,11 +399,11 @@ def has_faults(cluster: Cluster, output: Output) -> bool:
 
 def wait_until_serving(cluster: Cluster, nodes: Sequence[Node], *, linearizable: bool) -> None:
     """Wait until the nodes serve requests. On failure, print their last log lines and raise ClusterError."""
-    from quorumlog_cli.cluster.probe import NotServing, ask
+    from quorumlog_cli.cluster.probe import NotServing, query
 
     failed = []
     lost = []
-    for number, answer in ask(nodes, START_S, linearizable=linearizable).items():
+    for number, answer in query(nodes, START_S, linearizable=linearizable).items():
         if isinstance(answer, NotServing):
             failed.append(cluster.node(number))
             lines = last_log_lines(failed[-1])
@@ -411,7 +411,7 @@ def wait_until_serving(cluster: Cluster, nodes: Sequence[Node], *, linearizable:
             complain(cluster.name, f"{failed[-1].name} does not serve: {answer.reason}. {heading}")
             for line in lines:
                 complain(failed[-1].name, line)
-            if lines and LOST_DATA in lines[-1]:
+            if lines and DATA_LOSS_MARKER in lines[-1]:
                 lost.append(number)
     if lost:
         commands = ", ".join(f"{cluster.program} replace {number}" for number in lost)
@@ -420,15 +420,15 @@ def wait_until_serving(cluster: Cluster, nodes: Sequence[Node], *, linearizable:
             "see `quorumlog manual backup`"
         )
     if failed:
-        check_sockets(cluster.directory)  # it may have been moved
-        raise ClusterError(_advice(cluster.program, failed))
+        check_sockets(cluster.directory)  # the directory may have moved to another file system
+        raise ClusterError(_startup_advice(cluster.program, failed))
 
 
-def _advice(program: str, failed: Sequence[Node]) -> str:
+def _startup_advice(program: str, failed: Sequence[Node]) -> str:
     """Return advice for nodes that do not serve. A running node may just be waiting for its peers."""
     if exited := [node for node in failed if node.state == "stopped"]:
         return (
-            f"{_names(exited)} exited. Remove the cause, and run {program} start again; "
+            f"{_join_names(exited)} exited. Remove the cause, and run {program} start again; "
             f"to see more: {program} logs {exited[0].number}"
         )
     return (

@@ -38,11 +38,11 @@ def check_ports(nodes: Iterable[Node]) -> None:
             if is_listening(port):
                 raise ClusterError(
                     f"port {port}, which {node.name} needs, is taken. Choose another with {variable}, or end "
-                    f"{_holder(port)}"
+                    f"{_describe_listener(port)}"
                 )
 
 
-def _holder(port: int) -> str:
+def _describe_listener(port: int) -> str:
     """Describe the process listening on `port`, as "pid 4711: command"."""
     import psutil
 

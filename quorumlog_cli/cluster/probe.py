@@ -35,12 +35,12 @@ class NotServing(NamedTuple):
     reason: str
 
 
-def ask(nodes: Sequence[Node], timeout_s: float, *, linearizable: bool) -> dict[int, Serving | NotServing]:
-    """Run `ask_all` for a caller without an event loop."""
-    return asyncio.run(ask_all(nodes, timeout_s, linearizable=linearizable))
+def query(nodes: Sequence[Node], timeout_s: float, *, linearizable: bool) -> dict[int, Serving | NotServing]:
+    """Run `query_all` for a caller without an event loop."""
+    return asyncio.run(query_all(nodes, timeout_s, linearizable=linearizable))
 
 
-async def ask_all(
+async def query_all(
     nodes: Sequence[Node], timeout_s: float, *, linearizable: bool
 ) -> dict[int, Serving | NotServing]:
     """Read from all nodes concurrently, until each responds or times out. Return the results by node number.
@@ -48,11 +48,11 @@ async def ask_all(
     A learner need only answer a serializable read. A node whose process has exited fails immediately, so that
     the user need not wait for the timeout to learn why it did not start."""
     deadline = time.monotonic() + timeout_s
-    answers = await asyncio.gather(*(ask_node(node, deadline, linearizable) for node in nodes))
+    answers = await asyncio.gather(*(query_node(node, deadline, linearizable) for node in nodes))
     return dict(zip((node.number for node in nodes), answers, strict=True))
 
 
-async def ask_node(node: Node, deadline: float, linearizable: bool) -> Serving | NotServing:
+async def query_node(node: Node, deadline: float, linearizable: bool) -> Serving | NotServing:
     """Read from one node until it answers, or until `deadline`, a value of `time.monotonic`."""
     reason = "its process has ended"
     while node.state != "stopped":
@@ -138,7 +138,7 @@ async def find_leader(nodes: Sequence[Node]) -> Node:
     deadline = time.monotonic() + PROBE_TIMEOUT_S
     while True:
         running = [node for node in nodes if node.state == "running"]
-        answers = await ask_all(running, ATTEMPT_S_MAX, linearizable=False)
+        answers = await query_all(running, ATTEMPT_S_MAX, linearizable=False)
         # A partitioned leader may not yet be aware of its successor, which has a higher term.
         leaders = {
             answer.term: number

@@ -22,8 +22,8 @@ from quorumlog_cli.cluster.numbering import (
     FIRST_PORT,
     PORT_VARIABLE,
     PORTS_PER_NODE,
-    chosen_port,
-    usual_coordinator_port,
+    default_coordinator_port,
+    read_port,
 )
 from quorumlog_cli.console.exits import UsageError
 from quorumlog_cli.console.login import Credentials
@@ -45,13 +45,13 @@ class Settings(NamedTuple):
     warnings: tuple[str, ...] = ()
 
 
-def settings_of(environ: Mapping[str, str], program: str) -> Settings:
+def read_settings(environ: Mapping[str, str], program: str) -> Settings:
     """Read the settings from the environment. Raises UsageError."""
     directory = plain_setting(environ, "QUORUMLOG_CLUSTER_DIR")
     return Settings(
         Path(os.path.abspath(directory)) if directory else default_directory(environ),
-        chosen_port(environ, PORT_VARIABLE),
-        chosen_port(environ, COORDINATOR_PORT_VARIABLE),
+        read_port(environ, PORT_VARIABLE),
+        read_port(environ, COORDINATOR_PORT_VARIABLE),
         program,
         tuple(unexpanded_directory("QUORUMLOG_CLUSTER_DIR", directory or "")),
     )
@@ -85,7 +85,7 @@ class Cluster:
     """The current nodes."""
     joined: list[int] = field(default_factory=list)
     """The current nodes that were added later, or that replaced a member."""
-    gone: list[int] = field(default_factory=list)
+    removed: list[int] = field(default_factory=list)
     """Removed nodes, whose logs remain."""
     login: Credentials = field(default_factory=Credentials)
     """The credentials for the current command's requests. They are never saved."""
@@ -93,10 +93,10 @@ class Cluster:
     @property
     def name(self) -> str:
         """The prefix of error messages."""
-        return name_of(self.program)
+        return program_name(self.program)
 
     @property
-    def restoring(self) -> Path:
+    def staging_directory(self) -> Path:
         """The staging directory for restores. It gets deleted, so its name must not clash with a user's."""
         return self.directory / "cluster.restoring"
 
@@ -108,18 +108,16 @@ class Cluster:
         offset = PORTS_PER_NODE * (number - 1)
         return Node(number, self.directory / f"n{number}", self.port + offset, self.coordinator_port + offset)
 
-    def joins(self, number: int) -> None:
-        """Record that a node was added."""
+    def record_join(self, number: int) -> None:
         self.numbers = sorted({*self.numbers, number})
         self.joined = sorted({*self.joined, number})
-        self.gone = [other for other in self.gone if other != number]
+        self.removed = [other for other in self.removed if other != number]
         self.save()
 
-    def leaves(self, number: int) -> None:
-        """Record that a node was removed."""
+    def record_removal(self, number: int) -> None:
         self.numbers = [other for other in self.numbers if other != number]
         self.joined = [other for other in self.joined if other != number]
-        self.gone = sorted({*self.gone, number})
+        self.removed = sorted({*self.removed, number})
         self.save()
 
     def save(self) -> None:
@@ -130,12 +128,12 @@ class Cluster:
     def text(self) -> str:
         return (
             f"size={self.size}\nport={self.port}\ncoordinator_port={self.coordinator_port}\n"
-            f"token={self.token}\nnodes={_words(self.numbers)}\njoined={_words(self.joined)}\n"
-            f"gone={_words(self.gone)}\n"
+            f"token={self.token}\nnodes={_join_numbers(self.numbers)}\njoined={_join_numbers(self.joined)}\n"
+            f"gone={_join_numbers(self.removed)}\n"
         )
 
 
-def name_of(program: str) -> str:
+def program_name(program: str) -> str:
     return program.removeprefix("./")
 
 
@@ -146,7 +144,7 @@ def load(settings: Settings) -> Cluster:
         text = path.read_text(errors="replace")
     except FileNotFoundError:
         port = settings.port or FIRST_PORT
-        coordinator_port = settings.coordinator_port or usual_coordinator_port(port)
+        coordinator_port = settings.coordinator_port or default_coordinator_port(port)
         return Cluster(settings.directory, settings.program, port, coordinator_port)
     return parse(text, settings)
 
@@ -164,10 +162,10 @@ def parse(text: str, settings: Settings) -> Cluster:
             "choose another directory"
         )
     lists = [fields.get(name, "") for name in ("nodes", "joined", "gone")]
-    saved_port = fields.get("coordinator_port") or usual_coordinator_port(int(port))
+    saved_port = fields.get("coordinator_port") or default_coordinator_port(int(port))
     if not re.fullmatch("[1-9 ]*", "".join(lists)) or not re.fullmatch("[0-9]{1,5}", str(saved_port)):
         raise ClusterError(f"{path} is damaged: the number of a node or a port is invalid")
-    numbers, joined, gone = (list(map(int, words.split())) for words in lists)
+    numbers, joined, removed = (list(map(int, words.split())) for words in lists)
     return Cluster(
         settings.directory,
         settings.program,
@@ -177,7 +175,7 @@ def parse(text: str, settings: Settings) -> Cluster:
         int(size),
         numbers or list(range(1, int(size) + 1)),
         joined,
-        gone,
+        removed,
     )
 
 
@@ -229,11 +227,11 @@ def check_unused(node: Node) -> None:
     )
 
 
-def _words(numbers: Iterable[int]) -> str:
+def _join_numbers(numbers: Iterable[int]) -> str:
     return " ".join(map(str, numbers))
 
 
-def node_called(text: str, cluster: Cluster) -> Node:
+def resolve_node(text: str, cluster: Cluster) -> Node:
     """Resolve "2", "n2" or "leader" to a node. Raises UsageError, or ClusterError if there is no leader."""
     word = text.strip().lower()
     if word == "leader":
@@ -259,28 +257,28 @@ def numbers(cluster: Cluster) -> str:
     return ", ".join(map(str, cluster.numbers))
 
 
-def cluster_at(endpoints: Collection[str], environ: Mapping[str, str] = os.environ) -> Cluster | None:
+def find_local_cluster(endpoints: Collection[str], environ: Mapping[str, str] = os.environ) -> Cluster | None:
     """Return the local cluster if it has a running node, and one of `endpoints` is or was a member's.
 
     A stopped cluster does not count: it leaves its record behind, and its ports may belong to another store
     by now.
     """
     try:
-        cluster = load(settings_of(environ, PROGRAM))
-    except ClusterError, UsageError, OSError:  # `quorumlog cluster status` explains it
+        cluster = load(read_settings(environ, PROGRAM))
+    except ClusterError, UsageError, OSError:  # `quorumlog cluster status` reports the error
         return None
-    members = {cluster.node(number).endpoint for number in (*cluster.numbers, *cluster.gone)}
-    if members.isdisjoint(_numeric(endpoints)) or all(node.state == "stopped" for node in cluster.nodes):
+    members = {cluster.node(number).endpoint for number in (*cluster.numbers, *cluster.removed)}
+    if members.isdisjoint(_normalize(endpoints)) or all(node.state == "stopped" for node in cluster.nodes):
         return None
     return cluster
 
 
 def other_local_nodes(endpoints: Collection[str], environ: Mapping[str, str] = os.environ) -> list[str]:
     """If one of `endpoints` is in the local cluster, return the endpoints of its other running nodes."""
-    cluster = cluster_at(endpoints, environ)
+    cluster = find_local_cluster(endpoints, environ)
     running = [node.endpoint for node in cluster.nodes if node.state == "running"] if cluster else []
-    return [endpoint for endpoint in running if endpoint not in _numeric(endpoints)]
+    return [endpoint for endpoint in running if endpoint not in _normalize(endpoints)]
 
 
-def _numeric(endpoints: Collection[str]) -> set[str]:
+def _normalize(endpoints: Collection[str]) -> set[str]:
     return {endpoint.replace("localhost:", "127.0.0.1:") for endpoint in endpoints}

@@ -13,17 +13,17 @@ from ngrpc.sockets.forks import close_socket_on_fork
 
 
 class Splice:
-    """A relayed pair of connections: client to relay (`near`), and relay to target (`far`)."""
+    """A relayed pair of connections: client to relay (`downstream`), and relay to target (`upstream`)."""
 
-    def __init__(self, near: asyncio.StreamWriter, far: asyncio.StreamWriter) -> None:
-        self.near = near
-        self.far = far
-        self.is_torn = False
+    def __init__(self, downstream: asyncio.StreamWriter, upstream: asyncio.StreamWriter) -> None:
+        self.downstream = downstream
+        self.upstream = upstream
+        self.is_aborted = False
 
-    def tear(self) -> None:
+    def abort(self) -> None:
         """Abort both connections. Unsent data is lost."""
-        self.is_torn = True
-        for writer in (self.near, self.far):
+        self.is_aborted = True
+        for writer in (self.downstream, self.upstream):
             writer.transport.abort()
 
 
@@ -56,7 +56,6 @@ class Relay:
             await asyncio.wait(self._tasks)
 
     async def listen(self) -> None:
-        """Accept connections."""
         if self._bound is not None:
             self._server = await asyncio.start_server(self._accept, sock=self._bound)
         else:
@@ -72,17 +71,17 @@ class Relay:
             self._server = None
 
     async def stop_listening(self) -> None:
-        """Refuse new connections while clients may be connecting. `close` would leak a socket being
-        accepted."""
+        """Refuse new connections. Unlike `close`, this does not leak a socket that is being accepted, so it
+        is safe while clients are connecting."""
         if self._server is not None:
             asyncio.get_running_loop().remove_reader(self._server.sockets[0].fileno())
             await asyncio.sleep(0)
             self.close()
 
-    def tear(self) -> None:
+    def abort(self) -> None:
         """Abort all connections, on both the client's and the target's side."""
         for splice in self.splices:
-            splice.tear()
+            splice.abort()
 
     async def hold(self, splice: Splice, data: bytes, *, is_outward: bool) -> None:
         """A hook for subclasses: `data` is forwarded when this returns. Outward means to the target."""
@@ -102,31 +101,31 @@ class Relay:
         task.add_done_callback(self._tasks.discard)
         task.add_done_callback(lambda _: writer.close())  # it may be cancelled before it starts
 
-    async def _serve(self, near_reader: asyncio.StreamReader, near: asyncio.StreamWriter) -> None:
+    async def _serve(self, downstream_reader: asyncio.StreamReader, downstream: asyncio.StreamWriter) -> None:
         try:
-            far_reader, far = await asyncio.open_connection(*self._target)
+            upstream_reader, upstream = await asyncio.open_connection(*self._target)
         except OSError:
             # The target is unreachable, but the client has already connected.
-            near.transport.abort()
+            downstream.transport.abort()
             return
         except asyncio.CancelledError:
-            near.transport.abort()
+            downstream.transport.abort()
             raise
-        close_socket_on_fork(far.get_extra_info("socket"), owner=far)
-        splice = Splice(near, far)
+        close_socket_on_fork(upstream.get_extra_info("socket"), owner=upstream)
+        splice = Splice(downstream, upstream)
         self.splices.add(splice)
         try:
             await asyncio.gather(
-                self.carry(near_reader, far, splice, is_outward=True),
-                self.carry(far_reader, near, splice, is_outward=False),
+                self.pump(downstream_reader, upstream, splice, is_outward=True),
+                self.pump(upstream_reader, downstream, splice, is_outward=False),
             )
         except asyncio.CancelledError:
-            splice.tear()
+            splice.abort()
             raise
         finally:
             self.splices.discard(splice)
 
-    async def carry(
+    async def pump(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, splice: Splice, *, is_outward: bool
     ) -> None:
         """Forward one direction of a connection until it ends. Subclasses may override this."""

@@ -44,18 +44,20 @@ def restore_nodes(
         member_id([node.peer_url], cluster.token): InitialMember(node.name, (node.peer_url,))
         for node in cluster.nodes
     }
-    work, moved = cluster.restoring, list[Path]()
-    shutil.rmtree(work, ignore_errors=True)  # left by a command that was killed
+    stage, moved = cluster.staging_directory, list[Path]()
+    shutil.rmtree(stage, ignore_errors=True)  # left by a command that was killed
     try:
         with open(backup, "rb") as file:
             bump = default_bump(file) if bump_revision is None else bump_revision
-            for warning in space_warnings(file, str(work), SpaceLimits(reserve_bytes=0), copies=len(members)):
+            for warning in space_warnings(
+                file, str(stage), SpaceLimits(reserve_bytes=0), copies=len(members)
+            ):
                 warn(warning)
             for node, member in zip(cluster.nodes, members, strict=True):
-                built = replace(node, home=work / node.name)
-                summary = restore(file, str(built.data_dir), member, members, bump_revision=bump)
+                staged_node = replace(node, home=stage / node.name)
+                summary = restore(file, str(staged_node.data_dir), member, members, bump_revision=bump)
         for node in cluster.nodes:
-            (work / node.name).rename(node.home)
+            (stage / node.name).rename(node.home)
             moved.append(node.home)
     except (SnapshotUnusable, ClockUnusable, StateError, StorageError, OSError, ValueError) as error:
         for home in moved:
@@ -63,5 +65,5 @@ def restore_nodes(
         reason = error.strerror if isinstance(error, OSError) else None
         raise ClusterError(f"nothing was restored: {reason or error}") from error
     finally:
-        shutil.rmtree(work, ignore_errors=True)
+        shutil.rmtree(stage, ignore_errors=True)
     return summary, summary.header.revision + bump

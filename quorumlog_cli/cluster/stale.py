@@ -12,7 +12,7 @@ from typing import Final
 from quorumlog_cli.cluster.node import Node
 from quorumlog_cli.cluster.shadowing import SERVER_PACKAGES
 
-_TOP: Final = Path(__file__).parents[2]
+_ROOT: Final = Path(__file__).parents[2]
 """The source tree, or site-packages."""
 _PACKAGES: Final = (
     *SERVER_PACKAGES,
@@ -38,7 +38,7 @@ def has_moved(node: Node) -> bool:
     return "--data-dir" in flags and node.data_dir.exists() and not Path(flags["--data-dir"]).exists()
 
 
-def with_older_code(nodes: Iterable[Node]) -> list[Node]:
+def find_outdated(nodes: Iterable[Node]) -> list[Node]:
     """Return the running nodes that were started before the last code change, such as a `git pull`."""
     now_s = time.time()  # ignore future mtimes (clock skew): no restart would clear the warning
     changed_s = max((each for each in map(_modified_s, _code_files()) if each <= now_s), default=0)
@@ -47,7 +47,7 @@ def with_older_code(nodes: Iterable[Node]) -> list[Node]:
 
 def _code_files() -> Iterator[Path]:
     for package in _PACKAGES:
-        for parent, _, names in os.walk(_TOP / package):
+        for parent, _, names in os.walk(_ROOT / package):
             yield from (Path(parent, name) for name in names if name.endswith(_CODE_SUFFIXES))
 
 

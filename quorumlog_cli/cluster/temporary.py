@@ -84,7 +84,7 @@ class Nodes:
     ) -> None:
         """Wait until each of the nodes answers a read. Raises ClusterError."""
         nodes = [self.members[index] for index in indices]
-        answers = await probe.ask_all(nodes, timeout_s, linearizable=linearizable)
+        answers = await probe.query_all(nodes, timeout_s, linearizable=linearizable)
         for node in nodes:
             answer = answers[node.number]
             if isinstance(answer, probe.NotServing):

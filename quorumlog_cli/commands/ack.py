@@ -57,10 +57,10 @@ counters (named like MySQL's Rpl_semi_sync_source_* variables; a member counts t
   leader_ack_unknown        how many of those are too old for the log to tell
 """
 
-MET_WAIT_S: Final = 0.5
-"""How long `ack set` waits for the policy to be met. The log entry with the change is still being replicated.
-Healthy members need much less time, and unhealthy ones are not worth waiting for."""
-MET_POLL_S: Final = 0.1
+POLICY_WAIT_S: Final = 0.5
+"""How long `ack set` waits for the new policy to be met, since the log entry that sets it may still be
+replicating. Healthy members need much less time, and unhealthy ones are not worth waiting for."""
+POLICY_POLL_S: Final = 0.1
 
 _SET_HELP = """\
 Change the semi-sync ack policy of the whole cluster. Settings that you leave out stay as they are. The
@@ -130,7 +130,7 @@ def add_arguments(subparsers: Any) -> None:
         "labels",
         metavar="NAME=VALUE",
         nargs="*",
-        type=_labels,
+        type=_parse_labels,
         help="its new labels, separated by spaces or commas",
     )
     labels.add_argument("--none", action="store_true", help="remove all its labels")
@@ -154,7 +154,7 @@ def _add_settings(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--require",
         metavar="RULE",
-        type=_rule,
+        type=_parse_rule,
         action="append",
         help="zone=dr:1 waits for one member labelled zone=dr; zone:2 waits for members in two different "
         "zones. The leader counts. May be given several times; replaces all earlier rules",
@@ -210,7 +210,7 @@ def run_set(args: argparse.Namespace) -> Exit:
 
     async def action(client: Client, output: Output) -> None:
         updated, state = await client.ack_set(settings)
-        is_met = await _is_met(client, updated) if updated.is_on else None
+        is_met = await _wait_until_met(client, updated) if updated.is_on else None
         if output.is_json:
             output.json({**_settings_json(updated), "state": state, "met": is_met})
         elif output.is_terminal:  # scripts may parse the single line below
@@ -222,15 +222,15 @@ def run_set(args: argparse.Namespace) -> Exit:
     return run(args, action, is_write=True)
 
 
-async def _is_met(client: Client, settings: AckSettings) -> bool | None:
+async def _wait_until_met(client: Client, settings: AckSettings) -> bool | None:
     """Return whether the policy is met; None if no endpoint can determine it, or the policy changed again."""
     import asyncio
 
     loop = asyncio.get_running_loop()
-    deadline_s = loop.time() + MET_WAIT_S
+    deadline_s = loop.time() + POLICY_WAIT_S
     first: AckStatus | None = None
     while True:
-        statuses, _errors = await _query_all(client, timeout_s=MET_WAIT_S)
+        statuses, _errors = await _query_all(client, timeout_s=POLICY_WAIT_S)
         matching = {e: a for e, a in statuses.items() if a.leader and a.settings == settings}
         is_met = None
         if matching:
@@ -241,7 +241,7 @@ async def _is_met(client: Client, settings: AckSettings) -> bool | None:
             )
         if is_met or loop.time() > deadline_s:
             return is_met
-        await asyncio.sleep(MET_POLL_S)
+        await asyncio.sleep(POLICY_POLL_S)
 
 
 def _all_persisted(status: AckStatus, index: int) -> bool:
@@ -334,7 +334,7 @@ async def run_show(args: argparse.Namespace, client: Client, output: Output) -> 
         total = len(errors) + len(statuses)
         complain("quorumlog ack show", f"{len(errors)} of {total} endpoints did not answer")
         return Exit.UNAVAILABLE
-    leaderless = await _leaderless(client)
+    leaderless = await _find_leaderless(client)
     if leaderless:
         complain("quorumlog ack show", f"no leader is known to {', '.join(leaderless)}")
         return Exit.UNAVAILABLE
@@ -352,7 +352,7 @@ async def _query_all(
     return statuses, [error for error in answers.values() if isinstance(error, ClientError)]
 
 
-async def _leaderless(client: Client) -> list[str]:
+async def _find_leaderless(client: Client) -> list[str]:
     """Return the endpoints that have no leader. `AckStatus.leader` is no use here: it identifies the source
     of the replication view, and without a policy there is no view."""
     from kvstore.client import ClientError
@@ -523,7 +523,7 @@ def _labels_text(labels: Any) -> str:
     return ",".join(f"{name}={value}" for name, value in labels)
 
 
-def _rule(text: str) -> tuple[str, str, int]:
+def _parse_rule(text: str) -> tuple[str, str, int]:
     """Parse zone=dr:1 or zone:2."""
     selector, colon, number = text.rpartition(":")
     label, equals, value = split_pair(selector)
@@ -534,12 +534,12 @@ def _rule(text: str) -> tuple[str, str, int]:
     return label, value, int(number)
 
 
-def _labels(text: str) -> list[tuple[str, str]]:
+def _parse_labels(text: str) -> list[tuple[str, str]]:
     """Parse zone=dr,rack=7, the format that `ack labels` prints and `serve --labels` accepts."""
-    return [_label(each) for each in split_list(text) or [text]]
+    return [_parse_label(each) for each in split_list(text) or [text]]
 
 
-def _label(text: str) -> tuple[str, str]:
+def _parse_label(text: str) -> tuple[str, str]:
     name, _, value = split_pair(text)
     if not name or not value or not f"{name}{value}".isprintable():  # this excludes invalid UTF-8 as well
         raise argparse.ArgumentTypeError(f"{text!r} is not a label: give e.g. zone=dr")

@@ -129,13 +129,13 @@ async def run_status(args: argparse.Namespace, client: Client, output: Output) -
 def _add_user_commands(subparsers: Any) -> None:
     commands = add_group(subparsers, "user", "manage the users of the store", _USER_HELP, _USER_EXAMPLES)
     add = add_command(commands, "user add", run_user_add, "add a user", f"Add a user.\n\n{_INPUT_HELP}")
-    add.add_argument("name", metavar="USER[:PASSWORD]", type=_name, help="name of the new user")
+    add.add_argument("name", metavar="USER[:PASSWORD]", type=_parse_name, help="name of the new user")
     group = add.add_mutually_exclusive_group()
     group.add_argument("--no-password", action="store_true", help="the user has only a client certificate")
     group.add_argument(
         "--new-user-password",
         metavar="PASSWORD",
-        type=_name,
+        type=_parse_name,
         help="its password; other users of this machine can see it, as they can one after a colon",
     )
     summary = "change the password of a user"
@@ -146,9 +146,9 @@ def _add_user_commands(subparsers: Any) -> None:
     grant = add_command(commands, "user grant-role", run_grant_role, "grant a role to a user")
     revoke = add_command(commands, "user revoke-role", run_revoke_role, "revoke a role from a user")
     for parser in (passwd, delete, get, grant, revoke):
-        parser.add_argument("name", metavar="USER", type=_name, help="name of the user")
+        parser.add_argument("name", metavar="USER", type=_parse_name, help="name of the user")
     for parser in (grant, revoke):
-        parser.add_argument("role", metavar="ROLE", type=_name, help="name of the role")
+        parser.add_argument("role", metavar="ROLE", type=_parse_name, help="name of the role")
     get.add_argument("--detail", action="store_true", help="also print the permissions of the roles")
     for parser in (add, passwd):
         parser.add_argument(
@@ -164,7 +164,7 @@ def _add_user_commands(subparsers: Any) -> None:
 
 def run_user_add(args: argparse.Namespace) -> Exit:
     user, password = args.name, args.new_user_password
-    if password is None and not args.no_password:  # otherwise the name may contain a colon, as in etcdctl
+    if password is None and not args.no_password:  # with either option, a colon is part of the name
         user, colon, password = user.partition(":")
         if not user or (colon and not password):
             raise UsageError("write USER or USER:PASSWORD, and leave neither empty")
@@ -226,7 +226,7 @@ def _new_password(args: argparse.Namespace, user: str) -> str:
     """Prompt for a password, or read it from standard input. Raises UsageError."""
     if sys.stdin is None:
         raise UsageError("no new password was given: standard input is closed")
-    password = _prompt(user) if sys.stdin.isatty() and args.interactive != "false" else _first_line()
+    password = _prompt(user) if sys.stdin.isatty() and args.interactive != "false" else _read_password_line()
     if not password:
         raise UsageError("the new password is empty: type it at the prompt, or give it on standard input")
     return password
@@ -247,7 +247,7 @@ def _prompt(user: str) -> str:
     return password
 
 
-def _first_line() -> str:
+def _read_password_line() -> str:
     """Read standard input the way --password-file is read, so that the same file works for both."""
     from quorumlog._text.files import decoded
 
@@ -275,7 +275,7 @@ def _add_role_commands(subparsers: Any) -> None:
     summary = "revoke the permission for exactly these keys"
     revoke = add_command(commands, "role revoke-permission", run_revoke_permission, summary)
     for parser in (add, delete, get, grant, revoke):
-        parser.add_argument("role", metavar="ROLE", type=_name, help="name of the role")
+        parser.add_argument("role", metavar="ROLE", type=_parse_name, help="name of the role")
     grant.add_argument(
         "access",
         metavar="ACCESS",
@@ -359,7 +359,7 @@ def _permission_json(permission: Permission) -> dict[str, Any]:
     return {field: value for field, value in fields.items() if value}
 
 
-def _name(text: str) -> str:
+def _parse_name(text: str) -> str:
     """Parse the name of a user or a role. Errors do not quote it, since it may contain a password."""
     if not text:
         raise argparse.ArgumentTypeError("must not be empty")

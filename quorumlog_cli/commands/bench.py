@@ -63,7 +63,7 @@ exit status: 0 if all requests succeeded; 1 if some failed, or the cluster did; 
 
 def add_arguments(subparsers: Any) -> None:
     summary = "measure throughput and latency on a temporary cluster"
-    parser = add_command(subparsers, "bench", run_bench, summary, _HELP, _EXAMPLES, asks_endpoints=False)
+    parser = add_command(subparsers, "bench", run_bench, summary, _HELP, _EXAMPLES, uses_endpoints=False)
     parser.add_argument(
         "--duration",
         type=duration_s,
@@ -74,27 +74,27 @@ def add_arguments(subparsers: Any) -> None:
     )
     parser.add_argument(
         "--rounds",
-        type=_between(1, ROUNDS_MAX),
+        type=_int_in_range(1, ROUNDS_MAX),
         metavar="N",
         help="how often each row is measured; comparisons need 3 (default: 4, or 8 with several clusters)",
     )
     parser.add_argument(
         "--workload",
-        type=_workloads,
+        type=_parse_workloads,
         default=tuple(_WORKLOADS.values()),
         metavar="NAME,...",
         help=f"the workloads to measure (default: {','.join(_WORKLOADS)})",
     )
     parser.add_argument(
         "--in-flight",
-        type=_levels,
+        type=_parse_levels,
         default=[1, 32, 256],
         metavar="N,...",
         help=f"concurrent requests, up to {IN_FLIGHT_MAX}; each number gets a row (default: 1,32,256)",
     )
     parser.add_argument(
         "--value-bytes",
-        type=_between(0, VALUE_BYTES_MAX),
+        type=_int_in_range(0, VALUE_BYTES_MAX),
         default=256,
         metavar="N",
         help=f"size of the values of puts and gets, up to {VALUE_BYTES_MAX} (default: 256)",
@@ -108,14 +108,14 @@ def add_arguments(subparsers: Any) -> None:
 def _add_cluster_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--nodes",
-        type=_sizes,
+        type=_parse_sizes,
         default=[3],
         metavar="N,...",
         help=f"cluster sizes, 1 to {SIZE_MAX}; the others are compared with the first (default: 3)",
     )
     parser.add_argument(
         "--delay",
-        type=_delay_ms,
+        type=_parse_delay_ms,
         default=0,
         metavar="MS",
         help="also measure each size with a distant replica: a follower whose messages take this long in "
@@ -123,7 +123,7 @@ def _add_cluster_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--link-delay",
-        type=_delay_ms,
+        type=_parse_delay_ms,
         metavar="MS",
         help="delay every link between the members by this much in each direction, from 0 to "
         f"{DELAY_MS_MAX}, and measure at the leader and at the followers separately; not with --delay",
@@ -170,7 +170,7 @@ def run_bench(args: argparse.Namespace) -> int:
     return run(settings, args.directory, args.chart, Output(args.output or "table", is_hex=False))
 
 
-def _between(low: int, high: int) -> Callable[[str], int]:
+def _int_in_range(low: int, high: int) -> Callable[[str], int]:
     def parse(text: str) -> int:
         with suppress(argparse.ArgumentTypeError):
             if low <= (number := count(text)) <= high:
@@ -180,25 +180,25 @@ def _between(low: int, high: int) -> Callable[[str], int]:
     return parse
 
 
-def _levels(text: str) -> list[int]:
-    return [_between(1, IN_FLIGHT_MAX)(word.strip()) for word in text.split(",")]
+def _parse_levels(text: str) -> list[int]:
+    return [_int_in_range(1, IN_FLIGHT_MAX)(word.strip()) for word in text.split(",")]
 
 
-def _sizes(text: str) -> list[int]:
-    sizes = [_between(1, SIZE_MAX)(word.strip()) for word in text.split(",")]
+def _parse_sizes(text: str) -> list[int]:
+    sizes = [_int_in_range(1, SIZE_MAX)(word.strip()) for word in text.split(",")]
     if len(set(sizes)) < len(sizes):
         raise argparse.ArgumentTypeError(f"{text!r} has the same size twice")
     return sizes
 
 
-def _workloads(text: str) -> tuple[str, ...]:
+def _parse_workloads(text: str) -> tuple[str, ...]:
     chosen = {_WORKLOADS.get(word, word) for word in map(str.strip, text.split(","))}
     if unknown := chosen.difference(_WORKLOADS.values()):
         raise argparse.ArgumentTypeError(f"{min(unknown)!r} is not one of {', '.join(_WORKLOADS)}")
     return tuple(workload for workload in _WORKLOADS.values() if workload in chosen)
 
 
-def _delay_ms(text: str) -> int:
+def _parse_delay_ms(text: str) -> int:
     with suppress(ValueError):
         if (delay := delay_ms(text)) <= DELAY_MS_MAX:
             return delay

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from quorumlog_cli.console.arguments import add_command, count, read_input
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output
-from quorumlog_cli.console.output_file import is_in_directory, is_same_file, write_whole
+from quorumlog_cli.console.output_file import is_in_directory, is_same_file, write_atomically
 from quorumlog_cli.console.progress import Progress
 from quorumlog_cli.console.runner import print_locally, run
 
@@ -99,19 +99,19 @@ def run_check(args: argparse.Namespace) -> Exit:
     if args.steps_max == 0:
         raise UsageError("--steps-max must be 1 or more")
     if args.html is not None:
-        _refuse_to_overwrite(args)
+        _check_html_path(args)
     with Progress() as progress:
         history = _read_history(args.file, progress)
-        evidence = _evidence(args, progress)
+        evidence = _load_evidence(args, progress)
         if args.endpoints is not None:
             status = _query_members(args, evidence, progress)
             if status != Exit.OK:
                 return status
         report = _check(args, history, evidence, progress)
-    draw_status = _draw(args, report)
+    draw_status = _write_html(args, report)
 
     def show(output: Output) -> None:
-        _print(output, report, has_picture=args.html is not None)
+        _print(output, report, has_html=args.html is not None)
 
     print_status = print_locally(args, show)
     if print_status != Exit.OK:
@@ -135,10 +135,7 @@ def _check(args: argparse.Namespace, history: History, evidence: Evidence, progr
         raise UsageError(f"{args.file} is not a valid history: {error}") from None
 
 
-# Inputs must not be overwritten
-
-
-def _refuse_to_overwrite(args: argparse.Namespace) -> None:
+def _check_html_path(args: argparse.Namespace) -> None:
     """Raise UsageError if --html would overwrite an input. Called before anything is read: a lost history
     cannot be recorded again."""
     if args.html == "-":
@@ -174,7 +171,7 @@ def _read_history(path: str, progress: Progress) -> History:
         raise UsageError(f"cannot read {path}: {error.strerror or error}") from None
 
 
-def _evidence(args: argparse.Namespace, progress: Progress) -> Evidence:
+def _load_evidence(args: argparse.Namespace, progress: Progress) -> Evidence:
     from kvstore.checking.state_file import StateUnreadable, parse_state
     from kvstore.checking.verdict import Evidence
 
@@ -235,7 +232,7 @@ def _query_members(args: argparse.Namespace, evidence: Evidence, progress: Progr
         evidence.hashes = hashes
 
     status = run(args, action, is_write=False)
-    # 1 would mean the verdict "wrong". A lagging or compacted member rejects the read: nothing was checked.
+    # A lagging or compacted member rejects the read. That must not exit with 1, which means a failed check.
     return Exit.UNAVAILABLE if status == Exit.REFUSED else status
 
 
@@ -274,7 +271,7 @@ async def _fetch_hash(client: Client, endpoint: str, revision: int) -> NodeHash:
 # Output
 
 
-def _draw(args: argparse.Namespace, report: Report) -> Exit:
+def _write_html(args: argparse.Namespace, report: Report) -> Exit:
     if args.html is None:
         return Exit.OK
     from kvstore.checking.history_timeline import draw
@@ -282,14 +279,14 @@ def _draw(args: argparse.Namespace, report: Report) -> Exit:
     name = "from standard input" if args.file == "-" else os.path.basename(args.file)
     page = draw(report, name).encode("utf-8", "backslashreplace")
     try:
-        write_whole(args.html, page)
+        write_atomically(args.html, page)
     except OSError as error:
         complain(f"quorumlog {args.command}", f"checked, but {args.html}: {error.strerror or error}")
         return Exit.AFTERWARDS
     return Exit.OK
 
 
-def _print(output: Output, report: Report, *, has_picture: bool) -> None:
+def _print(output: Output, report: Report, *, has_html: bool) -> None:
     if output.is_json:
         output.json(_json(report))
         return
@@ -313,7 +310,7 @@ def _print(output: Output, report: Report, *, has_picture: bool) -> None:
     if report.hint:
         output.line("")
         output.line(report.hint)
-    if report.violations and not has_picture:
+    if report.violations and not has_html:
         output.line("")
         output.line("(--html FILE draws the history, with these calls marked)")
 

@@ -19,10 +19,10 @@ from quorumlog_cli.cluster.record import (
     Settings,
     load,
     locked,
-    name_of,
-    node_called,
     numbers,
-    settings_of,
+    program_name,
+    read_settings,
+    resolve_node,
 )
 from quorumlog_cli.commands.demo import DEMOS
 from quorumlog_cli.console.arguments import count
@@ -45,11 +45,11 @@ class Command(NamedTuple):
     help: str
     run: Callable[..., int | None]
     """The handler. It takes the cluster, output and arguments, and returns the exit status (None for 0)."""
-    changes: bool = True
+    is_mutating: bool = True
     """Whether the command modifies the cluster, and therefore holds the cluster's lock."""
-    logs_in: bool = False
+    needs_login: bool = False
     """Whether the command needs credentials when authentication is enabled."""
-    counts: tuple[str, ...] = ()
+    int_options: tuple[str, ...] = ()
     """The integer options. `run` receives them as keyword arguments."""
 
     def read(self, name: str, given: Sequence[str], cluster: Cluster) -> list[Any]:
@@ -61,30 +61,30 @@ class Command(NamedTuple):
         if not required_count <= len(given) <= len(parameters) and "..." not in self.usage:
             raise UsageError(f"{name} takes {_USAGE_HINTS.get(self.usage, self.usage)}")
         return [
-            read(word, cluster) if (read := _READERS.get(parameter.strip("[]"))) else word
+            read(word, cluster) if (read := _PARSERS.get(parameter.strip("[]"))) else word
             for parameter, word in zip([*parameters, *[""] * len(given)], given, strict=False)
         ]
 
 
-def _size(word: str, _: Cluster) -> int:
+def _parse_size(word: str, _: Cluster) -> int:
     if not re.fullmatch(f"[1-{SIZE_MAX}]", word):
         raise UsageError(f"a cluster has 1 to {SIZE_MAX} nodes, not {word!r}")
     return int(word)
 
 
-def _backup(path: str, _: Cluster) -> str:
+def _check_backup_path(path: str, _: Cluster) -> str:
     from quorumlog_cli.commands.backup_file import check_backup
 
     check_backup(path)
     return path
 
 
-_READERS: Final[Mapping[str, Callable[[str, Cluster], Any]]] = {
-    "N": _size,
-    "FILE": _backup,
-    "NODE": node_called,
-    "FROM": node_called,
-    "TO": node_called,
+_PARSERS: Final[Mapping[str, Callable[[str, Cluster], Any]]] = {
+    "N": _parse_size,
+    "FILE": _check_backup_path,
+    "NODE": resolve_node,
+    "FROM": resolve_node,
+    "TO": resolve_node,
 }
 
 _USAGE_HINTS: Final = {
@@ -110,17 +110,17 @@ def _status(cluster: Cluster, output: Output, *options: str) -> int:
 
 
 def _kill(_: Cluster, output: Output, node: Node) -> None:
-    operations.send(output, node, signal.SIGKILL, "stopped")
+    operations.send_signal(output, node, signal.SIGKILL, "stopped")
 
 
 def _pause(_: Cluster, output: Output, node: Node) -> None:
-    operations.send(output, node, signal.SIGSTOP, "paused")
+    operations.send_signal(output, node, signal.SIGSTOP, "paused")
 
 
 def _resume(cluster: Cluster, output: Output, node: Node | None = None) -> None:
     paused = [target for target in cluster.nodes if target.state == "paused"]
     for target in paused if node is None else [node]:
-        operations.send(output, target, signal.SIGCONT, "running")
+        operations.send_signal(output, target, signal.SIGCONT, "running")
     if node is None and not paused:
         output.line("no node is paused")
     elif node is not None and paused and node not in paused:  # e.g. the leader changed after `pause leader`
@@ -136,7 +136,7 @@ def _logs(_: Cluster, __: Output, node: Node, *options: str) -> None:
 
 
 def _ctl(cluster: Cluster, _: Output, *arguments: str) -> int:
-    from quorumlog_cli.main import main  # which may have called this module
+    from quorumlog_cli.main import main  # imported late: `main` imports this module
 
     os.environ["QUORUMLOG_ENDPOINTS"] = ",".join(node.client_url for node in cluster.nodes)
     os.environ["QUORUMLOG_COORDINATOR"] = ",".join(node.coordinator_url for node in cluster.nodes)
@@ -173,7 +173,7 @@ def _ui(cluster: Cluster, output: Output, size: int | None = None) -> None:
     asyncio.run(serve(current, announce))
 
 
-def _faults(make: Callable[..., faults.Requests]) -> Callable[..., int]:
+def _inject(make: Callable[..., faults.Requests]) -> Callable[..., int]:
     def run(cluster: Cluster, output: Output, *arguments: Any) -> int:
         return faults.send_and_report(make(cluster, *arguments), output, cluster.name)
 
@@ -181,7 +181,7 @@ def _faults(make: Callable[..., faults.Requests]) -> Callable[..., int]:
 
 
 def _partition(cluster: Cluster, output: Output, text: str) -> int:
-    groups = faults.groups_of(text, cluster)
+    groups = faults.parse_groups(text, cluster)
     words = " | ".join(" ".join(node.name for node in group) for group in groups)
     requests = faults.partition(groups)
     return faults.send_and_report(requests, output, cluster.name, first_line=f"cut: {words}")
@@ -199,21 +199,21 @@ COMMANDS: Final[Mapping[str, Command]] = {
         "start a new cluster of N nodes (3 by default) from a backup that `snapshot save` wrote. The "
         "revision is raised beyond those of the old cluster, unless you give --bump-revision 0",
         operations.restore,
-        counts=("--bump-revision",),
+        int_options=("--bump-revision",),
     ),
     "status": Command(
         "[-o json]",
         "show the nodes as a table, or as JSON; exit status 1 unless all of them are running",
         _status,
-        changes=False,
+        is_mutating=False,
     ),
     "ui": Command(
         "[N]",
         "serve a live view of the nodes, their links and their logs, in which you can put, get and inject "
         "faults. It prints its address, and runs until Ctrl-C. If no node is running, it starts N first",
         _ui,
-        changes=False,
-        logs_in=True,
+        is_mutating=False,
+        needs_login=True,
     ),
     "stop": Command("[NODE]", "stop a node cleanly (SIGTERM), or all nodes", operations.stop),
     "kill": Command("NODE", "kill a node (SIGKILL)", _kill),
@@ -223,13 +223,13 @@ COMMANDS: Final[Mapping[str, Command]] = {
         "NODE",
         "stop a node if it is running, start it, and wait until it serves requests",
         operations.restart,
-        logs_in=True,
+        needs_login=True,
     ),
     "logs": Command(
         "NODE [-f] ...",
         "show the end of a node's log; -f follows it (tail gets all further options)",
         _logs,
-        changes=False,
+        is_mutating=False,
     ),
     "partition": Command(
         "GROUPS",
@@ -237,28 +237,28 @@ COMMANDS: Final[Mapping[str, Command]] = {
         "not named form one more group. Clients still reach every node. Replaces any earlier partition",
         _partition,
     ),
-    "isolate": Command("NODE", "cut a node off from all others", _faults(faults.isolate)),
+    "isolate": Command("NODE", "cut a node off from all others", _inject(faults.isolate)),
     "cut": Command(
-        "FROM TO", "drop the messages from node FROM to node TO, in that direction only", _faults(faults.cut)
+        "FROM TO", "drop the messages from node FROM to node TO, in that direction only", _inject(faults.cut)
     ),
     "slow": Command(
         "NODE MS",
         "delay all messages to and from a node by MS milliseconds (0 to 60000, e.g. 100 or 100ms); 0 removes "
         "the delay",
-        _faults(faults.slow),
+        _inject(faults.slow),
     ),
     "flaky": Command(
         "NODE PERCENT",
         "drop a random PERCENT of the messages to and from a node (0 to 100, e.g. 5 or 5%); 0 removes the "
         "loss",
-        _faults(faults.flaky),
+        _inject(faults.flaky),
     ),
-    "heal": Command("", "remove all partitions, delays and message loss", _faults(faults.heal)),
+    "heal": Command("", "remove all partitions, delays and message loss", _inject(faults.heal)),
     "faults": Command(
         "",
         "show the active network faults. A node forgets its own when it stops",
-        _faults(faults.show),
-        changes=False,
+        _inject(faults.show),
+        is_mutating=False,
     ),
     "compact-logs": Command(
         "",
@@ -271,20 +271,20 @@ COMMANDS: Final[Mapping[str, Command]] = {
         "add a node and start it. It becomes a voter once it has caught up; with --learner it stays a "
         "non-voting learner",
         operations.add,
-        logs_in=True,
+        needs_login=True,
     ),
     "remove": Command(
         "NODE",
         "remove a node from the cluster and delete its data; its log file is kept",
         operations.remove,
-        logs_in=True,
+        needs_login=True,
     ),
     "replace": Command(
         "NODE",
         "replace a node by a new, empty member at the same addresses, as after the loss of its disk. The "
         "other nodes must form a majority",
         operations.replace,
-        logs_in=True,
+        needs_login=True,
     ),
     "wipe": Command(
         "[NODE]",
@@ -297,21 +297,21 @@ COMMANDS: Final[Mapping[str, Command]] = {
         "run `quorumlog ARGS...` against this cluster: it tries the nodes in order, unless --endpoints names "
         "one",
         _ctl,
-        changes=False,
+        is_mutating=False,
     ),
     "demo": Command(
         "NAME...",
         f"show what clients see during a failure. NAME is one of {', '.join(DEMOS)}. A demo does not touch "
         "this cluster, and takes less than a minute",
         _forward("demo"),
-        changes=False,
+        is_mutating=False,
     ),
     "bench": Command(
         "[OPTIONS...]",
         "measure throughput and latency, and print a table. The benchmark starts a temporary cluster of its "
         "own, and takes under a minute; `bench --help` lists its options",
         _forward("bench"),
-        changes=False,
+        is_mutating=False,
     ),
 }
 
@@ -375,10 +375,10 @@ def run_cluster(args: argparse.Namespace) -> int:
 
 def main(arguments: Sequence[str], program: str) -> int:
     """Run a command, and return its exit status. `program` is what the user typed before the arguments."""
-    name = name_of(program)
+    name = program_name(program)
     output = Output("simple", is_hex=False)
     try:
-        settings = settings_of(os.environ, program)
+        settings = read_settings(os.environ, program)
         for warning in settings.warnings:
             complain(name, f"warning: {warning}")
         status = _run(list(arguments), settings, output)
@@ -401,40 +401,40 @@ def main(arguments: Sequence[str], program: str) -> int:
 
 def _run(arguments: list[str], settings: Settings, output: Output) -> int:
     name, *given = arguments or ["help"]
-    options, other_args = _login_options([] if name in _WRAPPERS else given)
+    options, other_args = _parse_login_options([] if name in _WRAPPERS else given)
     given = given if name in _WRAPPERS else other_args
     if name in _HELP_WORDS or (given[:1] in (["-h"], ["--help"]) and name not in _WRAPPERS):
         output.text_lines(_help(settings, given if name in _HELP_WORDS else [name]).splitlines())
         return 0
-    command = _command(name)
-    counts, given = _counts(command, given)
-    cluster = _cluster(settings, name)
+    command = _find_command(name)
+    int_options, given = _parse_int_options(command, given)
+    cluster = _load_cluster(settings, name)
     words = command.read(name, given, cluster)
-    login = credentials(options) if command.logs_in else cluster.login  # prompt before taking the lock
-    with locked(settings.directory) if command.changes else contextlib.nullcontext():
-        current = _cluster(settings, name)
+    login = credentials(options) if command.needs_login else cluster.login  # prompt before taking the lock
+    with locked(settings.directory) if command.is_mutating else contextlib.nullcontext():
+        current = _load_cluster(settings, name)
         if current != cluster:  # another command changed it while this one waited for the lock
             words = command.read(name, given, current)
         current.login = login
-        return command.run(current, output, *words, **counts) or 0
+        return command.run(current, output, *words, **int_options) or 0
 
 
-def _login_options(arguments: list[str]) -> tuple[argparse.Namespace, list[str]]:
+def _parse_login_options(arguments: list[str]) -> tuple[argparse.Namespace, list[str]]:
     """Return the login options, and the other arguments. Raises UsageError."""
-    return _options(lambda parser: add_login_options(parser, default=None), arguments)
+    return _parse_options(lambda parser: add_login_options(parser, default=None), arguments)
 
 
-def _counts(command: Command, arguments: list[str]) -> tuple[dict[str, int | None], list[str]]:
-    """Return the values of `command.counts`, and the other arguments. Raises UsageError."""
-    if not command.counts:
+def _parse_int_options(command: Command, arguments: list[str]) -> tuple[dict[str, int | None], list[str]]:
+    """Return the values of `command.int_options`, and the other arguments. Raises UsageError."""
+    if not command.int_options:
         return {}, arguments
-    options, other_args = _options(
-        lambda parser: [parser.add_argument(flag, type=count) for flag in command.counts], arguments
+    options, other_args = _parse_options(
+        lambda parser: [parser.add_argument(flag, type=count) for flag in command.int_options], arguments
     )
     return vars(options), other_args
 
 
-def _options(
+def _parse_options(
     add: Callable[[argparse.ArgumentParser], object], arguments: list[str]
 ) -> tuple[argparse.Namespace, list[str]]:
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
@@ -445,7 +445,7 @@ def _options(
         raise UsageError(str(error)) from None
 
 
-def _cluster(settings: Settings, name: str) -> Cluster:
+def _load_cluster(settings: Settings, name: str) -> Cluster:
     """Return the cluster for this command. Raises ClusterError if a required cluster is missing, or if
     `restore` would overwrite an existing one."""
     cluster = load(settings)
@@ -462,10 +462,10 @@ def _cluster(settings: Settings, name: str) -> Cluster:
     return cluster
 
 
-def _command(name: str) -> Command:
+def _find_command(name: str) -> Command:
     """Return the command with this name. Raises UsageError."""
     if name not in COMMANDS:
-        from quorumlog_cli.main import COMMAND_NAMES  # which may have called this module
+        from quorumlog_cli.main import COMMAND_NAMES  # imported late: `main` imports this module
 
         hint = f": did you mean 'ctl {name}'?" if name in COMMAND_NAMES else did_you_mean(name, COMMANDS)
         raise UsageError(f"unknown command {name!r}{hint}")

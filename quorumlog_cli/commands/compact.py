@@ -69,8 +69,9 @@ async def run_compact(args: argparse.Namespace, client: Client, output: Output) 
     try:
         await client.compact(revision, physical=args.physical)
     except RequestRefused as error:
+        # It is not an error if the current revision is already compacted: there is nothing to drop.
         if args.revision is not None or error.message != _COMPACTED:
-            raise  # otherwise nothing was written since the last compaction: there is nothing to drop
+            raise
     output.result(f"compacted revision {revision}", json={"revision": revision})
 
 

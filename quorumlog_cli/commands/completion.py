@@ -37,7 +37,7 @@ def add_arguments(subparsers: Any) -> None:
         "print a shell completion script",
         _HELP,
         _EXAMPLES,
-        asks_endpoints=False,
+        uses_endpoints=False,
     )
     parser.add_argument("shell", metavar="SHELL", choices=SHELLS, help=", ".join(SHELLS))
 

@@ -14,7 +14,7 @@ from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.runner import print_locally
 from quorumlog_cli.hosts.contents import PEER_PORT
-from quorumlog_cli.hosts.names import Host, checked_address, checked_name
+from quorumlog_cli.hosts.names import Host, normalize_address, validate_name
 
 if TYPE_CHECKING:
     from quorumlog_cli.hosts.directory import Change
@@ -55,7 +55,7 @@ _UPDATE_OTHER_HOSTS: Final = (
 def add_arguments(subparsers: Any) -> None:
     summary = "write certificates and settings for the hosts of a cluster"
     parser = add_command(
-        subparsers, "configure", run_configure, summary, _HELP, _EXAMPLES, asks_endpoints=False
+        subparsers, "configure", run_configure, summary, _HELP, _EXAMPLES, uses_endpoints=False
     )
     parser.add_argument("hosts", metavar="[NAME=]HOST", nargs="*", help="a host that runs a member")
     parser.add_argument(
@@ -100,8 +100,8 @@ def run_configure(args: argparse.Namespace) -> Exit:
     from quorumlog_cli.hosts import directory
 
     try:
-        clients = list(map(checked_name, args.client))
-        balancers = list(map(checked_address, args.load_balancer))
+        clients = list(map(validate_name, args.client))
+        balancers = list(map(normalize_address, args.load_balancer))
         hosts = [] if args.renew else list(map(Host.parse, args.hosts))
     except ValueError as error:
         raise UsageError(str(error)) from None
@@ -136,12 +136,12 @@ def run_configure(args: argparse.Namespace) -> Exit:
         complain(_COMMAND, f"{reason}; no file is half written, so correct that and repeat the command")
         return Exit.REFUSED
     status = print_locally(args, lambda output: _print(output, changes), default_output="table")
-    if advice := _advice_after_move(hosts[0], changes[-1].folder) if args.move else _advice(changes):
+    if advice := _next_step_after_move(hosts[0], changes[-1].folder) if args.move else _next_step(changes):
         complain(_COMMAND, advice)
     for each in changes:
         if each.files and each.folder == Path(args.dir, "clients", directory.ARCHIVE_HOST):
             advice = "for the continuous backup, run this with a machine that has no member"
-            complain(_COMMAND, f"{advice}: {_script(each.folder)} root@HOST")
+            complain(_COMMAND, f"{advice}: {_install_script(each.folder)} root@HOST")
     if args.move:
         complain(_COMMAND, _UPDATE_OTHER_HOSTS)
     return status
@@ -163,32 +163,32 @@ def _print(output: Output, changes: Sequence[Change]) -> None:
         output.table(("FOLDER", "STATE", "EXPIRES"), rows)
 
 
-def _advice(changes: Sequence[Change]) -> str | None:
+def _next_step(changes: Sequence[Change]) -> str | None:
     """Return the next step for the user, if any."""
     hosts = [each for each in changes if each.files and each.folder.parent.name == "hosts"]
     if updated := [each.folder for each in hosts if each.state == "updated"]:
         return (
             "new settings restart a member. Install each host's folder once the previous member serves "
-            f"again, as in: {_script(updated[0])} --replace-settings root@HOST"
+            f"again, as in: {_install_script(updated[0])} --replace-settings root@HOST"
         )
     if hosts:
         is_new = "cluster.json" in changes[0].files and changes[0].state == "created"
         cluster = "a new cluster" if is_new else "the directory's existing cluster"
-        script = _script(hosts[0].folder)
+        script = _install_script(hosts[0].folder)
         return f"these hosts belong to {cluster}. Install each one's folder, as in: {script} root@HOST"
     if not any(each.files for each in changes):
         return "these folders exist, and were left as they are; --renew replaces their certificates"
     return None
 
 
-def _advice_after_move(host: Host, folder: Path) -> str:
+def _next_step_after_move(host: Host, folder: Path) -> str:
     arguments = f"{host.name} --peer-urls {shlex.quote(host.url(PEER_PORT))}"
     return (
         f"stop the member at its old address for good. If it keeps its data, run `quorumlog member update "
         f"{arguments}`, and otherwise `quorumlog member replace {host.name} {arguments}`. Then run: "
-        f"{_script(folder)} --replace-settings root@{host.address}"
+        f"{_install_script(folder)} --replace-settings root@{host.address}"
     )
 
 
-def _script(folder: Path) -> str:
+def _install_script(folder: Path) -> str:
     return shlex.quote(str(folder / "install.sh"))

@@ -69,7 +69,7 @@ def add_arguments(subparsers: Any) -> None:
         help="when the failure happens: after the order service (1), stock (2) or payment (3) has done its "
         "part, or when the order service has learned that all are prepared (4)",
     )
-    add_global_options(parser, with_defaults=False, asks_endpoints=False)
+    add_global_options(parser, with_defaults=False, uses_endpoints=False)
     parser.set_defaults(run=run_demo)
 
 

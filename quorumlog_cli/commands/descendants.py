@@ -65,14 +65,14 @@ class Descendants:
     def find(self) -> list[psutil.Process]:
         """Return the running processes, and remember them in case they become orphans."""
         processes: dict[psutil.Process, None] = {}  # parents first, so that no script starts its next command
-        for root in (*self._children(), *self._tracked, *self._with_variables()):
+        for root in (*self._children(), *self._tracked, *self._find_by_environment()):
             if root not in processes:
                 with suppress(psutil.NoSuchProcess):
                     processes |= dict.fromkeys((root, *root.children(recursive=True)))
         self._tracked = list(filter(_is_running, processes))
         return self._tracked
 
-    async def end(self) -> None:
+    async def terminate_all(self) -> None:
         """Terminate all processes, and kill those that remain after TERMINATE_S_MAX or a cancellation.
 
         Return or raise only once all have exited, including processes that this user may not signal.
@@ -93,7 +93,7 @@ class Descendants:
     def _children(self) -> list[psutil.Process]:
         return [child for child in psutil.Process().children() if child not in self._preexisting]
 
-    def _with_variables(self) -> Iterator[psutil.Process]:
+    def _find_by_environment(self) -> Iterator[psutil.Process]:
         for pid in psutil.pids() if self._variables and not self._is_subreaper else ():
             with suppress(psutil.Error, OSError):  # it exited, or belongs to another user
                 process = psutil.Process(pid)

@@ -44,9 +44,9 @@ exit status:
   3  no member answers
 """
 
-_WELL = "all is well"
-_SOUND = "the log is sound, and the disk has room. If the member still exits, its last log lines say why"
-"""`doctor` does not open the state, because that would modify it."""
+_CLUSTER_OK = "all is well"
+_DIR_OK = "the log is sound, and the disk has room. If the member still exits, its last log lines say why"
+"""This message does not cover the member's state, which `doctor` cannot open without modifying it."""
 
 
 def add_arguments(subparsers: Any) -> None:
@@ -63,21 +63,23 @@ def add_arguments(subparsers: Any) -> None:
 
 
 def run_doctor(args: argparse.Namespace) -> Exit:
-    return _cluster(args) if args.dir is None else _directory(args)
+    return _examine_cluster(args) if args.dir is None else _examine_directory(args)
 
 
-def _directory(args: argparse.Namespace) -> Exit:
+def _examine_directory(args: argparse.Namespace) -> Exit:
     from quorumlog_cli.doctor.directory import diagnose
 
     if args.tolerance:
         raise UsageError("--tolerance needs a running cluster: leave out DIR")
     findings = diagnose(inspect(args.dir))
-    print_status = print_locally(args, lambda output: _show(output, findings, _SOUND), default_output="table")
-    return print_status if print_status != Exit.OK else _status(findings)
+    print_status = print_locally(
+        args, lambda output: _show(output, findings, _DIR_OK), default_output="table"
+    )
+    return print_status if print_status != Exit.OK else _exit_status(findings)
 
 
 @with_client(is_write=False, default_output="table")
-async def _cluster(args: argparse.Namespace, client: Client, output: Output) -> Exit:
+async def _examine_cluster(args: argparse.Namespace, client: Client, output: Output) -> Exit:
     from quorumlog_cli.cluster.record import other_local_nodes
     from quorumlog_cli.doctor.cluster import diagnose
     from quorumlog_cli.doctor.examination import examine
@@ -90,21 +92,21 @@ async def _cluster(args: argparse.Namespace, client: Client, output: Output) -> 
         async with client.elsewhere([*others, *queried]) as local_client:
             state = await examine(local_client, args.timeout, tls)
     findings, tolerance = diagnose(state), find_tolerance(state)
-    status = _status(findings) if state.statuses else Exit.UNAVAILABLE
+    status = _exit_status(findings) if state.statuses else Exit.UNAVAILABLE
     if args.tolerance:
         if output.is_json:
             output.json(
                 {"findings": _as_json(findings), "tolerance": asdict(tolerance) if tolerance else None}
             )
         else:
-            _show(output, findings, _WELL)
-            output.text_lines(_remarks(tolerance))
+            _show(output, findings, _CLUSTER_OK)
+            output.text_lines(_tolerance_notes(tolerance))
         return status
-    _show(output, findings, _WELL)
+    _show(output, findings, _CLUSTER_OK)
     output.flush()
     # Scripts compare standard output with "all is well", and cron mails whatever else is printed.
     if not output.is_json and (status != Exit.OK or (sys.stderr is not None and sys.stderr.isatty())):
-        for remark in _remarks(tolerance):
+        for remark in _tolerance_notes(tolerance):
             complain("quorumlog doctor", remark)
     return status
 
@@ -120,11 +122,11 @@ def tls_context(args: argparse.Namespace) -> ssl.SSLContext | None:
         raise UsageError(f"the TLS files cannot be used: {error}") from None
 
 
-def _status(findings: Sequence[Finding]) -> Exit:
+def _exit_status(findings: Sequence[Finding]) -> Exit:
     return Exit.REFUSED if any(finding.is_urgent for finding in findings) else Exit.OK
 
 
-def _remarks(tolerance: Tolerance | None) -> list[str]:
+def _tolerance_notes(tolerance: Tolerance | None) -> list[str]:
     from quorumlog_cli.doctor.tolerance import describe_tolerance
 
     return [describe_tolerance(tolerance), *tolerance.advice] if tolerance else []

@@ -60,7 +60,7 @@ def add_arguments(subparsers: Any) -> None:
     )
 
     def add(name: str, text: str, run: Any) -> argparse.ArgumentParser:
-        parser = add_command(commands, f"fault {name}", run, text, _HELP, _EPILOG, asks_endpoints=False)
+        parser = add_command(commands, f"fault {name}", run, text, _HELP, _EPILOG, uses_endpoints=False)
         parser.add_argument(
             "--data-dir",
             metavar="DIR",

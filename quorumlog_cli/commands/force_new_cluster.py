@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from quorumlog_cli.commands.snapshot import replayed_json, replayed_text
 from quorumlog_cli.commands.status import size_text
 from quorumlog_cli.console.arguments import add_command, count
-from quorumlog_cli.console.confirmation import check_confirmation, confirms, not_confirmed
+from quorumlog_cli.console.confirmation import check_confirmation, confirm, report_declined
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.runner import print_locally
@@ -80,7 +80,7 @@ def run_force(args: argparse.Namespace) -> Exit:
         )
         return Exit.AFTERWARDS
     if result is None:
-        return not_confirmed(args)
+        return report_declined(args)
     fields, lines = result
 
     def show(output: Output) -> None:
@@ -111,8 +111,8 @@ def _force(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]] | None:
     with stopped_member(data_dir, new_cluster.WORK_PREFIX, data_dir) as stopped:
         name, survivor = new_cluster.own_entry(stopped).name, new_cluster.describe_survivor(stopped)
         recovery, old_revision = survivor.recovery(), stopped.member.store.revision
-        bump = _bump(old_revision, args.bump_revision)
-        if not args.yes and not confirms(_warning(stopped, name, recovery.report)):
+        bump = _revision_bump(old_revision, args.bump_revision)
+        if not args.yes and not confirm(_warning(stopped, name, recovery.report)):
             return None
         old_data, _ = new_cluster.prepare(
             stopped, bump, lambda text: complain(f"quorumlog {args.command}", f"warning: {text}")
@@ -140,7 +140,7 @@ def _force(args: argparse.Namespace) -> tuple[dict[str, Any], list[str]] | None:
     ]
 
 
-def _bump(revision: int, given: int | None) -> int:
+def _revision_bump(revision: int, given: int | None) -> int:
     """Return the amount to add to the revision. Raises UsageError."""
     from kvstore.snapshots.restore import REVISION_MAX
     from quorumlog_server.backup.report import BUMP_WITHOUT_CLOCK, safe_bump

@@ -15,7 +15,7 @@ from quorumlog_cli.console.arguments import (
     add_command,
     add_repair_option,
     input_name,
-    opened_input,
+    open_input,
     tls_files,
 )
 from quorumlog_cli.console.exits import Exit, UsageError, complain, login_hint
@@ -101,12 +101,12 @@ def run_import(args: argparse.Namespace) -> Exit:
                 complain(_COMMAND, _progress_text(importer, spool))
             raise
         if output.is_json:
-            skipped = {"skipped_leased": importer.without_lease, "skipped_reserved": reserved}
+            skipped = {"skipped_leased": importer.skipped, "skipped_reserved": reserved}
             output.json({"dry_run": args.dry_run, "keys": importer.written, **details, **skipped})
         else:
             output.line(text)
         _print_notes(importer, reserved)
-        return Exit.UNMET if importer.has_failed_policy else Exit.OK
+        return Exit.UNMET if importer.has_policy_error else Exit.OK
 
     with closing(Spool()) as spool:
         file_leases, reserved = _check(args, spool)
@@ -121,7 +121,7 @@ def _check(args: argparse.Namespace, spool: Spool) -> tuple[Mapping[int, FileLea
 
     reserved = 0
     try:
-        with opened_input(args.file) as file, Progress() as progress:
+        with open_input(args.file) as file, Progress() as progress:
             reader = Reader(file)
             for entry in reader.entries():
                 if entry.key.startswith(RESERVED_PREFIX) and not args.repair:
@@ -173,10 +173,10 @@ async def _preview(importer: Importer, output: Output) -> tuple[str, dict[str, A
 def _print_notes(importer: Importer, reserved: int) -> None:
     if missing := importer.leases.missing:
         complain(_COMMAND, f"note: the cluster lacked {missing} of the leases; each starts with its full TTL")
-    if importer.without_lease:
+    if importer.skipped:
         complain(
             _COMMAND,
-            f"note: skipped {number_of_keys(importer.without_lease)} whose lease has ended or belongs to "
+            f"note: skipped {number_of_keys(importer.skipped)} whose lease has ended or belongs to "
             "another cluster; with --drop-leases, such keys are imported and never expire",
         )
     if reserved:
@@ -185,8 +185,8 @@ def _print_notes(importer: Importer, reserved: int) -> None:
             f"note: skipped {number_of_keys(reserved)} below {RESERVED_PREFIX.decode()}, "
             "the coordinator's records",
         )
-    if importer.unmet is not None:
-        complain(_COMMAND, describe_unmet(importer.unmet))
+    if importer.unmet_ack is not None:
+        complain(_COMMAND, describe_unmet(importer.unmet_ack))
 
 
 def _report_failure(args: argparse.Namespace, importer: Importer, spool: Spool, error: ClientError) -> Exit:

@@ -19,8 +19,8 @@ RESPONSE_BYTES_MAX: Final = INPUT_BYTES_MAX
 _PAGE_BYTES: Final = 4 * 1024 * 1024
 _PAGE_KEYS_MAX: Final = 1000
 _READ_AHEAD_KEYS: Final = 32
-"""The size of the first page. Later pages request this many keys per unskipped key of the previous page, so
-they grow quickly but stay small where most keys are skipped."""
+"""The size of the first page. Each later page requests this many keys for every key consumed from the
+previous one, so pages grow quickly in a full scan but stay small while most keys are skipped."""
 
 
 def add_scan_options(parser: argparse.ArgumentParser) -> None:
@@ -48,11 +48,11 @@ class KeyScan:
 
         read_range = partial(client.range, keys_only=keys_only)
         self._pager = Pager(read_range, key, range_end, revision=revision, page_bytes=_PAGE_BYTES)
-        self._next: bytes | None = key
+        self._next_key: bytes | None = key
         """The lowest key that is still wanted; None if there is none."""
         self._range_end = range_end
         self._include_reserved = include_reserved or key.startswith(RESERVED_PREFIX)
-        self._used = 1
+        self._consumed_keys = 1
         """The number of unskipped keys in the latest page."""
         self.has_hidden = False
         """Whether any of the coordinator's records were omitted."""
@@ -61,7 +61,7 @@ class KeyScan:
         """Skip the remaining keys under `prefix`, a prefix of the current key, without reading them."""
         end = prefix_range(prefix)[1]
         is_last = end == EVERY_KEY_FROM or (self._range_end != EVERY_KEY_FROM and end >= self._range_end)
-        self._next = None if is_last else end
+        self._next_key = None if is_last else end
 
     async def __aiter__(self) -> AsyncIterator[KeyValue]:
         async for page in self.pages():
@@ -70,18 +70,18 @@ class KeyScan:
 
     async def pages(self) -> AsyncIterator[Iterator[KeyValue]]:
         """Yield the keys a page at a time. Exhaust each page before requesting the next."""
-        while self._next is not None and self._pager.has_more:
-            self._pager.key = self._next
-            page = await self._pager.read(min(self._used * _READ_AHEAD_KEYS, _PAGE_KEYS_MAX))
-            yield self._wanted(page.kvs)
+        while self._next_key is not None and self._pager.has_more:
+            self._pager.key = self._next_key
+            page = await self._pager.read(min(self._consumed_keys * _READ_AHEAD_KEYS, _PAGE_KEYS_MAX))
+            yield self._filter_page(page.kvs)
 
-    def _wanted(self, kvs: Iterable[KeyValue]) -> Iterator[KeyValue]:
-        self._used = 0
+    def _filter_page(self, kvs: Iterable[KeyValue]) -> Iterator[KeyValue]:
+        self._consumed_keys = 0
         for kv in kvs:
-            if self._next is None or kv.key < self._next:
+            if self._next_key is None or kv.key < self._next_key:
                 continue
-            self._next = kv.key + b"\0"
-            self._used += 1
+            self._next_key = kv.key + b"\0"
+            self._consumed_keys += 1
             if self._include_reserved or not kv.key.startswith(RESERVED_PREFIX):
                 yield kv
             else:

@@ -9,7 +9,7 @@ from kvstore.key_ranges import EVERY_KEY_FROM, prefix_range
 from quorumlog_cli.commands.quick_get import quick_get
 from quorumlog_cli.commands.range_delete import preview_delete, report_delete, report_uncounted_delete
 from quorumlog_cli.console import output as out
-from quorumlog_cli.console.ack_options import ack_wish, add_ack_options, or_unmet_json, print_ack
+from quorumlog_cli.console.ack_options import add_ack_options, await_write, print_ack, requested_acks
 from quorumlog_cli.console.arguments import (
     add_command,
     add_repair_option,
@@ -277,8 +277,8 @@ def bounds(args: argparse.Namespace, *, is_hex: bool) -> tuple[bytes, bytes]:
 
 
 def run_put(args: argparse.Namespace) -> Exit:
-    operation = put_operation(args, _value(args), is_hex=args.hex)
-    ack = ack_wish(args)
+    operation = put_operation(args, _read_value(args), is_hex=args.hex)
+    ack = requested_acks(args)
     if args.ack is not None:
         return _put_leader_acked(args, operation)
 
@@ -294,7 +294,7 @@ def run_put(args: argparse.Namespace) -> Exit:
             ack=ack,
             repair=args.repair,
         )
-        result = await or_unmet_json(output, write)
+        result = await await_write(output, write)
         if output.is_json:
             output.json(out.put_json(result))
         else:
@@ -321,7 +321,7 @@ def _put_leader_acked(args: argparse.Namespace, operation: Put) -> Exit:
     return run(args, action, is_write=True)
 
 
-def _value(args: argparse.Namespace) -> bytes:
+def _read_value(args: argparse.Namespace) -> bytes:
     if args.ignore_value:
         if args.value is not None or args.from_file is not None:
             raise UsageError("--ignore-value and a value exclude each other")
@@ -349,7 +349,7 @@ def run_get(args: argparse.Namespace) -> Exit:
 
     async def action(client: Client, output: Output) -> Exit:
         count_found = 0
-        async for page in _pages(client, operation, output):
+        async for page in _read_pages(client, operation, output):
             count_found = count_found or page.count
             _print_page(args, output, page)
             if page.more and 0 < len(page.kvs) < args.limit:
@@ -371,17 +371,17 @@ def _lookup_status(args: argparse.Namespace, count_found: int) -> Exit:
     return Exit.OK
 
 
-async def _pages(client: Client, operation: Range, output: Output) -> Any:
+async def _read_pages(client: Client, operation: Range, output: Output) -> Any:
     """Yield the results of a get. They are paginated where possible, so that neither side holds a large
     range in memory. All pages show the same revision."""
-    needs_whole = (
+    needs_single_request = (
         not operation.range_end
         or operation.limit
         or operation.count_only
         or operation.sort_order != "NONE"
         or output.format != "simple"
     )
-    if not needs_whole:
+    if not needs_single_request:
         async for page in client.range_pages(
             operation.key,
             operation.range_end,
@@ -423,7 +423,7 @@ def _print_page(args: argparse.Namespace, output: Output, page: RangeResult) -> 
 
 def run_delete(args: argparse.Namespace) -> Exit:
     operation = delete_operation(args, is_hex=args.hex)
-    ack = ack_wish(args)
+    ack = requested_acks(args)
 
     async def action(client: Client, output: Output) -> None:
         from kvstore.client import AppliedWithFault
@@ -435,7 +435,7 @@ def run_delete(args: argparse.Namespace) -> Exit:
                 operation.key, operation.range_end, prev_kv=operation.prev_kv, ack=ack, repair=args.repair
             )
             try:
-                result = await or_unmet_json(output, write)
+                result = await await_write(output, write)
             except AppliedWithFault as error:
                 report_uncounted_delete(args, operation, error)
                 raise

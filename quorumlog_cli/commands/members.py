@@ -87,9 +87,9 @@ example:
   quorumlog move-leader n2
 """
 
-_SHELL_ACTIVE: Final = re.compile(r'["$`\\]')
+_SHELL_SPECIAL: Final = re.compile(r'["$`\\]')
 """Characters that are special to the shell inside double quotes. Names come from other members."""
-_BACKSLASHED: Final = r"\\\g<0>"
+_ESCAPE_TEMPLATE: Final = r"\\\g<0>"
 
 _PEER_URLS: Final = ("--peer-urls", "http://HOST:PORT,...")
 
@@ -214,7 +214,7 @@ async def run_remove(args: argparse.Namespace, client: Client, output: Output) -
         result = await client.member_remove(member_id, evicted_name=args.member)
     except RequestRefused as error:
         if error.code == "NOT_FOUND" and not member_id:
-            raise _unknown_name(members, args.member) from None
+            raise _unknown_member_error(members, args.member) from None
         raise
     shown = f"{member_id:x}" if member_id else args.member
     _print_changed(output, result, f"member {shown} removed from")
@@ -238,16 +238,16 @@ async def run_promote(args: argparse.Namespace, client: Client, output: Output) 
 async def run_move_leader(args: argparse.Namespace, client: Client, output: Output) -> None:
     members = (await client.member_list()).members
     target = _resolve_member(members, args.member)
-    old = await _move(client, members, target)
+    old = await _transfer_leadership(client, members, target)
     output.result(f"leadership moved from {old:x} to {target:x}", json={"from": old, "to": target})
 
 
-async def _move(client: Client, members: Iterable[Member], target: int) -> int:
+async def _transfer_leadership(client: Client, members: Iterable[Member], target: int) -> int:
     """Find the leader, request a leadership transfer, and return the old leader's id. Raises ClientError."""
     from kvstore.client import ClientError, Unavailable
-    from quorumlog_cli.member_status import ask_endpoints
+    from quorumlog_cli.member_status import query_endpoints
 
-    answers = await ask_endpoints(client)
+    answers = await query_endpoints(client)
     statuses = [answer for answer in answers.values() if not isinstance(answer, ClientError)]
     newest = max(statuses, key=lambda answer: (bool(answer.leader), answer.raft_term), default=None)
     if newest is None or not newest.leader:
@@ -283,7 +283,7 @@ def _resolve_member(members: Sequence[Member], text: str) -> int:
         ids = ", ".join(f"{member_id:x}" for member_id in named)
         raise UsageError(f"several members are called {text}: {ids}; give the id")
     if not member_id:
-        raise _unknown_name(members, text)
+        raise _unknown_member_error(members, text)
     return member_id
 
 
@@ -296,7 +296,7 @@ def _parse_id(text: str) -> int:
     return member_id if 0 < member_id < 2**64 else 0
 
 
-def _unknown_name(members: Sequence[Member], text: str) -> UsageError:
+def _unknown_member_error(members: Sequence[Member], text: str) -> UsageError:
     nameless = [f"{m.member_id:x} ({', '.join(m.peer_urls)})" for m in members if not m.name]
     hint = f". A member may have no name until it has started: {'; '.join(nameless)}" if nameless else ""
     return UsageError(f"no member is called {text}, and it is not an id in hexadecimal{hint}")
@@ -316,13 +316,13 @@ def _print_added(output: Output, name: str, result: MemberAddResult, outcome: st
         return
     new = result.member
 
-    def name_of(member: Member) -> str:
+    def unique_name(member: Member) -> str:
         """Return a unique name: `serve` treats entries with the same name as one member."""
         if member.member_id == new.member_id:
             return name
         return member.name if member.name not in ("", name) else f"{member.member_id:x}"
 
-    cluster = [f"{name_of(member)}={url}" for member in result.members for url in member.peer_urls]
+    cluster = [f"{unique_name(member)}={url}" for member in result.members for url in member.peer_urls]
     output.line(f"# member {new.member_id:x} {outcome} cluster {result.header.cluster_id:x}")
     for setting, value in (
         ("NAME", name),
@@ -330,7 +330,7 @@ def _print_added(output: Output, name: str, result: MemberAddResult, outcome: st
         ("INITIAL_ADVERTISE_PEER_URLS", ",".join(new.peer_urls)),
         ("INITIAL_CLUSTER_STATE", "existing"),
     ):
-        output.line(f'QUORUMLOG_{setting}="{_SHELL_ACTIVE.sub(_BACKSLASHED, value)}"')
+        output.line(f'QUORUMLOG_{setting}="{_SHELL_SPECIAL.sub(_ESCAPE_TEMPLATE, value)}"')
 
 
 def _print_changed(output: Output, result: MemberListResult, outcome: str) -> None:

@@ -82,7 +82,7 @@ class Interrupts:
                 status = await process.wait()
             finally:
                 if status is None or status < 0 or terminated.is_set():
-                    await descendants.end()
+                    await descendants.terminate_all()
         if status:
             complain(f"quorumlog {command}", f"{program[0]} ended with status {status}")
             return Exit.AFTERWARDS

@@ -5,8 +5,8 @@ contacts only the first endpoint. Unless it gets a complete, successful response
 full client, which tries the other endpoints and explains failures. Reads are idempotent, so the retry is
 safe.
 
-Writes have no fast path. A failed first attempt may have been applied, so one would have to duplicate the
-client's rules for sessions, errors and ack policies.
+Writes have no fast path. A failed first attempt may have been applied, so a fast path would have to duplicate
+the client's handling of sessions, errors and ack policies.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from kvstore.client import RangeResult
 
 _PATH: Final = "/etcdserverpb.KV/Range"
-_SILENCE_S: Final = 0.5
+_IDLE_TIMEOUT_S: Final = 0.5
 """The fast path gives up after this long without data: far longer than a read takes, yet short for a user."""
 _KEYS_MAX: Final = 1000
 """Larger ranges are left to the full client, which paginates."""
@@ -58,8 +58,8 @@ def quick_get(args: argparse.Namespace, key: bytes, range_end: bytes) -> RangeRe
     )
     host, port = endpoints[0].groups()
     headers = [] if is_serializable else [(b"hasleader", b"true")]
-    silence_s = min(_SILENCE_S, args.timeout)
-    body = one_call(host, int(port), _PATH, request.SerializeToString(), headers, silence_s)
+    idle_timeout_s = min(_IDLE_TIMEOUT_S, args.timeout)
+    body = one_call(host, int(port), _PATH, request.SerializeToString(), headers, idle_timeout_s)
     if body is None:
         return None
     try:

@@ -27,10 +27,10 @@ def report_delete(args: argparse.Namespace, operation: Delete, result: DeleteRes
     """Print a summary of a range delete or dry run to standard error."""
     if not (operation.range_end or args.dry_run):
         return
-    summary = f"{number_of_keys(result.deleted)} {_selection(args)}"
+    summary = f"{number_of_keys(result.deleted)} {_describe_selection(args)}"
     if args.dry_run:
         complain("quorumlog del", f"dry run: would delete {summary}")
-    elif not result.deleted:  # the revision then belongs to another client's write
+    elif not result.deleted:  # nothing to undo: the header's revision belongs to another write
         complain("quorumlog del", f"deleted {summary}")
     else:
         caveat = " (but not the coordinator's records)" if args.repair else ""
@@ -48,23 +48,23 @@ def report_uncounted_delete(args: argparse.Namespace, operation: Delete, error: 
             f"If there were none, revision {error.revision} is another write, so check before you undo it: "
             f"{_undo_command(args, error.revision)} --dry-run"
         )
-    complain("quorumlog del", f"deleted any keys {_selection(args)}. {advice}")
+    complain("quorumlog del", f"deleted any keys {_describe_selection(args)}. {advice}")
 
 
-def _selection(args: argparse.Namespace) -> str:
-    def shown(text: str) -> str:
+def _describe_selection(args: argparse.Namespace) -> str:
+    def quote_key(text: str) -> str:
         key = to_bytes(text, is_hex=args.hex)
         return f"'{abbreviated(key.hex().encode() if args.hex else key, _KEY_BYTES_MAX)}'"
 
     if not to_bytes(args.key, is_hex=args.hex):
         return "in the range of all keys"
     if args.prefix:
-        return f"in the range with the prefix {shown(args.key)}"
+        return f"in the range with the prefix {quote_key(args.key)}"
     if args.from_key:
-        return f"in the range from {shown(args.key)} on"
+        return f"in the range from {quote_key(args.key)} on"
     if args.range_end is None:
-        return f"named {shown(args.key)}"
-    return f"in the range from {shown(args.key)} up to but excluding {shown(args.range_end)}"
+        return f"named {quote_key(args.key)}"
+    return f"in the range from {quote_key(args.key)} up to but excluding {quote_key(args.range_end)}"
 
 
 def _undo_command(args: argparse.Namespace, revision: int) -> str:
@@ -105,7 +105,7 @@ def _prefix_options(args: argparse.Namespace) -> tuple[str, ...]:
         return ()
     if re.fullmatch(rb"[\w./:-]+", prefix):
         return (f"--prefix={prefix.decode()}",)
-    return "--hex", f"--prefix={prefix.hex()}"  # a message would escape or mask some characters
+    return "--hex", f"--prefix={prefix.hex()}"  # `complain` would escape or mask some raw characters
 
 
 async def preview_delete(client: Client, operation: Delete, *, repair: bool) -> DeleteResult:
@@ -119,16 +119,16 @@ async def preview_delete(client: Client, operation: Delete, *, repair: bool) -> 
     low = max(low, key)
     if range_end != EVERY_KEY_FROM:
         high = min(high, range_end or key + b"\0")
-    if repair or low >= high or not await _spares_records(client):
+    if repair or low >= high or not await _protects_reserved_keys(client):
         return DeleteResult(matches.header, matches.count, matches.kvs)
     spared = 0
-    with suppress(PermissionDenied):  # the server then hid the records from the first read too
+    with suppress(PermissionDenied):  # without permission, `matches` excludes these records already
         spared = (await client.range(low, high, revision=matches.header.revision, count_only=True)).count
     kvs = tuple(kv for kv in matches if not kv.key.startswith(RESERVED_PREFIX))
     return DeleteResult(matches.header, matches.count - spared, kvs, spared=RESERVED_PREFIX)
 
 
-async def _spares_records(client: Client) -> bool:
+async def _protects_reserved_keys(client: Client) -> bool:
     """Return whether the server is quorumlog. etcd deletes the coordinator's records like any other key."""
     from kvstore.client import RequestRefused
 

@@ -108,7 +108,7 @@ def run(args: argparse.Namespace) -> int:
         return EXIT_FATAL
     except (RaftError, StateError, OSError) as error:
         is_lost = not isinstance(error, OSError) and error.suggests_replacement
-        _complain(f"{error}{_lost_help(config) if is_lost else ''}")
+        _complain(f"{error}{_data_loss_help(config) if is_lost else ''}")
         return EXIT_FATAL
     except InvariantViolation as error:
         logger.critical("an internal invariant was violated", exc_info=error)
@@ -134,11 +134,11 @@ def _port_help(config: ServeConfig, address: str | None) -> str:
     return ""
 
 
-def _lost_help(config: ServeConfig) -> str:
+def _data_loss_help(config: ServeConfig) -> str:
     """Return recovery advice for a member that lost its data."""
     return (
-        f". In one step: {_as_new_member('replace', config)}. If the others have no majority, see `quorumlog "
-        "manual backup`"
+        f". In one step: {_rejoin_instructions('replace', config)}. If the others have no majority, see "
+        "`quorumlog manual backup`"
     )
 
 
@@ -160,12 +160,12 @@ def _removed_help(config: ServeConfig) -> str:
             f"retire this machine, or start it again once {config.data_dir} is moved away"
         )
     return (
-        f"That is {_as_new_member('add', config)}. If `quorumlog members` lists another {config.name}, use "
-        f"`quorumlog member replace {config.name}` instead"
+        f"That is {_rejoin_instructions('add', config)}. If `quorumlog members` lists another "
+        f"{config.name}, use `quorumlog member replace {config.name}` instead"
     )
 
 
-def _as_new_member(change: str, config: ServeConfig) -> str:
+def _rejoin_instructions(change: str, config: ServeConfig) -> str:
     """Describe how to rejoin as a new member, with `quorumlog member add` or `replace`."""
     urls: Iterable[str] = config.advertise_peer_urls
     if config.peer_tls is not None:

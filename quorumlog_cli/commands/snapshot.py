@@ -189,11 +189,11 @@ def run_save(args: argparse.Namespace) -> Exit:
     if args.archive is not None and args.data_dir:
         raise UsageError("give either --from or --data-dir")
     if args.data_dir:
-        return _save_stopped(args)
+        return _save_from_data_dir(args)
     if args.without_log or args.salvage:
         raise UsageError(f"{'--salvage' if args.salvage else '--without-log'} needs --data-dir")
     if args.archive is not None:
-        return _save_archived(args)
+        return _save_from_archive(args)
 
     async def action(client: Client, output: Output) -> Exit:
         from kvstore.client import RequestRefused
@@ -223,7 +223,7 @@ def run_save(args: argparse.Namespace) -> Exit:
 @contextmanager
 def _part_file(args: argparse.Namespace) -> Iterator[PartFile]:
     """Open a temporary file for FILE, and clean it up on an error or a signal."""
-    from quorumlog_cli.console.signals import exiting_on_interrupt
+    from quorumlog_cli.console.signals import exit_on_interrupt
     from quorumlog_server.files.part_file import PartFile, PartFileBusy
 
     try:
@@ -232,11 +232,11 @@ def _part_file(args: argparse.Namespace) -> Iterator[PartFile]:
         raise UsageError(str(error)) from None
     except OSError as error:
         raise UsageError(f"cannot write {args.file}: {error.strerror or error}") from None
-    with part, exiting_on_interrupt(f"quorumlog {args.command}", part.clean_up):
+    with part, exit_on_interrupt(f"quorumlog {args.command}", part.clean_up):
         yield part
 
 
-def _save_stopped(args: argparse.Namespace) -> Exit:
+def _save_from_data_dir(args: argparse.Namespace) -> Exit:
     """Save the store of the stopped member in --data-dir."""
     from kvstore.storage.errors import StateError
     from quorumlog_server.backup.stopped_member import stopped_member
@@ -273,14 +273,14 @@ def _save_stopped(args: argparse.Namespace) -> Exit:
     return print_locally(args, show)
 
 
-def _save_archived(args: argparse.Namespace) -> Exit:
+def _save_from_archive(args: argparse.Namespace) -> Exit:
     """Save a point-in-time backup from the archive in --from."""
     from quorumlog_server.archive.files import ArchiveRefused
 
     path: str = args.file
     with _part_file(args) as part:
         try:
-            saved = snapshot_archive.save_moment(args, part)
+            saved = snapshot_archive.save_point_in_time(args, part)
             summary = _verify(part.file)
             part.commit(replaces=args.force)
         except ArchiveRefused as error:
@@ -391,7 +391,7 @@ async def _receive(client: Client, part: PartFile) -> SnapshotSummary:
             return await _receive_once(client, part)
         except Unavailable as error:
             failures.append(error)
-        if not file.tell():  # the client has tried all endpoints
+        if not file.tell():  # nothing was received, so the client has already tried all endpoints
             break
         file.seek(0)
         file.truncate()
@@ -499,7 +499,7 @@ def _warn(args: argparse.Namespace, warnings: Iterable[str]) -> None:
 def run_restore(args: argparse.Namespace) -> Exit:
     if args.mark_compacted and args.bump_revision == 0:
         raise UsageError("--mark-compacted needs --bump-revision N, with N above 0")
-    config = _settings(args)
+    config = _load_settings(args)
     from kvstore.snapshots.backup import SnapshotUnusable
     from kvstore.storage.errors import StateError
     from quorumlog_server.backup.report import backup_recovery
@@ -510,7 +510,7 @@ def run_restore(args: argparse.Namespace) -> Exit:
     with open_backup(args.file) as file:
         try:
             check_is_new(config.data_dir)
-            bump = _bump(args, config, file)
+            bump = _revision_bump(args, config, file)
             _warn_if_low_on_space(args, config, file)
             with Progress() as progress:
                 summary = restore(
@@ -547,12 +547,12 @@ def run_restore(args: argparse.Namespace) -> Exit:
 
     status = print_locally(args, show)
     if len(config.members) > 1:
-        complain(command, _same_members_advice(config))
+        complain(command, _member_list_advice(config))
     _warn(args, summary.warnings)
     return status
 
 
-def _bump(args: argparse.Namespace, config: NewMember, file: BinaryIO) -> int:
+def _revision_bump(args: argparse.Namespace, config: NewMember, file: BinaryIO) -> int:
     """Return the amount to add to the revision. Raises UsageError, or any error from `default_bump`."""
     from quorumlog_server.backup.restore import default_bump
 
@@ -568,7 +568,7 @@ def _bump(args: argparse.Namespace, config: NewMember, file: BinaryIO) -> int:
     return bump
 
 
-def _same_members_advice(config: NewMember) -> str:
+def _member_list_advice(config: NewMember) -> str:
     """List the restored cluster's members. A restore sees only one host's list, which may be outdated."""
     members = sorted(
         f"{each.name} at {' and '.join(url.partition('://')[2] for url in each.peer_urls)}"
@@ -592,7 +592,7 @@ def _warn_if_low_on_space(args: argparse.Namespace, config: NewMember, file: Bin
     _warn(args, warnings)
 
 
-def _settings(args: argparse.Namespace) -> NewMember:
+def _load_settings(args: argparse.Namespace) -> NewMember:
     """Validate the flags as `serve` does. Raises UsageError."""
     from quorumlog_server.settings.flags import load_new_member
     from raft import ConfigError

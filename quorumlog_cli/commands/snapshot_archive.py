@@ -145,7 +145,7 @@ def run_follow(args: argparse.Namespace) -> Exit:
 
 
 @contextmanager
-def _reading(directory: str) -> Iterator[None]:
+def _translate_read_errors(directory: str) -> Iterator[None]:
     from quorumlog_server.archive.files import ArchiveRefused
 
     try:
@@ -156,18 +156,18 @@ def _reading(directory: str) -> Iterator[None]:
         raise UsageError(f"cannot read {error.filename or directory}: {error.strerror or error}") from None
 
 
-def _archives(directory: str, number: int | None) -> list[Archive]:
+def _load_archives(directory: str, number: int | None) -> list[Archive]:
     """Return the archives in a directory, or only archive `number`. Raises UsageError."""
     from quorumlog_server.archive.catalog import archives_in
 
     if not (archives := archives_in(directory)):
         raise UsageError(f"{directory} is not an archive: it has no file of `quorumlog snapshot follow`")
     if not (chosen := [each for each in archives if number in (None, each.number)]):
-        raise UsageError(f"{directory} has no archive {number}. {_choices(archives)}")
+        raise UsageError(f"{directory} has no archive {number}. {_describe_choices(archives)}")
     return chosen
 
 
-def _choices(archives: Sequence[Archive]) -> str:
+def _describe_choices(archives: Sequence[Archive]) -> str:
     return "Choose " + ", or ".join(
         f"--archive {number} (cluster {cluster}, from {start} to {end})"
         for number, cluster, start, end in map(_archive_cells, archives)
@@ -179,10 +179,10 @@ def _archive_cells(archive: Archive) -> tuple[str, str, str, str]:
     return str(archive.number), cluster, time_text(archive.began_ms), time_text(archive.end.time_ms)
 
 
-_NO_NEWEST: Final = "the directory has several archives, and nothing shows which of them is the newest"
+_AMBIGUOUS_NEWEST: Final = "the directory has several archives, and nothing shows which of them is the newest"
 
 
-class Saved(NamedTuple):
+class SaveResult(NamedTuple):
     archive: int
     is_one_of_several: bool
     warnings: list[str]
@@ -190,7 +190,7 @@ class Saved(NamedTuple):
     """Whether the backup may contain writes later than its header's timestamp."""
 
 
-def save_moment(args: argparse.Namespace, part: PartFile) -> Saved:
+def save_point_in_time(args: argparse.Namespace, part: PartFile) -> SaveResult:
     """Write the point-in-time backup that `args` specifies. Raises ArchiveRefused, UsageError, OSError."""
     from kvstore.errors import ApiError
     from kvstore.storage.errors import StateError, StateFailed, reason_of
@@ -199,24 +199,24 @@ def save_moment(args: argparse.Namespace, part: PartFile) -> Saved:
     from quorumlog_server.archive.survey import Target
 
     with Progress() as progress:
-        with _reading(args.archive):
-            archives = _archives(args.archive, args.archive_number)
-            match = _find(archives, Target(args.time, args.revision), progress.bar)
+        with _translate_read_errors(args.archive):
+            archives = _load_archives(args.archive, args.archive_number)
+            match = _find_archive(archives, Target(args.time, args.revision), progress.bar)
         if isinstance(match, str):
             raise ArchiveRefused(match)
         archive, survey = match
         try:
             replay.save(survey, args.revision, part.scratch_directory(), part.file, progress.bar)
-        except StateFailed as error:  # its message is aimed at a member's operator
+        except StateFailed as error:  # report the cause: this error's own advice is about members
             cause = error.__cause__
             raise OSError(reason_of(cause if isinstance(cause, Exception) else error)) from None
         except (FileDamaged, StateError, ApiError, FileNotFoundError) as error:
             raise ArchiveRefused(str(error)) from None
     has_later_writes = survey.plan is not None and survey.plan.passes_moment
-    return Saved(archive.number, len(archives) > 1, survey.damage, has_later_writes)
+    return SaveResult(archive.number, len(archives) > 1, survey.damage, has_later_writes)
 
 
-def _find(
+def _find_archive(
     archives: Sequence[Archive], target: Target, on_progress: OnProgress
 ) -> tuple[Archive, Survey] | str:
     """Return an archive and its survey with a plan for `target`, or the reason why none can restore it."""
@@ -231,19 +231,19 @@ def _find(
             each is best or best.is_same_cluster_as(each) for each in candidates
         ):
             return best, surveys[best]
-        return f"the archives of several clusters have this moment. {_choices(candidates)}"
+        return f"the archives of several clusters have this moment. {_describe_choices(candidates)}"
     if newest is None:
-        return f"{_NO_NEWEST}. {_choices(archives)}"
+        return f"{_AMBIGUOUS_NEWEST}. {_describe_choices(archives)}"
     survey = surveys[newest]
     if (tail := survey.tail) and tail.passes_moment and (target.revision or 0) > tail.moment.revision:
-        survey.plan = tail  # only the replay shows whether it has the revision
+        survey.plan = tail  # the tail may contain the revision, but only replaying it can tell
         return newest, survey
     others = [each for each in archives if each is not newest]
-    advice = f". The directory also has older archives. {_choices(others)}" if others else ""
-    return _refusal(survey, target, survey.damage[:1]) + advice
+    advice = f". The directory also has older archives. {_describe_choices(others)}" if others else ""
+    return _explain_unrestorable(survey, target, survey.damage[:1]) + advice
 
 
-def _refusal(survey: Survey, target: Target, reasons: Sequence[str] = ()) -> str:
+def _explain_unrestorable(survey: Survey, target: Target, reasons: Sequence[str] = ()) -> str:
     """Return the error message for an unrestorable `target`, with the nearest restorable moments."""
     ends = [moment for span in survey.spans for moment in (span.first, span.last)]
     if target.revision is not None:
@@ -268,10 +268,10 @@ def run_status(args: argparse.Namespace) -> Exit:
     from quorumlog_server.archive.survey import NEWEST, Survey
 
     command, start_s = f"quorumlog {args.command}", time.time()
-    with _reading(args.file), Progress() as progress:
-        archives = _archives(args.file, args.archive_number)
+    with _translate_read_errors(args.file), Progress() as progress:
+        archives = _load_archives(args.file, args.archive_number)
         if (archive := newest_archive(archives)) is None:
-            raise UsageError(f"{_NO_NEWEST}. {_choices(archives)}")
+            raise UsageError(f"{_AMBIGUOUS_NEWEST}. {_describe_choices(archives)}")
         older = [each for each in archives if each is not archive]
         older_cells = list(map(_archive_cells, older))
         survey = Survey(archive.files, on_progress=progress.bar)
@@ -305,7 +305,7 @@ def run_status(args: argparse.Namespace) -> Exit:
     if survey.begins_in_gap:
         complain(command, "warning: the oldest segments restore nothing, since no intact base precedes them")
     if survey.plan is None:
-        complain(command, _refusal(survey, NEWEST))
+        complain(command, _explain_unrestorable(survey, NEWEST))
     if survey.damage or survey.plan is None:
         return Exit.USAGE
     if args.fail_if_silent and abs(silent_s) > args.fail_if_silent:  # a time in the future proves nothing

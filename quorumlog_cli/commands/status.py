@@ -61,9 +61,9 @@ def add_arguments(subparsers: Any) -> None:
 @with_client(is_write=False, default_output="table")
 async def run_status(args: argparse.Namespace, client: Client, output: Output) -> Exit:
     from kvstore.client import ClientError
-    from quorumlog_cli.member_status import ask_endpoints, ask_members
+    from quorumlog_cli.member_status import query_endpoints, query_members
 
-    answers = (await ask_members(client))[0] if args.cluster else await ask_endpoints(client)
+    answers = (await query_members(client))[0] if args.cluster else await query_endpoints(client)
     if output.is_json:
         output.json([_status_entry(endpoint, answer) for endpoint, answer in answers.items()])
     elif output.is_table:

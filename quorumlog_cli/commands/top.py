@@ -20,7 +20,7 @@ from quorumlog_cli.console.exits import Exit
 from quorumlog_cli.console.format import columns
 from quorumlog_cli.console.output import Output
 from quorumlog_cli.console.runner import run
-from quorumlog_cli.console.screen import whole_screen
+from quorumlog_cli.console.screen import full_screen
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -99,7 +99,7 @@ def run_top(args: argparse.Namespace) -> Exit:
                 output.text_lines(frame(await anext(readings)))
             else:
                 first = await anext(readings)
-                with whole_screen(output) as show, suppress(asyncio.CancelledError):  # by Ctrl-C
+                with full_screen(output) as show, suppress(asyncio.CancelledError):  # by Ctrl-C
                     show(list(frame(first)))
                     async for reading in readings:
                         show(list(frame(reading)))
@@ -116,13 +116,13 @@ async def _readings(
     from kvstore.client import ClientError, Unavailable
     from quorumlog_cli.doctor.examination import examine
 
-    previous, previous_s = await examine(client, timeout_s, tls, tries_reads=False), time.monotonic()
+    previous, previous_s = await examine(client, timeout_s, tls, probe_reads=False), time.monotonic()
     if not previous.members:
         raise Unavailable(f"no member answers: {previous.observations[0].problem}", code="UNAVAILABLE")
     while True:
         await asyncio.sleep(interval_s)
         try:
-            current, current_s = await examine(client, timeout_s, tls, tries_reads=False), time.monotonic()
+            current, current_s = (await examine(client, timeout_s, tls, probe_reads=False), time.monotonic())
         except ClientError:  # the queried member just died; the next reading will show that
             continue
         yield compare(previous, current, current_s - previous_s, datetime.now().astimezone())

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from quorumlog_cli.commands.txn_text import parse_blocks, parse_text
 from quorumlog_cli.console import output as out
-from quorumlog_cli.console.ack_options import ack_wish, add_ack_options, or_unmet_json, print_ack
+from quorumlog_cli.console.ack_options import add_ack_options, await_write, print_ack, requested_acks
 from quorumlog_cli.console.arguments import add_command, add_repair_option, print_spared, read_input
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output
@@ -109,12 +109,12 @@ def run_txn(args: argparse.Namespace) -> Exit:
     if not (txn.compare or txn.success or txn.failure):
         raise UsageError("the transaction is empty")
 
-    ack = ack_wish(args)
+    ack = requested_acks(args)
     if ack is not None and not txn.is_write:
         raise UsageError("the transaction writes nothing, so there is nothing to acknowledge")
 
     async def action(client: Client, output: Output) -> Exit:
-        result = await or_unmet_json(output, client.txn(txn, ack=ack, repair=args.repair))
+        result = await await_write(output, client.txn(txn, ack=ack, repair=args.repair))
         print_spared(args, result.spared)
         if output.is_json:
             output.json(out.txn_json(result))

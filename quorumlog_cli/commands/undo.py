@@ -88,7 +88,7 @@ class _Target(NamedTuple):
     prefix: bytes | None
 
 
-def _target(args: argparse.Namespace) -> _Target:
+def _parse_target(args: argparse.Namespace) -> _Target:
     words = [word for word in (args.revision, args.key) if word is not None]
     prefix = args.prefix
     if prefix is True:
@@ -112,7 +112,7 @@ def _target(args: argparse.Namespace) -> _Target:
 
 
 def run_undo(args: argparse.Namespace) -> Exit:
-    target = _target(args)
+    target = _parse_target(args)
 
     async def action(client: Client, output: Output) -> Exit:
         from kvstore.client import PermissionDenied, UndoConflict, UndoIncomplete, UndoPolicyUnmet
@@ -121,7 +121,7 @@ def run_undo(args: argparse.Namespace) -> Exit:
             result = await _undo(args, client, target)
         except UndoConflict as conflict:
             _print(args, output, conflict.result, is_refused=True)
-            complain(_COMMAND, f"{conflict}, so nothing was undone; {_advice(conflict.result)}")
+            complain(_COMMAND, f"{conflict}, so nothing was undone; {_conflict_advice(conflict.result)}")
             return Exit.REFUSED
         except PermissionDenied as error:
             complain(
@@ -151,7 +151,7 @@ def run_undo(args: argparse.Namespace) -> Exit:
     return status
 
 
-def _advice(conflict: UndoResult) -> str:
+def _conflict_advice(conflict: UndoResult) -> str:
     if conflict.lease_ended.count:
         return "--skip-changed undoes the rest, even if that removes the only copy of a value"
     if conflict.changed.count or conflict.reserved.count:

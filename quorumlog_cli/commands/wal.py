@@ -112,12 +112,12 @@ def run_inspect(args: argparse.Namespace) -> Exit:
             return
         output.properties(_properties(inspection))
         _print_segments(output, inspection)
-        _print_beginnings(output, inspection)
+        _print_log_starts(output, inspection)
         _print_memberships(output, inspection)
         _print_entries(output, shown, is_truncated)
         _print_findings(output, inspection)
 
-    return _status(inspection, print_locally(args, show, default_output="table"))
+    return _exit_status(inspection, print_locally(args, show, default_output="table"))
 
 
 def run_verify(args: argparse.Namespace) -> Exit:
@@ -131,14 +131,14 @@ def run_verify(args: argparse.Namespace) -> Exit:
         summary = f"{inspection.path}: {inspection.verdict}: {len(written)} segments"
         if inspection.scan is not None:
             first, last = inspection.scan.positions.first_index, inspection.scan.terms.last_index
-            summary += f", {_span(first, last)}, last batch {inspection.scan.batch}"
+            summary += f", {_describe_entries(first, last)}, last batch {inspection.scan.batch}"
         output.line(summary)
         _print_findings(output, inspection)
 
-    return _status(inspection, print_locally(args, show))
+    return _exit_status(inspection, print_locally(args, show))
 
 
-def _status(inspection: Inspection, print_status: Exit) -> Exit:
+def _exit_status(inspection: Inspection, print_status: Exit) -> Exit:
     is_sound = inspection.verdict.value in ("sound", "torn")
     return print_status if is_sound or print_status != Exit.OK else _DAMAGED
 
@@ -158,7 +158,7 @@ def inspect(path: str) -> Inspection:
     return inspect_directory(path)
 
 
-def _span(first: int, last: int) -> str:
+def _describe_entries(first: int, last: int) -> str:
     return f"entries {first} to {last}" if first <= last else f"no entries (the next is {first})"
 
 
@@ -193,7 +193,7 @@ def _properties(inspection: Inspection) -> list[tuple[str, str]]:
     if inspection.scan is not None:
         scan = inspection.scan
         rows += [
-            ("log", _span(scan.positions.first_index, scan.terms.last_index)),
+            ("log", _describe_entries(scan.positions.first_index, scan.terms.last_index)),
             ("last batch", str(scan.batch)),
         ]
     if inspection.installing is not None:
@@ -227,7 +227,7 @@ def _range(first: int, last: int) -> str:
     return f"{first}-{last}" if first else ""
 
 
-def _print_beginnings(output: Output, inspection: Inspection) -> None:
+def _print_log_starts(output: Output, inspection: Inspection) -> None:
     if inspection.beginnings:
         output.line("")
         output.table(

@@ -56,7 +56,7 @@ def add_ack_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def ack_wish(args: argparse.Namespace) -> AckWish | None:
+def requested_acks(args: argparse.Namespace) -> AckWish | None:
     """Return the acknowledgements that the options request, or None. Raises UsageError."""
     if args.ack_replicas is None and not args.ack_stage and not args.ack_timeout:
         return None
@@ -69,7 +69,7 @@ def ack_wish(args: argparse.Namespace) -> AckWish | None:
     return AckWish(args.ack_replicas or 0, args.ack_stage, args.ack_timeout)
 
 
-async def or_unmet_json[T](output: Output, write: Awaitable[T]) -> T:
+async def await_write[T](output: Output, write: Awaitable[T]) -> T:
     """Return the result of `write`. If the policy was not met, the write is still committed, so print its
     JSON before re-raising the error."""
     from kvstore.client import PolicyUnmet

@@ -72,14 +72,14 @@ class Parser(argparse.ArgumentParser):
         complain(self.prog, f"{message} (try '{self.prog} --help')")
         raise SystemExit(int(Exit.USAGE))
 
-    def refuse_command(self, name: str, commands: Collection[str]) -> NoReturn:
+    def reject_command(self, name: str, commands: Collection[str]) -> NoReturn:
         option = intended_option(name)
         hint = f": did you mean '{option}'?" if option else did_you_mean(name, commands)
         self.error(f"there is no command {name!r}{hint}")
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
         if action.nargs == argparse.PARSER and action.choices is not None and value not in action.choices:
-            self.refuse_command(value, list(action.choices))
+            self.reject_command(value, list(action.choices))
         super()._check_value(action, value)
 
 
@@ -122,7 +122,7 @@ class CommandParser(Parser):
             if any(map(intended_quoting, args or ())):
                 hints.append(': the shell knows only straight quotes, "..."')
             if not any(arg.startswith("-") for arg in extra):
-                hints.append(self._hint_for_words(extra))
+                hints.append(self._hint_for_positionals(extra))
             elif self._has_positionals and not self.takes_program and "--" not in (args or ()):
                 hints += [_DASH_HINT for arg in extra if re.match("-[^-]", arg)]
             self.error(f"unrecognized arguments: {' '.join(extra)}{next(filter(None, hints), '')}")
@@ -132,7 +132,7 @@ class CommandParser(Parser):
     def _has_positionals(self) -> bool:
         return any(not action.option_strings for action in self._actions)
 
-    def _hint_for_words(self, words: Sequence[str]) -> str:
+    def _hint_for_positionals(self, words: Sequence[str]) -> str:
         """Return a hint about unexpected positional arguments."""
         if self.takes_program:
             return ": write -- before a program, and quotes around a name with spaces"
@@ -195,7 +195,7 @@ def add_command(
     description: str = "",
     examples: str = "",
     *,
-    asks_endpoints: bool = True,
+    uses_endpoints: bool = True,
 ) -> CommandParser:
     """Register a command with the global options. `name` is its full name, such as `lease grant`."""
     parser = subparsers.add_parser(
@@ -205,7 +205,7 @@ def add_command(
         epilog=examples,
     )
     assert isinstance(parser, CommandParser)
-    add_global_options(parser, with_defaults=False, asks_endpoints=asks_endpoints)
+    add_global_options(parser, with_defaults=False, uses_endpoints=uses_endpoints)
     parser.set_defaults(run=run, command=name)
     return parser
 
@@ -217,7 +217,7 @@ def add_group(subparsers: Any, name: str, summary: str, description: str, exampl
 
 
 def add_global_options(
-    parser: argparse.ArgumentParser, *, with_defaults: bool, asks_endpoints: bool = True
+    parser: argparse.ArgumentParser, *, with_defaults: bool, uses_endpoints: bool = True
 ) -> None:
     """Add the options that may come before or after the command's name.
 
@@ -235,7 +235,7 @@ def add_global_options(
         default=default(None),
         help=f"members to contact, tried in this order (environment: {ENDPOINTS_VARIABLE}; default: "
         "127.0.0.1:2379, or the port in QUORUMLOG_CLUSTER_PORT)"
-        if asks_endpoints
+        if uses_endpoints
         else argparse.SUPPRESS,
     )
     group.add_argument(
@@ -243,7 +243,7 @@ def add_global_options(
         action="store_true",
         default=default(False),
         help=f"begin with the nearest endpoint (environment: {NEAREST_VARIABLE}=true)"
-        if asks_endpoints
+        if uses_endpoints
         else argparse.SUPPRESS,
     )
     for name, text in TLS_OPTIONS.items():
@@ -252,9 +252,9 @@ def add_global_options(
             dest=f"tls_{name}",
             metavar="FILE",
             default=default(None),
-            help=f"{text} (environment: {ENV_PREFIX}{name.upper()})" if asks_endpoints else argparse.SUPPRESS,
+            help=f"{text} (environment: {ENV_PREFIX}{name.upper()})" if uses_endpoints else argparse.SUPPRESS,
         )
-    add_login_options(group, default=default(None), is_shown=asks_endpoints)
+    add_login_options(group, default=default(None), is_shown=uses_endpoints)
     group.add_argument(
         "--timeout",
         metavar="TIME",
@@ -411,7 +411,7 @@ def to_bytes(text: str, *, is_hex: bool) -> bytes:
 
 def read_input(path: str | None) -> bytes:
     """Read a whole file, or standard input if `path` is None or "-". Raises UsageError."""
-    with opened_input(path) as file:
+    with open_input(path) as file:
         data = file.read(INPUT_BYTES_MAX + 1)
     if len(data) > INPUT_BYTES_MAX:
         raise UsageError(f"{input_name(path)} is larger than {INPUT_BYTES_MAX // 2**20} MiB")
@@ -419,7 +419,7 @@ def read_input(path: str | None) -> bytes:
 
 
 @contextmanager
-def opened_input(path: str | None) -> Iterator[BinaryIO]:
+def open_input(path: str | None) -> Iterator[BinaryIO]:
     """Open a file, or standard input if `path` is None or "-". An OSError becomes a UsageError."""
     try:
         if path is None or path == "-":

@@ -113,7 +113,7 @@ def _hint(error: ClientError) -> str:
     return ""
 
 
-def report_unwritten(command: str, error: OSError) -> Exit:
+def report_write_error(command: str, error: OSError) -> Exit:
     """Explain why the result of `command` could not be printed, and return the exit status."""
     drop_output()
     if isinstance(error, BrokenPipeError):
@@ -123,7 +123,7 @@ def report_unwritten(command: str, error: OSError) -> Exit:
 
 
 def drop_output() -> None:
-    """Redirect standard output to /dev/null, since its reader is gone and the flush at exit would fail."""
+    """Redirect standard output to /dev/null after a write error, so that the flush at exit cannot fail."""
     null_fd = os.open(os.devnull, os.O_WRONLY)
     try:
         os.dup2(null_fd, 1)

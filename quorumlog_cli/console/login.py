@@ -115,11 +115,11 @@ def _password(args: argparse.Namespace, user: str) -> str:
     if password is not None and path is not None:
         raise UsageError(f"give either {names[0]} or {names[1]}, not both")
     if path is not None:
-        return _first_line(path)
+        return _read_password_file(path)
     return password if password is not None else _prompt(user)
 
 
-def _first_line(path: str) -> str:
+def _read_password_file(path: str) -> str:
     from quorumlog._text.files import decoded
 
     try:

@@ -27,7 +27,7 @@ def is_in_directory(path: str, directory: str) -> bool:
     )
 
 
-def write_whole(path: str, data: bytes) -> None:
+def write_atomically(path: str, data: bytes) -> None:
     """Write `data` to `path`, completely or not at all. Raises OSError.
 
     Symlinks are preserved. Pipes and devices such as /dev/null are written to rather than replaced.

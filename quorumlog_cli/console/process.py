@@ -9,10 +9,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from quorumlog_cli.console.exits import Exit, report_unwritten
+from quorumlog_cli.console.exits import Exit, report_write_error
 
 
-def occupy_standard_streams() -> None:
+def ensure_standard_streams() -> None:
     """Open /dev/null in place of each closed standard stream. Call this before anything else.
 
     The next file that is opened gets the lowest free descriptor. If a log segment got number 2, it would
@@ -70,8 +70,8 @@ def run_with_checked_output(command: str, run: Callable[[], int]) -> int:
     )
     try:
         status = run()
-    except SystemExit as ending:
-        if ending.code:
+    except SystemExit as exit_request:
+        if exit_request.code:
             raise
         status = Exit.OK  # as after --help
     except OSError as error:
@@ -83,7 +83,7 @@ def run_with_checked_output(command: str, run: Callable[[], int]) -> int:
         checked.flush()
     if descriptor.failure is None or descriptor.failure is reported:
         return int(status)
-    write_status = report_unwritten(command, descriptor.failure)
+    write_status = report_write_error(command, descriptor.failure)
     return int(status or write_status)
 
 

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from quorumlog_cli.console.arguments import endpoints_text, tls_files, wants_nearest
-from quorumlog_cli.console.exits import Exit, UsageError, complain, report_failure, report_unwritten
+from quorumlog_cli.console.exits import Exit, UsageError, complain, report_failure, report_write_error
 from quorumlog_cli.console.login import credentials
 from quorumlog_cli.console.output import Output, OutputError
 
@@ -56,12 +56,12 @@ def run(
     except OSError as error:
         raise UsageError(f"{error.filename}: {error.strerror}") from None
 
-    async def connected() -> Exit:
+    async def run_action() -> Exit:
         async with client:
             return await action(client, output) or Exit.OK
 
     try:
-        status = asyncio.run(connected())
+        status = asyncio.run(run_action())
         output.flush()
         return status
     except ClientError as error:
@@ -100,4 +100,4 @@ def print_locally(
 def report_output_failure(command: str, error: OutputError) -> Exit:
     """Report why the result of `command` could not be printed, and return the exit status."""
     assert isinstance(error.__cause__, OSError)
-    return report_unwritten(command, error.__cause__)
+    return report_write_error(command, error.__cause__)

@@ -18,7 +18,7 @@ _CLEAR_BELOW: Final = b"\x1b[J"
 
 
 @contextmanager
-def whole_screen(output: Output) -> Iterator[Callable[[Sequence[str]], None]]:
+def full_screen(output: Output) -> Iterator[Callable[[Sequence[str]], None]]:
     """Yield a function that redraws the screen. Restore the terminal on exit."""
 
     def show(lines: Sequence[str]) -> None:

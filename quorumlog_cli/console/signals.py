@@ -18,7 +18,7 @@ def on_interrupt(callback: Callable[[], object]) -> None:
     SIGINT is handled explicitly, because Python ignores it in a shell's background job.
     """
     loop = asyncio.get_running_loop()
-    for number in _interrupts():
+    for number in _termination_signals():
         loop.add_signal_handler(number, callback)
 
 
@@ -31,7 +31,7 @@ async def interruptible[T](work: Awaitable[T]) -> T:
 
 
 @contextmanager
-def exiting_on_interrupt(command: str, clean_up: Callable[[], object]) -> Iterator[None]:
+def exit_on_interrupt(command: str, clean_up: Callable[[], object]) -> Iterator[None]:
     """Within the block, handle the signals of `on_interrupt` by calling `clean_up` and exiting immediately.
 
     A KeyboardInterrupt can arrive after a lock is acquired but before the block that releases it. Closing a
@@ -47,8 +47,8 @@ def exiting_on_interrupt(command: str, clean_up: Callable[[], object]) -> Iterat
         finally:
             os._exit(Exit.INTERRUPTED)
 
-    is_main = threading.current_thread() is threading.main_thread()  # only it may set handlers
-    old_handlers = {number: signal.getsignal(number) for number in _interrupts() if is_main}
+    is_main = threading.current_thread() is threading.main_thread()  # other threads cannot set handlers
+    old_handlers = {number: signal.getsignal(number) for number in _termination_signals() if is_main}
     for number in old_handlers:
         signal.signal(number, handle)
     try:
@@ -58,6 +58,6 @@ def exiting_on_interrupt(command: str, clean_up: Callable[[], object]) -> Iterat
             signal.signal(number, handler)
 
 
-def _interrupts() -> list[signal.Signals]:
+def _termination_signals() -> list[signal.Signals]:
     is_under_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
     return [signal.SIGINT, signal.SIGTERM, *([] if is_under_nohup else [signal.SIGHUP])]

@@ -29,14 +29,14 @@ KEYS = 12
 THINK_TIMES_S: dict[Kind, float] = {"write": 0.04, "read": 0.08, "stale read": 0.12}
 """Each client's pause after a response. This keeps the total at a few hundred calls per second, which leaves
 the CPUs to the nodes even on a small machine."""
-AFTER_ERROR_S = 0.15
+ERROR_BACKOFF_S = 0.15
 MET_TRAILER = "quorumlog-ack-met"
 CONNECT_TIMEOUT_S = 5.0
 """The first connection may take this long just after five nodes start, even if they are healthy."""
 POLL_INTERVAL_S = 0.1
 ACKNOWLEDGED_TIMEOUT_S = 30.0
 POLL_TIMEOUT_S = 0.5
-UNREACHED = "failed to connect to all addresses"
+CONNECT_ERROR_TEXT = "failed to connect to all addresses"
 """Part of grpcio's error message when nothing is listening, meaning that the call was never sent."""
 
 
@@ -76,7 +76,7 @@ class Clients:
 
     def start(self) -> None:
         for index in range(len(self._nodes)):
-            self._tasks.append(asyncio.create_task(self._watch(index)))
+            self._tasks.append(asyncio.create_task(self._poll_role(index)))
             self._tasks += [asyncio.create_task(self._run(index, kind)) for kind in THINK_TIMES_S]
 
     async def stop(self) -> None:
@@ -92,8 +92,7 @@ class Clients:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    def raise_failed(self) -> None:
-        """Re-raise the error of a failed client, if any."""
+    def raise_if_failed(self) -> None:
         for task in self._tasks:
             if task.done():
                 task.result()
@@ -104,7 +103,7 @@ class Clients:
         answers = self._recording.answers
 
         async def is_acknowledged() -> bool:
-            self.raise_failed()
+            self.raise_if_failed()
             return any(
                 (answer.kind, answer.outcome) == ("write", "acknowledged")
                 and answer.begin_s >= since_s
@@ -128,7 +127,7 @@ class Clients:
         await perform(rpc, operation, self.deadline_s)
         return operation
 
-    async def write_at_once(self, index: int, number: int) -> None:
+    async def write_burst(self, index: int, number: int) -> None:
         """Send `number` concurrent writes to a node, each from its own client, and record them as usual."""
         async with TrailerRpc(self._nodes[index].endpoint) as rpc:
 
@@ -143,7 +142,6 @@ class Clients:
     def _record(
         self, operation: Operation, kind: Kind, begin_s: float, trailers: Mapping[str, str]
     ) -> Outcome:
-        """Add the answer to the recording."""
         message, outcome = _classify(operation, trailers)
         self._recording.answers.append(Answer(operation.node, kind, begin_s, self.now_s(), outcome, message))
         return outcome
@@ -159,10 +157,10 @@ class Clients:
                 begin_s = self.now_s()
                 operation = await self.call(rpc, index, process, self._request(kind, process, number))
                 outcome = self._record(operation, kind, begin_s, rpc.trailers)
-                if operation.return_ns is None:  # it may still take effect, so continue as a new client
+                if operation.return_ns is None:  # the call may still take effect, so use a new process id
                     process = self.new_process()
                 is_done = outcome in ("acknowledged", "degraded")
-                await self._pause(THINK_TIMES_S[kind] if is_done else AFTER_ERROR_S)
+                await self._pause(THINK_TIMES_S[kind] if is_done else ERROR_BACKOFF_S)
 
     def _request(self, kind: Kind, process: int, number: int) -> Request:
         key = self._key(process * 7 + number)
@@ -178,7 +176,7 @@ class Clients:
             async with asyncio.timeout(seconds):  # wait_for may lose a cancellation
                 await self._stopping.wait()
 
-    async def _watch(self, index: int) -> None:
+    async def _poll_role(self, index: int) -> None:
         member = self._nodes[index]
         async with Rpc(member.endpoint, timeout_s=POLL_TIMEOUT_S) as rpc:
             while not self._stopping.is_set():
@@ -207,7 +205,7 @@ def _classify(operation: Operation, trailers: Mapping[str, str]) -> tuple[str, O
     if is_reported_applied(operation):
         # Remove the revision, so that the report groups these errors into one row.
         return re.sub(r"revision \d+", "revision ...", message), "unmet"
-    if UNREACHED in message:
+    if CONNECT_ERROR_TEXT in message:
         return "connection failed: nothing is listening", "unreached"
     return message, "refused" if operation.outcome == "fail" else "unknown"
 

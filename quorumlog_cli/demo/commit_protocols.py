@@ -5,7 +5,7 @@ node can take over, and no two nodes can decide differently.
 
 The nodes are state machines that turn a message or a timeout into outgoing messages. `play` delivers the
 messages one at a time. Timeouts fire only when no message is in flight, the coordinator's first. Three-phase
-commit assumes this of the network, and a cut breaks the assumption. No participant refuses here, since a
+commit relies on such a network, and a partition breaks that assumption. No participant refuses here, since a
 refusal always leads to an abort.
 """
 
@@ -25,13 +25,13 @@ its locks. pre-commit: ready, and knows that all participants are ready."""
 class Protocol(NamedTuple):
     name: str
     has_pre_commit: bool
-    asks_others: bool
+    queries_peers: bool
     """Whether a participant that times out queries the others before deciding (the termination protocol)."""
 
 
-TWO_PHASE: Final = Protocol("two-phase commit", has_pre_commit=False, asks_others=True)
-THREE_PHASE: Final = Protocol("three-phase commit", has_pre_commit=True, asks_others=True)
-TIMEOUTS_ALONE: Final = Protocol("three-phase without asking", has_pre_commit=True, asks_others=False)
+TWO_PHASE: Final = Protocol("two-phase commit", has_pre_commit=False, queries_peers=True)
+THREE_PHASE: Final = Protocol("three-phase commit", has_pre_commit=True, queries_peers=True)
+TIMEOUTS_ONLY: Final = Protocol("three-phase without asking", has_pre_commit=True, queries_peers=False)
 
 
 class Message(NamedTuple):
@@ -65,7 +65,7 @@ class Node(ABC):
     def broadcast(self, text: Literal["prepare", "pre-commit", "commit", "abort", "state?"]) -> list[Message]:
         return [Message(self.name, other, text) for other in self.others]
 
-    def ask(self) -> list[Message]:
+    def query_states(self) -> list[Message]:
         self.answers = {}
         return self.broadcast("state?")
 
@@ -94,8 +94,8 @@ class Participant(Node):
         if self.state == "working":
             self.state = "abort"
         elif self.state in ("ready", "pre-commit"):
-            if self.answers is None and self.protocol.asks_others:
-                return self.ask()
+            if self.answers is None and self.protocol.queries_peers:
+                return self.query_states()
             self.decide()
         return []
 
@@ -130,7 +130,7 @@ class Coordinator(Node):
     def restart(self) -> list[Message]:
         """Recover after a crash. With three phases, the others may have decided in the meantime."""
         if self.state == "waiting" and self.protocol.has_pre_commit:
-            return self.ask()
+            return self.query_states()
         return self.time_out()
 
 
@@ -156,8 +156,8 @@ class Run(NamedTuple):
     """The fault, and every event that changed a state."""
     blocked: tuple[str, ...]
     """Running participants that could not decide, and so held their locks, until the fault ended."""
-    when_broken: tuple[State, ...]
-    later: tuple[State, ...]
+    at_fault: tuple[State, ...]
+    during: tuple[State, ...]
     end: tuple[State, ...]
     """The states on the participants' disks: when the fault began, before it ended, and at the end."""
 
@@ -177,7 +177,7 @@ def faults(protocol: Protocol) -> Iterator[Fault]:
 
 def play(protocol: Protocol, fault: Fault, participants: Sequence[str] = ("A", "B")) -> Run:
     """Run one transaction, with the fault, until it reaches a steady state."""
-    return _World(protocol, fault, participants).play()
+    return _Simulation(protocol, fault, participants).play()
 
 
 _TIMEOUTS: Final = 4
@@ -185,7 +185,7 @@ _TIMEOUTS: Final = 4
 decide. The others can then query again and learn the decision."""
 
 
-class _World:
+class _Simulation:
     def __init__(self, protocol: Protocol, fault: Fault, participants: Sequence[str]) -> None:
         self._fault = fault
         self._coordinator = Coordinator("C", tuple(participants), protocol, "waiting")
@@ -194,45 +194,45 @@ class _World:
             others = ("C", *(other for other in participants if other != name))
             self._nodes[name] = Participant(name, others, protocol, "working")
         self._in_flight = deque(self._coordinator.broadcast("prepare"))
-        self._arrived = 0
-        self._silent = ""
+        self._delivered = 0
+        self._isolated = ""
         """The node that can neither send nor receive messages."""
-        self._dead = ""
+        self._crashed = ""
         self._steps: list[Step] = []
 
     def play(self) -> Run:
-        while self._in_flight and self._arrived < self._fault.after:
+        while self._in_flight and self._delivered < self._fault.after:
             self._deliver()
-        self._silent = self._fault.node
+        self._isolated = self._fault.node
         if self._fault.kind == "crash":
-            self._dead = self._fault.node
-        self._record(f"{self._fault.node} {'crashes' if self._dead else 'is cut off'}")
-        when_broken = self._on_disk()
-        self._let_time_pass()
+            self._crashed = self._fault.node
+        self._record(f"{self._fault.node} {'crashes' if self._crashed else 'is cut off'}")
+        at_fault = self._participant_states()
+        self._fire_timeouts()
         blocked = tuple(
             name
             for name, node in self._nodes.items()
-            if name not in ("C", self._dead) and node.state in ("ready", "pre-commit")
+            if name not in ("C", self._crashed) and node.state in ("ready", "pre-commit")
         )
         if blocked:
             self._record(f"time passes: {' and '.join(blocked)} must wait")
-        later = self._on_disk()
-        if self._dead == "C":
+        during = self._participant_states()
+        if self._crashed == "C":
             self._in_flight += self._coordinator.restart()
-        self._silent = self._dead = ""
+        self._isolated = self._crashed = ""
         self._record(f"{self._fault.node} is back")
-        self._let_time_pass()
-        return Run(tuple(self._steps), blocked, when_broken, later, self._on_disk())
+        self._fire_timeouts()
+        return Run(tuple(self._steps), blocked, at_fault, during, self._participant_states())
 
-    def _on_disk(self) -> tuple[State, ...]:
+    def _participant_states(self) -> tuple[State, ...]:
         return tuple(node.state for node in self._nodes.values() if node is not self._coordinator)
 
-    def _let_time_pass(self) -> None:
+    def _fire_timeouts(self) -> None:
         for _ in range(_TIMEOUTS):
             for name, node in self._nodes.items():
                 while self._in_flight:
                     self._deliver()
-                if name != self._dead:
+                if name != self._crashed:
                     state, answers = node.state, node.answers
                     self._in_flight += node.time_out()
                     if node.state != state:
@@ -240,9 +240,9 @@ class _World:
 
     def _deliver(self) -> None:
         message = self._in_flight.popleft()
-        if self._silent in (message.sender, message.to):
+        if self._isolated in (message.sender, message.to):
             return
-        self._arrived += 1
+        self._delivered += 1
         node = self._nodes[message.to]
         state = node.state
         self._in_flight += node.receive(message)
@@ -250,7 +250,7 @@ class _World:
             self._record(f"{message.text} reaches {message.to}")
 
     def _record(self, event: str) -> None:
-        states = ("dead" if name == self._dead else node.state for name, node in self._nodes.items())
+        states = ("dead" if name == self._crashed else node.state for name, node in self._nodes.items())
         self._steps.append(Step(event, tuple(states)))
 
 

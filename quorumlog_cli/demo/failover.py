@@ -17,7 +17,7 @@ from quorumlog_cli.demo.screen import Screen
 
 NODES = ("n1", "n2", "n3")
 LEADER = 0
-SETTLED_S = 1.0
+SETTLE_TIME_S = 1.0
 
 
 async def run_failover(screen: Screen, times: Times) -> Recording:
@@ -66,7 +66,7 @@ def _summarize(harness: Harness, killed_s: float) -> None:
     (absence,) = recording.absences
     successor = next((period for period in leaderships(recording.samples) if period.begin_s > killed_s), None)
     # Stop shortly after the election, so that a later, unrelated stall is not counted.
-    until_s = absence.end_s if successor is None else min(absence.end_s, successor.begin_s + SETTLED_S)
+    until_s = absence.end_s if successor is None else min(absence.end_s, successor.begin_s + SETTLE_TIME_S)
     gap = longest_gap(acknowledged_s(recording.answers, alive), killed_s, until_s)
     gap_s = gap[1] - gap[0]
     recording.spans.append(Span(*gap, f"no write acknowledged: {gap_s:.2f} s"))

@@ -25,12 +25,12 @@ from quorumlog_cli.cluster.temporary import usable_cpus, wait_until
 from quorumlog_cli.demo.clients import KEYS, Clients, is_reported_applied
 from quorumlog_cli.demo.record import Absence, Cut, Moment, Recording, Section, Table
 from quorumlog_cli.demo.screen import Screen
-from quorumlog_cli.history.rpc import Rpc, past
+from quorumlog_cli.history.rpc import Rpc, read_past_changes
 from quorumlog_cli.testing import LocalCluster
 
 CHECK_TIMEOUT_S = 10.0
 VIOLATIONS_SHOWN = 3
-FULL_LOG = (f"--log-bytes-max={512 << 20}", f"--log-segment-bytes={64 << 20}")
+LARGE_LOG_FLAGS = (f"--log-bytes-max={512 << 20}", f"--log-segment-bytes={64 << 20}")
 """The server's largest default log size, so that nodes in the demos catch up from the log."""
 
 
@@ -76,7 +76,7 @@ class Harness:
         """Let the clients run for `seconds` while showing the live table."""
         async with self.screen.live(self.recording, self.clients.now_s()):
             await asyncio.sleep(seconds)
-        self.clients.raise_failed()
+        self.clients.raise_if_failed()
         self.screen.show(self.recording, self.clients.now_s())
 
     async def stop_clients(self) -> None:
@@ -123,7 +123,7 @@ async def running_harness(
     size = {3: "three", 5: "five"}[len(recording.nodes)]
     screen.title(f"{recording.title}: {subtitle}")
     screen.say(f"Starting {size} nodes on this machine, on free ports, in a temporary directory ...")
-    async with LocalCluster(len(recording.nodes), flags=FULL_LOG) as cluster:
+    async with LocalCluster(len(recording.nodes), flags=LARGE_LOG_FLAGS) as cluster:
         members = [node.direct for node in cluster.nodes]
         clients = Clients(members, recording, deadline_s=times.deadline_s)
         recording.conditions = conditions()
@@ -150,7 +150,7 @@ async def check(harness: Harness) -> bool:
     return are_equal and is_correct
 
 
-async def _last_read(harness: Harness) -> int:
+async def _final_read(harness: Harness) -> int:
     """Read all keys as an additional client. Return the revision."""
     async with Rpc(harness.members[0].endpoint) as rpc:
         process = harness.clients.new_process()
@@ -163,19 +163,19 @@ async def _last_read(harness: Harness) -> int:
 
 async def _check_equality(harness: Harness) -> bool:
     """Compare the hashes of all nodes at one revision."""
-    revision = await _last_read(harness)
+    revision = await _final_read(harness)
     rows = []
     for member in harness.members:
         async with Rpc(member.endpoint, timeout_s=CHECK_TIMEOUT_S) as rpc:
 
-            async def reached(rpc: Rpc = rpc) -> bool:
+            async def has_caught_up(rpc: Rpc = rpc) -> bool:
                 try:
                     reply = await rpc.range(rpc_pb2.RangeRequest(key=b"key-00", serializable=True))
                 except grpc.aio.AioRpcError:
                     return False
                 return reply.header.revision >= revision
 
-            await wait_until(reached, f"{member.name} has reached revision {revision}", CHECK_TIMEOUT_S)
+            await wait_until(has_caught_up, f"{member.name} has reached revision {revision}", CHECK_TIMEOUT_S)
             rows.append((member.name, f"{(await rpc.hash_kv(revision)).hash:08x}"))
     is_equal = len({hashed for _, hashed in rows}) == 1
     summary = "all nodes have the same data" if is_equal else "the nodes DIFFER"
@@ -196,7 +196,7 @@ async def _check_equality(harness: Harness) -> bool:
 async def _check_history(harness: Harness) -> bool:
     history = harness.clients.history
     async with Rpc(harness.members[0].endpoint) as rpc:
-        records = await past(rpc, missing_revisions(history.operations))
+        records = await read_past_changes(rpc, missing_revisions(history.operations))
     try:
         # In a thread: the search is slow, and Ctrl-C must still work.
         violations = await asyncio.to_thread(

@@ -19,14 +19,14 @@ from quorumlog_cli.demo import commit_protocols
 from quorumlog_cli.demo.commit_protocols import Fault, Protocol, State
 from quorumlog_cli.demo.shop import SERVICES, Outage, Part, Progress, Shop
 
-LATER_S: Final = 10.0
+FAULT_DURATION_S: Final = 10.0
 """The fault's duration, long enough for another node to take over and for all timeouts to expire."""
 
-UNBROKEN_S: Final = 1.0
+FAULT_FREE_DURATION_S: Final = 1.0
 """The time in which a transaction finishes if there is no fault."""
-END_S_MAX: Final = 3600.0
+RECOVERY_S_MAX: Final = 3600.0
 
-BREAKABLE: Final = ("coordinator", *SERVICES)
+FAULT_TARGETS: Final = ("coordinator", *SERVICES)
 STEPS: Final = {
     1: "order has done its part",
     2: "order and stock have done their parts",
@@ -43,8 +43,8 @@ Verdict = Literal["torn", "locked", "half done", "reserved", "undone", "done"]
 
 
 class Outcome(NamedTuple):
-    when_broken: Parts
-    later: Parts
+    at_fault: Parts
+    during: Parts
     """The states during the fault."""
     end: Parts
     """The states after the repair, once the transaction has finished."""
@@ -54,10 +54,10 @@ class Outcome(NamedTuple):
         """Return the worst state visible to others, during the fault or permanently."""
         if 0 < _count_done(self.end) < len(self.end):
             return "torn"
-        visible = {part.has for part in self.later if part.trouble != "down"}
+        visible = {part.has for part in self.during if part.trouble != "down"}
         if "locked" in visible:
             return "locked"
-        if 0 < _count_done(self.later) < len(self.later):
+        if 0 < _count_done(self.during) < len(self.during):
             return "half done"
         if "reserved" in visible:
             return "reserved"
@@ -70,7 +70,7 @@ def _count_done(parts: Parts) -> int:
 
 class Pattern(NamedTuple):
     name: str
-    idea: str
+    tagline: str
     is_model: bool
     run: Callable[[Fault], Outcome]
 
@@ -100,13 +100,13 @@ async def _begin_saga(shop: Shop) -> None:
     await shop.coordinator.submit(_transaction("saga", *_branches("compensate", "action").values()))
 
 
-async def _begin_two_phase(model: str, promise: str, shop: Shop) -> None:
+async def _begin_two_phase(model: str, first_phase: str, shop: Shop) -> None:
     """Mimic the client library: submit if the first phase succeeds at every service, or else abort."""
     await shop.coordinator.prepare(_transaction(model))
     forward, back = TWO_PHASE[model]
     for name, branch in _branches(back, forward).items():
         await shop.coordinator.register(_GID, model, branch)
-        if await shop.ask(name, _GID, model, branch.branch_id, promise) is not Result.DONE:
+        if await shop.ask(name, _GID, model, branch.branch_id, first_phase) is not Result.DONE:
             await shop.coordinator.abort(_GID, model, f"{name} does not answer")
             return
     await shop.coordinator.submit(_transaction(model))
@@ -125,14 +125,14 @@ def _run(begin: Callable[[Shop], Awaitable[None]], fault: Fault) -> Outcome:
     async def run() -> Outcome:
         async with Shop(fault) as shop:
             await begin(shop)
-            await shop.coordinator.wait(_GID, UNBROKEN_S)
+            await shop.coordinator.wait(_GID, FAULT_FREE_DURATION_S)
             shop.begin_fault()
-            await asyncio.sleep(LATER_S)
-            later = shop.snapshot()
+            await asyncio.sleep(FAULT_DURATION_S)
+            during = shop.snapshot()
             await shop.repair()
-            end = await shop.coordinator.wait(_GID, END_S_MAX)
+            end = await shop.coordinator.wait(_GID, RECOVERY_S_MAX)
             assert end.status.is_final, end
-            return Outcome(shop.when_broken, later, shop.snapshot())
+            return Outcome(shop.at_fault, during, shop.snapshot())
 
     with _without_coordinator_warnings():
         return run_virtually(run())
@@ -174,7 +174,7 @@ def _play(protocol: Protocol, fault: Fault) -> Outcome:
             for name, state in zip(SERVICES, states, strict=True)
         )
 
-    return Outcome(parts(run.when_broken, node), parts(run.later, node), parts(run.end, ""))
+    return Outcome(parts(run.at_fault, node), parts(run.during, node), parts(run.end, ""))
 
 
 PATTERNS: Final = (

@@ -20,9 +20,9 @@ from quorumlog_cli.demo.record import (
     Table,
     acknowledged_s,
     count,
+    format_duration,
     leaderships,
     longest_gap,
-    shown_duration,
 )
 from quorumlog_cli.demo.screen import Screen
 from quorumlog_cli.history.rpc import Rpc
@@ -34,7 +34,7 @@ MINORITY, MAJORITY = (0, 1), (2, 3, 4)
 BURST = 8
 """The number of concurrent writes sent just after the cut. The old leader still appends them to its log."""
 AGREE_TIMEOUT_S = 10.0
-SETTLED_S = 1.0
+SETTLE_TIME_S = 1.0
 
 
 @dataclass(slots=True)
@@ -49,16 +49,14 @@ class Observations:
     """The revisions that stale reads returned from the old leader and from the majority at the same time."""
     tail: list[tuple[int, int]] = field(default_factory=list)
     """Index and term of the uncommitted entries in the old leader's log."""
-    afterwards: dict[int, int] = field(default_factory=dict)
+    final_terms: dict[int, int] = field(default_factory=dict)
     """The terms at the same indexes when the scenario ends."""
 
-    def replaced(self) -> list[int]:
-        """Return the indexes whose entries were replaced."""
-        return [index for index, term in self.tail if self.afterwards.get(index) not in (None, term)]
+    def replaced_indexes(self) -> list[int]:
+        return [index for index, term in self.tail if self.final_terms.get(index) not in (None, term)]
 
-    def kept(self) -> list[int]:
-        """Return the indexes whose entries were kept."""
-        return [index for index, term in self.tail if self.afterwards.get(index) == term]
+    def kept_indexes(self) -> list[int]:
+        return [index for index, term in self.tail if self.final_terms.get(index) == term]
 
 
 async def run_partition(screen: Screen, times: Times) -> Recording:
@@ -92,13 +90,13 @@ async def _scenario(harness: Harness) -> None:
     observed.cut_s = clients.now_s()
     harness.mark("cut: n1 n2 | n3 n4 n5", is_fault=True)
     harness.begin_cut(MINORITY, MAJORITY)
-    burst = asyncio.create_task(clients.write_at_once(LEADER, BURST))
+    burst = asyncio.create_task(clients.write_burst(LEADER, BURST))
     await harness.watch(times.fault_s)
     # On a busy machine, or after a split vote, the election may outlast the phase.
     await clients.wait_acknowledged(since_s=observed.cut_s, at=[harness.name(i) for i in MAJORITY])
     await burst
-    observed.tail = await _tail(harness)
-    observed.stale = await _staleness(harness)
+    observed.tail = await _uncommitted_entries(harness)
+    observed.stale = await _stale_read_revisions(harness)
 
     screen.say("Now the network is healed. Nothing has to be repaired by hand.")
     observed.heal_begun_s = clients.now_s()
@@ -120,7 +118,7 @@ async def _scenario(harness: Harness) -> None:
     _explain(recording, observed)
 
 
-async def _tail(harness: Harness) -> list[tuple[int, int]]:
+async def _uncommitted_entries(harness: Harness) -> list[tuple[int, int]]:
     """Return the old leader's log entries beyond its commit index."""
     member = harness.members[LEADER]
     async with Rpc(member.endpoint) as rpc:
@@ -141,7 +139,7 @@ async def _entries(harness: Harness, first: int, last: int | None = None) -> lis
     return await asyncio.to_thread(read)
 
 
-async def _staleness(harness: Harness) -> tuple[int, int]:
+async def _stale_read_revisions(harness: Harness) -> tuple[int, int]:
     revisions = []
     for index in (LEADER, MAJORITY[0]):
         async with Rpc(harness.members[index].endpoint) as rpc:
@@ -161,7 +159,7 @@ async def _reread_log(harness: Harness, observed: Observations) -> None:
             return (await rpc.status()).raftIndex >= last
 
         await wait_until(has_caught_up, "n1 has caught up", AGREE_TIMEOUT_S)
-    observed.afterwards = dict(await _entries(harness, observed.tail[0][0], last))
+    observed.final_terms = dict(await _entries(harness, observed.tail[0][0], last))
 
 
 def _summarize(harness: Harness, observed: Observations) -> bool:
@@ -176,17 +174,17 @@ def _summarize(harness: Harness, observed: Observations) -> bool:
     minority_acks = count(in_cut, "acknowledged", kinds=["write"], nodes=minority, begun=cut_period)
     acks = count(in_cut, "acknowledged", kinds=["write"], nodes=majority, begun=cut_period)
     gap = _majority_gap(recording, majority, observed)
-    again_s = min(acknowledged_s(answers, minority, begun_s=observed.cut_s), default=recording.end_s)
+    resumed_s = min(acknowledged_s(answers, minority, begun_s=observed.cut_s), default=recording.end_s)
     recording.spans += [
         Span(*gap, f"majority elects: {gap[1] - gap[0]:.1f} s"),
-        Span(observed.cut_s, again_s, f"minority acknowledges nothing: {again_s - observed.cut_s:.1f} s"),
+        Span(observed.cut_s, resumed_s, f"minority acknowledges nothing: {resumed_s - observed.cut_s:.1f} s"),
     ]
-    is_kept = minority_acks == 0 and acks > 0
+    is_guarantee_met = minority_acks == 0 and acks > 0
     screen.result(
         f"during the partition, the minority acknowledged {minority_acks} writes, the majority {acks:,}",
-        is_good=is_kept,
+        is_good=is_guarantee_met,
     )
-    replaced = observed.replaced()
+    replaced = observed.replaced_indexes()
     screen.result(
         f"{len(replaced)} entries in the log of n1 never reached a majority. The new leader has overwritten "
         "them with its own",
@@ -203,20 +201,20 @@ def _summarize(harness: Harness, observed: Observations) -> bool:
         Figure(f"{acks:,}", "writes acknowledged by the majority, under its new leader"),
         Figure(f"{gap[1] - gap[0]:.1f} s", "until the majority had a new leader"),
         Figure(
-            shown_return(answers, minority, observed),
+            format_recovery_time(answers, minority, observed),
             "from the heal until both n1 and n2 acknowledged writes again",
         ),
     ]
-    return is_kept and bool(replaced)
+    return is_guarantee_met and bool(replaced)
 
 
-def shown_return(answers: Sequence[Answer], small: Sequence[str], observed: Observations) -> str:
-    """Return the time from the heal until all nodes in `small` acknowledged a write again. Members remove
+def format_recovery_time(answers: Sequence[Answer], minority: Sequence[str], observed: Observations) -> str:
+    """Return the time from the heal until all nodes in `minority` acknowledged a write again. Members remove
     their cuts one by one, so a write may be acknowledged before the heal completes. That counts as 0."""
-    firsts_s = [acknowledged_s(answers, [node], begun_s=observed.cut_s)[:1] for node in small]
+    firsts_s = [acknowledged_s(answers, [node], begun_s=observed.cut_s)[:1] for node in minority]
     if not all(firsts_s):
         return "not seen"
-    return shown_duration(max(0.0, max(first_s for (first_s,) in firsts_s) - observed.healed_s))
+    return format_duration(max(0.0, max(first_s for (first_s,) in firsts_s) - observed.healed_s))
 
 
 def _majority_gap(
@@ -232,7 +230,7 @@ def _majority_gap(
         default=observed.heal_begun_s,
     )
     # Stop shortly after the election, so that a later, unrelated stall is not counted.
-    until_s = min(elected_s + SETTLED_S, observed.heal_begun_s)
+    until_s = min(elected_s + SETTLE_TIME_S, observed.heal_begun_s)
     return longest_gap(acknowledged_s(recording.answers, majority), observed.cut_s, until_s)
 
 
@@ -241,7 +239,7 @@ def tail_section(observed: Observations) -> Section:
     makes no claims about the responses to those writes."""
     rows: list[tuple[str, ...]] = []
     for (before, after), group in groupby(
-        observed.tail, key=lambda entry: (entry[1], observed.afterwards.get(entry[0]))
+        observed.tail, key=lambda entry: (entry[1], observed.final_terms.get(entry[0]))
     ):
         indexes = [index for index, _ in group]
         index_range = str(indexes[0]) if len(indexes) == 1 else f"{indexes[0]} to {indexes[-1]}"
@@ -253,7 +251,7 @@ def tail_section(observed: Observations) -> Section:
         "When the network was healed, n1 learned of the higher term and became a follower. The new leader "
         "then replaced the entries that differed. The table shows their terms before and after.",
     ]
-    if kept := len(observed.kept()):
+    if kept := len(observed.kept_indexes()):
         paragraphs.append(
             f"The new leader kept {kept} of these entries, which had reached it just before the partition, "
             "and committed them. A node of the majority can still acknowledge a write in such an entry, so "

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from quorumlog_cli.console.format import columns
 from quorumlog_cli.demo.commit_protocols import Fault, FaultKind
-from quorumlog_cli.demo.outcomes import BREAKABLE, PATTERNS, STEPS, Outcome, Parts
-from quorumlog_cli.demo.patterns_page import as_html, in_words
+from quorumlog_cli.demo.outcomes import FAULT_TARGETS, PATTERNS, STEPS, Outcome, Parts
+from quorumlog_cli.demo.patterns_page import as_html, describe_fault
 from quorumlog_cli.demo.screen import Screen
 from quorumlog_cli.demo.shop import SERVICES
 
@@ -23,23 +23,22 @@ def show_patterns(screen: Screen, fault: Fault, page: Path) -> None:
         "run on quorumlog's own coordinator, in this process and on simulated time. The textbook's two-phase "
         "and three-phase commit, with a single coordinator, run in a model."
     )
-    screen.say(f"{in_words(fault)}:")
+    screen.say(f"{describe_fault(fault)}:")
     screen.show_lines(columns(_rows(run(fault))))
     kinds: tuple[FaultKind, ...] = ("crash", "cut")
-    faults = [Fault(kind, node, step) for kind, node, step in product(kinds, BREAKABLE, STEPS)]
+    faults = [Fault(kind, node, step) for kind, node, step in product(kinds, FAULT_TARGETS, STEPS)]
     page.write_text(as_html({fault: run(fault) for fault in faults}, fault), encoding="utf-8")
     screen.say(f"To choose what breaks, and when, open this file in a browser: {page}")
 
 
 def run(fault: Fault) -> list[Outcome]:
-    """Return the outcome of each pattern."""
     return [pattern.run(fault) for pattern in PATTERNS]
 
 
 def _rows(outcomes: Sequence[Outcome]) -> Iterator[Sequence[str]]:
     yield "ORDER, STOCK, PAYMENT:", "STILL BROKEN", "REPAIRED", "VERDICT"
     for pattern, outcome in zip(PATTERNS, outcomes, strict=True):
-        yield pattern.name, _describe_parts(outcome.later), _describe_parts(outcome.end), outcome.verdict
+        yield (pattern.name, _describe_parts(outcome.during), _describe_parts(outcome.end), outcome.verdict)
 
 
 def _describe_parts(parts: Parts) -> str:
@@ -56,8 +55,8 @@ def as_json(fault: Fault) -> str:
         {
             "name": pattern.name,
             "is_model": pattern.is_model,
-            "when_broken": plain(outcome.when_broken),
-            "later": plain(outcome.later),
+            "when_broken": plain(outcome.at_fault),
+            "later": plain(outcome.during),
             "end": plain(outcome.end),
             "verdict": outcome.verdict,
         }

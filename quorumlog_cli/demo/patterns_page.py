@@ -8,7 +8,7 @@ from html import escape
 from typing import Final
 
 from quorumlog_cli.demo.commit_protocols import Fault, FaultKind
-from quorumlog_cli.demo.outcomes import BREAKABLE, PATTERNS, STEPS, Outcome, Parts, Pattern, Verdict
+from quorumlog_cli.demo.outcomes import FAULT_TARGETS, PATTERNS, STEPS, Outcome, Parts, Pattern, Verdict
 from quorumlog_cli.demo.report import page_head
 from quorumlog_cli.demo.shop import SERVICES, Progress
 from quorumlog_cli.demo.style import STYLE
@@ -22,13 +22,13 @@ _VERDICTS: Final[Mapping[Verdict, tuple[str, str, Callable[[Outcome], str]]]] = 
         "bad",
         lambda run: f"permanently: {_names(run.end, 'done')} did it, {_names(run.end, *_NOT_DONE)} did not",
     ),
-    "locked": ("Locked", "bad", lambda run: f"until the repair: {_names(run.later, 'locked')}"),
+    "locked": ("Locked", "bad", lambda run: f"until the repair: {_names(run.during, 'locked')}"),
     "half done": (
         "Half done",
         "so-so",
-        lambda run: f"others see no {_names(run.later, *_NOT_DONE)} until the repair",
+        lambda run: f"others see no {_names(run.during, *_NOT_DONE)} until the repair",
     ),
-    "reserved": ("Reserved", "so-so", lambda run: f"until the repair: {_names(run.later, 'reserved')}"),
+    "reserved": ("Reserved", "so-so", lambda run: f"until the repair: {_names(run.during, 'reserved')}"),
     "undone": ("Cancelled", "fine", lambda _: "the customer may order again"),
     "done": ("Done", "good", lambda _: "without waiting for the repair"),
 }
@@ -101,14 +101,14 @@ label:has(:focus-visible) { outline: 3px solid var(--ok); outline-offset: 2px; }
 """
 
 
-def in_words(fault: Fault) -> str:
+def describe_fault(fault: Fault) -> str:
     subject = f"{fault.node} service" if fault.node in SERVICES else fault.node
     return f"The {subject} {_FAULT_VERBS[fault.kind]} when {STEPS[fault.after]}"
 
 
 def as_html(runs: Mapping[Fault, Sequence[Outcome]], chosen: Fault) -> str:
     """Return the whole page. It shows the chosen fault first."""
-    scenes = "\n".join(_scene(fault, outcomes) for fault, outcomes in runs.items())
+    scenes = "\n".join(_fault_table(fault, outcomes) for fault, outcomes in runs.items())
     rules = "\n".join(
         f"  body:has(#{_fault_id(fault)}:checked):has(#{_step_id(fault)}:checked)"
         f" .{_fault_id(fault)}.{_step_id(fault)} {{ display: block; }}"
@@ -151,7 +151,7 @@ def _choices(chosen: Fault) -> str:
     fault_choices = "\n".join(
         choice("what", _fault_id(fault), f"{node} {verb}", _fault_id(fault) == _fault_id(chosen))
         for kind, verb in _FAULT_VERBS.items()
-        for node in BREAKABLE
+        for node in FAULT_TARGETS
         for fault in [chosen._replace(kind=kind, node=node)]
     )
     step_choices = "\n".join(
@@ -163,25 +163,25 @@ def _choices(chosen: Fault) -> str:
     )
 
 
-def _scene(fault: Fault, outcomes: Sequence[Outcome]) -> str:
+def _fault_table(fault: Fault, outcomes: Sequence[Outcome]) -> str:
     rows = "\n".join(_row(*pair) for pair in zip(PATTERNS, outcomes, strict=True))
     head = "".join(f'<th scope="col">{title}</th>' for title in ("pattern", *_MOMENTS, "so the order is"))
     return (
         f'<table class="scene {_fault_id(fault)} {_step_id(fault)}">'
-        f"<caption>{escape(in_words(fault))}</caption>\n"
+        f"<caption>{escape(describe_fault(fault))}</caption>\n"
         f"<thead><tr>{head}</tr></thead>\n<tbody>{rows}</tbody></table>"
     )
 
 
 def _row(pattern: Pattern, outcome: Outcome) -> str:
-    idea = f"{pattern.idea} \N{MIDDLE DOT} {'model' if pattern.is_model else 'quorumlog'}"
+    tagline = f"{pattern.tagline} \N{MIDDLE DOT} {'model' if pattern.is_model else 'quorumlog'}"
     cells = "".join(
         f'<td data-title="{title}">{_parts(parts)}</td>'
         for title, parts in zip(_MOMENTS, outcome, strict=True)
     )
     headline, tone, explain = _VERDICTS[outcome.verdict]
     return (
-        f'<tr><th scope="row">{escape(pattern.name)}<small>{escape(idea)}</small></th>{cells}'
+        f'<tr><th scope="row">{escape(pattern.name)}<small>{escape(tagline)}</small></th>{cells}'
         f'<td><strong class="{tone}">{headline}</strong><small>{escape(explain(outcome))}</small></td></tr>'
     )
 

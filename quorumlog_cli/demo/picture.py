@@ -28,10 +28,10 @@ LANE: Final = 56
 BINS_WRITE: Final = 130
 BINS_READ: Final = 60
 """The number of read bins across the full width. Read tracks show only whether a bin has any reads."""
-CHAR: Final = 7.0
+CHAR_PX: Final = 7.0
 """The approximate width of a character in a label."""
-MARKS_APART: Final = 9.0
-DONE: Final = ("acknowledged", "degraded")
+MARKER_SPACING: Final = 9.0
+SUCCESS_OUTCOMES: Final = ("acknowledged", "degraded")
 TRACK_NAMES: Final[dict[Kind, str]] = {
     "write": "writes",
     "read": "reads",
@@ -90,12 +90,12 @@ def as_svg(recording: Recording) -> str:
 def _flag_rows(recording: Recording, x: Scale) -> tuple[list[int], int]:
     """Return a row for the label of each moment, so that no two overlap, and the number of rows."""
     ends = [(_label_begin(moment.text, x(moment.at_s)), moment.text) for moment in recording.moments]
-    return _assign_rows([(begin, begin + len(text) * CHAR + 14) for begin, text in ends])
+    return _assign_rows([(begin, begin + len(text) * CHAR_PX + 14) for begin, text in ends])
 
 
 def _label_begin(text: str, at: float) -> float:
     """Return a label's left edge: to the right of its line, or to the left if it would not fit."""
-    return at + 6 if at + 6 + len(text) * CHAR < WIDTH else at - 6 - len(text) * CHAR
+    return at + 6 if at + 6 + len(text) * CHAR_PX < WIDTH else at - 6 - len(text) * CHAR_PX
 
 
 def _assign_rows(intervals: Sequence[tuple[float, float]]) -> tuple[list[int], int]:
@@ -129,7 +129,7 @@ def _leaders(recording: Recording, x: Scale, y: float) -> tuple[list[str], float
     for period, row in zip(periods, rows, strict=True):
         left, right, top = x(period.begin_s), x(period.end_s), y + row * (ROW + 2)
         label = f"{period.node} leads, term {period.term}"
-        is_inside = right - left > len(label) * CHAR + 12
+        is_inside = right - left > len(label) * CHAR_PX + 12
         parts.append(
             f'<rect x="{left:.1f}" y="{top:.1f}" width="{max(right - left, 2):.1f}" height="{ROW - 2}" '
             f'rx="3" class="leadership"><title>{escape(label)}</title></rect>'
@@ -148,7 +148,7 @@ def _policy(recording: Recording, x: Scale, y: float) -> tuple[list[str], float]
             f'<rect x="{left:.1f}" y="{y:.1f}" width="{max(right - left - 2, 2):.1f}" height="{ROW - 2}" '
             f'rx="3" class="state {escape(span.text)}"><title>{escape(span.text)}</title></rect>'
         )
-        if right - left > len(span.text) * CHAR + 10:
+        if right - left > len(span.text) * CHAR_PX + 10:
             parts.append(_text(left + 7, y + 13, span.text, "state-text"))
     return parts, y + ROW + 2
 
@@ -158,14 +158,14 @@ def _spans(recording: Recording, x: Scale, y: float) -> tuple[list[str], float]:
     intervals = []
     for span in recording.spans:
         left, right = x(span.begin_s), x(span.end_s)
-        intervals.append((left, max(right, _span_label(left, right, span.text) + len(span.text) * CHAR)))
+        intervals.append((left, max(right, _span_label(left, right, span.text) + len(span.text) * CHAR_PX)))
     rows, count = _assign_rows(intervals)
     parts = []
     for span, row in zip(recording.spans, rows, strict=True):
         left, right, top = x(span.begin_s), x(span.end_s), y + row * ROW + 12
         at = _span_label(left, right, span.text)
         parts.append(f'<path d="M{left:.1f} {top - 5:.1f}v10m0 -5H{right:.1f}m0 -5v10" class="bracket"/>')
-        width = len(span.text) * CHAR + 10
+        width = len(span.text) * CHAR_PX + 10
         if at < right:
             parts.append(
                 f'<rect x="{at - 5:.1f}" y="{top - 8:.1f}" width="{width:.1f}" height="16" class="paper"/>'
@@ -176,7 +176,7 @@ def _spans(recording: Recording, x: Scale, y: float) -> tuple[list[str], float]:
 
 def _span_label(left: float, right: float, text: str) -> float:
     """Return a label's left edge: centred in the bracket, or beside it if it does not fit."""
-    width = len(text) * CHAR + 10
+    width = len(text) * CHAR_PX + 10
     if right - left > width + 16:
         return (left + right - width) / 2 + 5
     if right + 8 + width < WIDTH:
@@ -218,7 +218,7 @@ def _lane(recording: Recording, node: str, x: Scale, y: float) -> list[str]:
     return parts
 
 
-def _binned(times_s: Iterable[float], end_s: float, bins: int) -> list[int]:
+def _count_per_bin(times_s: Iterable[float], end_s: float, bins: int) -> list[int]:
     counts = [0] * bins
     for time_s in times_s:
         counts[min(int(time_s / end_s * bins), bins - 1)] += 1
@@ -232,9 +232,9 @@ def _full_column_count(recording: Recording) -> float:
         done_s = [
             answer.end_s
             for answer in recording.answers
-            if answer.node == node and answer.kind == "write" and answer.outcome in DONE
+            if answer.node == node and answer.kind == "write" and answer.outcome in SUCCESS_OUTCOMES
         ]
-        counts += _binned(done_s, max(recording.end_s, 0.001), BINS_WRITE)
+        counts += _count_per_bin(done_s, max(recording.end_s, 0.001), BINS_WRITE)
     counts.sort()
     return float(max(counts[int(len(counts) * 0.99)], 1)) if counts else 1.0
 
@@ -245,7 +245,7 @@ def _columns(
     """Draw all columns as one path, since hundreds of elements would render slowly."""
     steps = []
     width = (WIDTH - LEFT - RIGHT) / bins
-    for number, count in enumerate(_binned(times_s, x.end_s, bins)):
+    for number, count in enumerate(_count_per_bin(times_s, x.end_s, bins)):
         if count:
             bar = height * min(count / full_count, 1.0)
             steps.append(
@@ -259,7 +259,7 @@ def _failures(answers: Iterable[Answer], x: Scale, y: float) -> list[str]:
     parts = []
     last = -math.inf
     for answer in answers:
-        if answer.outcome in DONE:
+        if answer.outcome in SUCCESS_OUTCOMES:
             continue
         left, right = x(answer.begin_s), x(answer.end_s)
         summary = (
@@ -267,7 +267,7 @@ def _failures(answers: Iterable[Answer], x: Scale, y: float) -> list[str]:
         )
         title = f"<title>{escape(f'{summary}. {answer.words}')}</title>"
         marker = ""
-        if right - last >= MARKS_APART:
+        if right - last >= MARKER_SPACING:
             last = right
             marker = _marker(answer, right, y)
         wait = _line(left, y, right, y, "wait") if answer.outcome != "unreached" else ""

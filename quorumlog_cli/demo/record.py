@@ -105,19 +105,19 @@ class Section:
     table: Table | None = None
 
 
-HAND_PORTS: Final = {"partition": 12_379, "failover": 12_479, "semisync": 12_579}
+MANUAL_PORTS: Final = {"partition": 12_379, "failover": 12_479, "semisync": 12_579}
 
 
-def by_hand(demo: str, *rows: tuple[str, str]) -> Section:
+def manual_steps_section(demo: str, *rows: tuple[str, str]) -> Section:
     """Return a section with the commands that reproduce the demo by hand. They use a separate directory and
     separate ports, since the reader may already have a cluster."""
-    place = f"export QUORUMLOG_CLUSTER_DIR=build/by-hand-{demo} QUORUMLOG_CLUSTER_PORT={HAND_PORTS[demo]}"
+    export = f"export QUORUMLOG_CLUSTER_DIR=build/by-hand-{demo} QUORUMLOG_CLUSTER_PORT={MANUAL_PORTS[demo]}"
     return Section(
         "Try it yourself",
         table=Table(
             ("command", "what it does"),
             (
-                (place, "gives the cluster of this terminal a directory and ports of its own"),
+                (export, "gives the cluster of this terminal a directory and ports of its own"),
                 *rows,
                 (f"{PROGRAM} wipe", "stops all nodes, and deletes their data"),
                 (
@@ -180,11 +180,11 @@ class Recording:
         self.sections = [
             Section("What this shows", points=points),
             *self.sections,
-            by_hand(self.name, *commands),
+            manual_steps_section(self.name, *commands),
         ]
 
 
-class Refusal(NamedTuple):
+class ErrorGroup(NamedTuple):
     """An error returned to the clients of these nodes, with its count."""
 
     nodes: tuple[str, ...]
@@ -215,7 +215,7 @@ def count(
     )
 
 
-def refusals(answers: Iterable[Answer]) -> list[Refusal]:
+def group_errors(answers: Iterable[Answer]) -> list[ErrorGroup]:
     """Group the clients' errors. Within each kind and outcome, the most frequent comes first."""
     groups: dict[tuple[Kind, Outcome, str], list[Answer]] = defaultdict(list)
     for answer in answers:
@@ -226,11 +226,11 @@ def refusals(answers: Iterable[Answer]) -> list[Refusal]:
         waits_s = [answer.end_s - answer.begin_s for answer in group]
         nodes = tuple(sorted({answer.node for answer in group}))
         median_s = statistics.median(waits_s)
-        lines.append(Refusal(nodes, kind, outcome, words, len(group), median_s, max(waits_s)))
+        lines.append(ErrorGroup(nodes, kind, outcome, words, len(group), median_s, max(waits_s)))
     return sorted(lines, key=lambda line: (KINDS.index(line.kind), OUTCOMES.index(line.outcome), -line.times))
 
 
-def shown_duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration. Short durations are shown in milliseconds, never as 0.0 s."""
     return f"{seconds * 1000:.0f} ms" if seconds < 0.1 else f"{seconds:.1f} s"
 

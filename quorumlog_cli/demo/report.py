@@ -12,7 +12,7 @@ from typing import Final
 
 from quorumlog_cli.cluster.record import PROGRAM
 from quorumlog_cli.demo.picture import as_svg
-from quorumlog_cli.demo.record import Figure, Outcome, Recording, Refusal, Section, Table, refusals
+from quorumlog_cli.demo.record import ErrorGroup, Figure, Outcome, Recording, Section, Table, group_errors
 from quorumlog_cli.demo.style import STYLE
 
 APPLIED: Final[dict[Outcome, str]] = {
@@ -75,7 +75,6 @@ def page_head(title: str, style: str) -> str:
 
 
 def as_html(recording: Recording) -> str:
-    """Return the whole page."""
     title = escape(recording.title)
     verdict = "as promised" if recording.is_good else "NOT as promised"
     return "\n".join(
@@ -132,7 +131,7 @@ def _picture(recording: Recording) -> str:
 def _answers(recording: Recording) -> str:
     """List the errors verbatim."""
     rows = []
-    for line in refusals(recording.answers)[:ERRORS_SHOWN]:
+    for line in group_errors(recording.answers)[:ERRORS_SHOWN]:
         rows.append(
             "<tr>"
             f"<td>{escape(', '.join(line.nodes))}</td><td>{escape(line.kind)}</td>"
@@ -153,7 +152,7 @@ def _answers(recording: Recording) -> str:
     )
 
 
-def _quoted(line: Refusal) -> str:
+def _quoted(line: ErrorGroup) -> str:
     words = escape(line.words)
     return words if line.outcome == "unreached" else f"<q>{words}</q>"
 

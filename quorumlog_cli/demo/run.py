@@ -48,18 +48,18 @@ def run(name: str, report_path: str | None, *, is_short: bool) -> int:
             complain("demo", f"{name} writes no report, so --report has no use")
             return Exit.USAGE
         if name == "3pc":
-            return _status(lambda: run_three_phase(screen))
-        return _status(lambda: asyncio.run(interruptible(run_saga(screen))))
+            return _run_demo(lambda: run_three_phase(screen))
+        return _run_demo(lambda: asyncio.run(interruptible(run_saga(screen))))
     try:
         report = _report_path(name, report_path)
         history = report.with_suffix(".history.jsonl")
-        _try_to_write(history)
-    except Unwritable as error:
+        _check_writable(history)
+    except ReportNotWritable as error:
         complain("demo", str(error))
         return Exit.USAGE
 
     times = SHORT if is_short else Times()
-    return _status(lambda: _run_and_report(name, screen, times, report, history).is_good)
+    return _run_demo(lambda: _run_and_report(name, screen, times, report, history).is_good)
 
 
 def run_patterns(fault: Fault, report_path: str | None, *, as_json: bool) -> int:
@@ -69,7 +69,7 @@ def run_patterns(fault: Fault, report_path: str | None, *, as_json: bool) -> int
         return Exit.OK
     try:
         page = _report_path("patterns", report_path)
-    except Unwritable as error:
+    except ReportNotWritable as error:
         complain("demo", str(error))
         return Exit.USAGE
 
@@ -77,10 +77,10 @@ def run_patterns(fault: Fault, report_path: str | None, *, as_json: bool) -> int
         patterns.show_patterns(Screen(sys.stdout), fault, page)
         return True
 
-    return _status(show)
+    return _run_demo(show)
 
 
-def _status(show: Callable[[], bool]) -> int:
+def _run_demo(show: Callable[[], bool]) -> int:
     """Run a demo, and return the exit status."""
     try:
         is_good = show()
@@ -121,7 +121,7 @@ def _relative(path: Path) -> str:
     return str(path)
 
 
-class Unwritable(Exception):
+class ReportNotWritable(Exception):
     """A report file cannot be written. The message gives the reason."""
 
 
@@ -132,28 +132,28 @@ def _report_path(name: str, given: str | None) -> Path:
         directory = SOURCE_TREE / "build" if SOURCE_TREE else Path.cwd()
         given = str(directory / f"demo-{name}.html")
     if not given:
-        raise Unwritable("--report needs the name of a file")
+        raise ReportNotWritable("--report needs the name of a file")
     report = Path(given)
     try:
         report.parent.mkdir(parents=True, exist_ok=True)
         is_directory = given.endswith("/") or report.is_dir()
     except FileExistsError:
-        raise Unwritable(f"--report {report}: {report.parent} is not a directory") from None
+        raise ReportNotWritable(f"--report {report}: {report.parent} is not a directory") from None
     except OSError as error:
-        raise Unwritable(f"--report {report} cannot be written: {error.strerror or error}") from None
+        raise ReportNotWritable(f"--report {report} cannot be written: {error.strerror or error}") from None
     if is_directory:
-        raise Unwritable(f"--report {given} is a directory: name a file")
-    _try_to_write(report)
+        raise ReportNotWritable(f"--report {given} is a directory: name a file")
+    _check_writable(report)
     return report
 
 
-def _try_to_write(path: Path) -> None:
+def _check_writable(path: Path) -> None:
     is_new = not os.path.lexists(path)
     try:
         # O_NONBLOCK: fail rather than wait if the path is a pipe without a reader.
         os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK | os.O_CLOEXEC, 0o666))
     except OSError as error:
-        raise Unwritable(f"{path} cannot be written: {error.strerror or error}") from None
+        raise ReportNotWritable(f"{path} cannot be written: {error.strerror or error}") from None
     if is_new:
         path.unlink()
 

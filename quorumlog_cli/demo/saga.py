@@ -100,14 +100,14 @@ async def run_saga(screen: Screen) -> bool:
         shop = Shop(screen, cluster, stock, wallet)
         try:
             async with stock.running():
-                executor = await shop.order_without_the_wallet()
+                executor = await shop.order_while_wallet_is_down()
                 screen.say(
                     f"Now kill -9 of {executor}, which is executing the order. Then the wallet comes back."
                 )
                 cluster.kill(next(node for node in cluster.nodes if node.name == executor))
                 async with wallet.running():
-                    await shop.see_the_end()
-                    await shop.order_too_much()
+                    await shop.wait_for_completion()
+                    await shop.place_unaffordable_order()
         except (RequestError, TransactionError) as error:
             raise ClusterError(str(error)) from error
     screen.say("`quorumlog manual python-library` shows how to write such services.")
@@ -137,7 +137,7 @@ class Shop:
         self._screen.show_lines([])
         self.is_good &= is_good
 
-    async def order_without_the_wallet(self) -> str:
+    async def order_while_wallet_is_down(self) -> str:
         """Place an order while the wallet is down. Return the name of the node that executes it."""
         self._screen.say(
             "A shop has 10 apples, and its customer 10 euros. Stock and wallet are two services, each with a "
@@ -153,7 +153,7 @@ class Shop:
         self._check(7, 10, "the order is half done, and the call to the wallet will be retried")
         return str((await self._transaction())["timeline"][-1]["node"])
 
-    async def see_the_end(self) -> None:
+    async def wait_for_completion(self) -> None:
         async def is_finished() -> bool:
             return has_ended(await self._transaction())
 
@@ -162,7 +162,7 @@ class Shop:
         self._screen.say("This is what `quorumlog tx show order-1` says about it:")
         self._screen.show_lines(describe(await self._transaction(), self._client.now))
 
-    async def order_too_much(self) -> None:
+    async def place_unaffordable_order(self) -> None:
         self._screen.say("The customer orders five more apples, for ten euros. The wallet has only four.")
         try:
             async with Coordinator(self._urls) as coordinator:

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from typing import Final, Literal, TextIO
 
 from quorumlog_cli.demo.clients import counts
-from quorumlog_cli.demo.record import Answer, Outcome, Recording, shown_duration
+from quorumlog_cli.demo.record import Answer, Outcome, Recording, format_duration
 
 REDRAW_EVERY_S = 0.2
 WIDTH_MAX = 110
@@ -55,12 +55,12 @@ class Screen:
         """The height of the live table, in lines."""
 
     def title(self, text: str) -> None:
-        lines = _wrapped(text, self._width())
+        lines = _wrap(text, self._width())
         self._print_above(["", *(self._styled("strong", line) for line in lines), ""])
 
     def say(self, text: str, *, command: str = "") -> None:
         """Print a scenario step as a paragraph. `command` follows on one line, so that it can be copied."""
-        lines = _wrapped(text, self._width() - 2)
+        lines = _wrap(text, self._width() - 2)
         below = [f"    {command}", ""] if command else [""]
         self._print_above([f"> {lines[0]}", *(f"  {line}" for line in lines[1:]), *below])
 
@@ -70,7 +70,7 @@ class Screen:
 
     def result(self, text: str, *, is_good: bool = True) -> None:
         mark = self._styled("good", "ok ") if is_good else self._styled("bad", "NOT")
-        lines = _wrapped(text, self._width() - 5)
+        lines = _wrap(text, self._width() - 5)
         self._print_above([f"  {mark} {lines[0]}", *(f"      {line}" for line in lines[1:])])
 
     def show(self, recording: Recording, now_s: float) -> None:
@@ -91,14 +91,14 @@ class Screen:
         finally:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
-            self._remove()
+            self._erase_table()
             self._out.write(_SHOW_CURSOR)
             self._out.flush()
 
     async def _redraw(self, recording: Recording, offset_s: float) -> None:
         while True:
             lines = self._table(recording, asyncio.get_running_loop().time() + offset_s)
-            self._remove()
+            self._erase_table()
             self._out.write("".join(f"{line}\n" for line in lines))
             self._out.flush()
             self._lines = len(lines)
@@ -106,11 +106,11 @@ class Screen:
 
     def _print_above(self, lines: Sequence[str]) -> None:
         """Print lines above the table, which is then drawn again below them."""
-        self._remove()
+        self._erase_table()
         self._out.write("".join(f"{line}\n" for line in lines))
         self._out.flush()
 
-    def _remove(self) -> None:
+    def _erase_table(self) -> None:
         if self._lines:
             self._out.write(
                 f"\x1b[{self._lines}A" + f"{_CLEAR_LINE}\n" * self._lines + f"\x1b[{self._lines}A"
@@ -148,7 +148,7 @@ class Screen:
         return lines
 
 
-def _wrapped(text: str, width: int) -> list[str]:
+def _wrap(text: str, width: int) -> list[str]:
     """Break lines only at spaces, so that paths and words such as `check-history` can be copied."""
     return textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False) or [""]
 
@@ -171,7 +171,7 @@ def _latest_write(answers: Sequence[Answer], node: str, now_s: float, space: int
 
 def _error_texts(answer: Answer) -> list[str]:
     """Return alternative descriptions of an error, longest first. The report has the full text."""
-    took = f"{answer.outcome} after {shown_duration(answer.end_s - answer.begin_s)}"
+    took = f"{answer.outcome} after {format_duration(answer.end_s - answer.begin_s)}"
     message = answer.words.partition(": ")[2] or answer.words  # without the code's name
     plain = message.removeprefix("etcdserver: ")
     variants = (message, plain, plain.partition(" (")[0], plain.partition(",")[0])

@@ -46,7 +46,7 @@ class Phases:
 async def run_semisync(screen: Screen, times: Times) -> Recording:
     recording = Recording("semisync", "Semi-sync replication", NODES, columns=COLUMNS)
     subtitle = "every replica must have each write, and one is lost"
-    async with running_harness(recording, screen, times, subtitle) as harness, _watched(harness):
+    async with running_harness(recording, screen, times, subtitle) as harness, _recording_policy(harness):
         await _scenario(harness)
     return recording
 
@@ -72,7 +72,7 @@ async def _scenario(harness: Harness) -> None:
     settings = ack_pb2.AckSettings(
         replicas=2, wait_timeout_ms=WAIT_MS, recover_hold_ms=HOLD_MS, on_timeout=ack_pb2.FAIL
     )
-    await _set(harness, settings)
+    await _set_policy(harness, settings)
     phases.set_s = clients.now_s()
     harness.mark("replicas 2, fail")
     await harness.watch(times.before_s / 2)
@@ -88,7 +88,7 @@ async def _scenario(harness: Harness) -> None:
         "That change is recorded in the log, and every answer reports it.",
         command="quorumlog ack set --on-timeout degrade",
     )
-    await _set(harness, ack_pb2.AckSettings(on_timeout=ack_pb2.DEGRADE))
+    await _set_policy(harness, ack_pb2.AckSettings(on_timeout=ack_pb2.DEGRADE))
     phases.degrade_s = clients.now_s()
     harness.mark("degrade")
     await harness.watch(part_s)
@@ -103,14 +103,14 @@ async def _scenario(harness: Harness) -> None:
     await clients.wait_acknowledged(since_s=phases.sync_s)
     await harness.stop_clients()
     is_correct = await check(harness)
-    recording.is_good = summarize(recording, screen, phases, is_right=is_correct) and is_correct
+    recording.is_good = summarize(recording, screen, phases, is_correct=is_correct) and is_correct
     _explain(recording)
 
 
 # --- the policy ---------------------------------------------------------------------------------------------
 
 
-async def _set(harness: Harness, settings: ack_pb2.AckSettings) -> None:
+async def _set_policy(harness: Harness, settings: ack_pb2.AckSettings) -> None:
     async with Rpc(harness.members[LEADER].endpoint, timeout_s=CHANGE_TIMEOUT_S) as rpc:
         request = ack_pb2.AckSetRequest(settings=settings)
         await rpc.start("Ack/Set", request, ack_pb2.AckSetResponse.FromString, package="quorumlogpb")
@@ -136,9 +136,9 @@ async def _wait_in_sync(harness: Harness) -> None:
 
 
 @contextlib.asynccontextmanager
-async def _watched(harness: Harness) -> AsyncIterator[None]:
+async def _recording_policy(harness: Harness) -> AsyncIterator[None]:
     """Record the states of the policy while the body runs."""
-    task = asyncio.create_task(_watch(harness))
+    task = asyncio.create_task(_poll_policy(harness))
     try:
         yield
     finally:
@@ -146,7 +146,7 @@ async def _watched(harness: Harness) -> AsyncIterator[None]:
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def _watch(harness: Harness) -> None:
+async def _poll_policy(harness: Harness) -> None:
     policy, clients = harness.recording.policy, harness.clients
     async with Rpc(harness.members[LEADER].endpoint) as rpc:
         while True:
@@ -161,7 +161,7 @@ async def _watch(harness: Harness) -> None:
 # --- the results --------------------------------------------------------------------------------------------
 
 
-def summarize(recording: Recording, screen: Screen, phases: Phases, *, is_right: bool) -> bool:
+def summarize(recording: Recording, screen: Screen, phases: Phases, *, is_correct: bool) -> bool:
     """Print the results, add them to the recording, and return whether every guarantee held."""
     answers = recording.answers
     under_fail, under_degrade = (phases.lost_s, phases.degrade_s), (phases.degrade_s, phases.back_s)
@@ -172,7 +172,7 @@ def summarize(recording: Recording, screen: Screen, phases: Phases, *, is_right:
     # The totals cover the whole run, as the report's tables do: a write may begin just before its phase.
     unmet, degraded = count(answers, "unmet", kinds=WRITES), count(answers, "degraded", kinds=WRITES)
     wrong, silent = writes("acknowledged", under_fail), writes("acknowledged", under_degrade)
-    again = writes("acknowledged", (phases.sync_s, float("inf")))
+    synced = writes("acknowledged", (phases.sync_s, float("inf")))
     is_fail_reported = writes("unmet", under_fail) > 0 and wrong == 0
     screen.result(
         f"fail: {unmet:,} writes were committed, and answered with `policy unmet`; {wrong} without that "
@@ -185,9 +185,9 @@ def summarize(recording: Recording, screen: Screen, phases: Phases, *, is_right:
         "without that notice",
         is_good=is_degrade_reported,
     )
-    screen.result(f"n3 is back: {again:,} writes were acknowledged by all three again", is_good=again > 0)
+    screen.result(f"n3 is back: {synced:,} writes were acknowledged by all three again", is_good=synced > 0)
     recording.policy[:] = [span for span in recording.policy if span.begin_s <= recording.end_s]
-    lost = "and nothing is lost" if is_right else "and NOT every answer was correct: see below"
+    lost = "and nothing is lost" if is_correct else "and NOT every answer was correct: see below"
     silence = "No write was" if is_fail_reported and is_degrade_reported else "SOME writes were"
     recording.headline = (
         f"All three nodes had to have each write, and one node was killed. With `fail`, {unmet:,} writes "
@@ -205,7 +205,7 @@ def summarize(recording: Recording, screen: Screen, phases: Phases, *, is_right:
             f"{_median_latency(recording, 0.0, phases.set_s)} with a majority",
         ),
     ]
-    return is_fail_reported and is_degrade_reported and again > 0
+    return is_fail_reported and is_degrade_reported and synced > 0
 
 
 def _median_latency(recording: Recording, begin_s: float, end_s: float) -> str:

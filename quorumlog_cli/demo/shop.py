@@ -93,7 +93,7 @@ class Shop(cluster.Cluster):
         self._operations = 0
         self.unreachable = ""
         """The name of the unreachable service or node."""
-        self.when_broken: tuple[Part, ...] = ()
+        self.at_fault: tuple[Part, ...] = ()
         """The states of the services when the fault began."""
         self._services = {name: Service() for name in SERVICES}
         self._nodes: list[Node] = []
@@ -143,7 +143,7 @@ class Shop(cluster.Cluster):
 
     def begin_fault(self) -> None:
         """Start the fault, unless it has already started."""
-        if self.when_broken:
+        if self.at_fault:
             return
         self.unreachable = self._fault.node
         if self.unreachable not in self._services:
@@ -153,13 +153,12 @@ class Shop(cluster.Cluster):
                 executor.kill()
             executor.is_cut_off = True
             asyncio.get_running_loop().call_later(ELECTION_S, self._elect)
-        self.when_broken = self.snapshot()
+        self.at_fault = self.snapshot()
 
     def _elect(self) -> None:
         self.leader = self._nodes[1]
 
     async def repair(self) -> None:
-        """End the fault."""
         self.unreachable = ""
         self._nodes[0].is_cut_off = False
         if self._nodes[0].is_dead:

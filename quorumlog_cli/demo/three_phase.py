@@ -8,7 +8,7 @@ from typing import Final
 from quorumlog_cli.console.format import columns
 from quorumlog_cli.demo.commit_protocols import (
     THREE_PHASE,
-    TIMEOUTS_ALONE,
+    TIMEOUTS_ONLY,
     TWO_PHASE,
     Fault,
     Protocol,
@@ -35,7 +35,7 @@ def run_three_phase(screen: Screen) -> bool:
     screen.show_lines(columns(_WORDS))
     runs = {
         protocol: [(fault, play(protocol, fault)) for fault in faults(protocol)]
-        for protocol in (TWO_PHASE, THREE_PHASE, TIMEOUTS_ALONE)
+        for protocol in (TWO_PHASE, THREE_PHASE, TIMEOUTS_ONLY)
     }
     crash = next(fault for fault, run in runs[TWO_PHASE] if fault.kind == "crash" and len(run.blocked) == 2)
     cut = next(fault for fault, run in runs[THREE_PHASE] if run.has_diverged)

@@ -20,13 +20,13 @@ _AUDIENCES: Final[Mapping[str, str]] = {
     Port.PEER: PEERS,
     Port.COORDINATOR: "clients of the coordinator",
 }
-_ROTATE: Final = (
+_ROTATION_ADVICE: Final = (
     "Make a new CA, and add it wherever this one is trusted. Then replace the certificates that this one has "
     "issued, and remove it. No member needs a restart."
 )
 
 
-def presented(connection: ssl.SSLSocket) -> list[Certificate]:
+def presented_chain(connection: ssl.SSLSocket) -> list[Certificate]:
     """Return the server's certificate, followed by the earliest-expiring CA in its chain if that CA expires
     sooner. The member itself may not have the root certificate."""
     chain = _from_der(connection.get_verified_chain()) or _from_der(
@@ -45,8 +45,8 @@ def _from_der(certificates: Iterable[bytes]) -> list[Certificate]:
 def time_left(
     chain: Sequence[Certificate], metrics: str, numbers: Mapping[str, float], now_s: float
 ) -> tuple[dict[str, float], dict[Authority, float]]:
-    """Return the time left for a member's certificates and for their CAs. `chain` comes from `presented`,
-    and `numbers` holds the values of `metrics` without labels."""
+    """Return the time left for a member's certificates and for their CAs. `chain` comes from
+    `presented_chain`, and `numbers` holds the values of `metrics` without labels."""
     leaves = {CLIENTS: chain[0].expires_s} if chain else {}
     authorities = {Authority(each.common_name, CLIENTS, False): each.expires_s for each in chain[1:]}
     for each in samples(metrics, EXPIRY_METRIC, "port", "role", "common_name"):
@@ -57,7 +57,7 @@ def time_left(
             authority = Authority(each.labels["common_name"], audience, role == Role.TRUSTED)
             authorities.setdefault(authority, each.value)
     peer_s = numbers.get(PEER_METRIC)
-    if peer_s is not None and (PEERS not in leaves or not peer_s):  # it is unlisted or was rejected
+    if peer_s is not None and (PEERS not in leaves or not peer_s):  # unlisted or rejected certificate
         leaves[PEERS] = peer_s
     return (
         {audience: end_s - now_s for audience, end_s in leaves.items()},
@@ -73,24 +73,25 @@ def diagnose_certificates(members: Mapping[str, Observation]) -> Iterator[Findin
             if left_s < CERTIFICATE_DAYS * 86400:
                 yield Finding(
                     name,
-                    f"its certificate for {audience} {_expiry(left_s) or 'has expired, or is refused'}",
+                    f"its certificate for {audience} {_expiry_text(left_s) or 'has expired, or is refused'}",
                     "Replace the files. The member need not be restarted.",
                     Section.CERTIFICATES,
                     is_urgent=left_s <= 0,
                 )
         for authority, left_s in observed.authorities_left_s.items():
             if left_s < CERTIFICATE_DAYS * 86400:
-                shared.setdefault((authority, _expiry(left_s)), []).append(name)
+                shared.setdefault((authority, _expiry_text(left_s)), []).append(name)
     for (authority, expiry), names in shared.items():
         use = "trusted for" if authority.is_trusted else "in the chain of the certificate for"
         yield Finding(
             ", ".join(names),
             f"the CA {authority.name!r}, {use} {authority.audience}, {expiry or 'has expired'}",
-            _ROTATE + (" If nobody uses it any more, just remove it." if authority.is_trusted else ""),
+            _ROTATION_ADVICE
+            + (" If nobody uses it any more, just remove it." if authority.is_trusted else ""),
             Section.AUTHORITIES,
             is_urgent=not expiry,
         )
 
 
-def _expiry(left_s: float) -> str:
+def _expiry_text(left_s: float) -> str:
     return f"expires in {left_s / 86400:.0f} days" if left_s > 0 else ""

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from quorumlog_cli.doctor.findings import Finding, Section
-from quorumlog_cli.doctor.members import diagnose_kept
+from quorumlog_cli.doctor.members import diagnose_quarantine_dirs
 from quorumlog_server.files import set_aside
 from quorumlog_server.files.disk_reserve import free_bytes
 from quorumlog_server.files.interrupted import unfinished
@@ -36,59 +36,63 @@ _ADVICE: Final[Mapping[str, tuple[str, Section]]] = {
     ),
 }
 
-_WITHOUT_IDENTITY: Final = (
+_CORRUPT_IDENTITY_ADVICE: Final = (
     "Restore this file from a copy. If there is none, keep this directory aside, and replace this member by "
     "a new one with an empty data directory: quorumlog member replace"
 )
 
 
-_FORBIDDEN: Final = os.strerror(errno.EACCES)
-_OTHER_USER: Final = (
+_EACCES: Final = os.strerror(errno.EACCES)
+_PERMISSION_ADVICE: Final = (
     "Run doctor again as the user of the member, or as root. If the member does not start for the same "
     "reason, somebody has run it as another user: give the files back with `chown -R`."
 )
 
 
-def diagnose(found: Inspection) -> list[Finding]:
-    """Return the findings for an inspected data directory."""
-    if unfinished(found.path) is not None:  # its log only looks damaged
+def diagnose(inspection: Inspection) -> list[Finding]:
+    if unfinished(inspection.path) is not None:  # skip the log check, which would report false damage
         interrupted = Finding(
-            found.path,
+            inspection.path,
             "force-new-cluster was interrupted here",
-            f"Run it again: quorumlog force-new-cluster --data-dir {shlex.quote(str(found.path))}",
+            f"Run it again: quorumlog force-new-cluster --data-dir {shlex.quote(str(inspection.path))}",
             Section.MAJORITY_LOST,
         )
-        return [interrupted, *_space(found.path)]
-    if set_aside.is_unfinished(found.path):  # likewise
-        return [*diagnose_kept(found.path), *_space(found.path)]
-    return [*_log(found), *_membership(found), *diagnose_kept(found.path), *_space(found.path)]
+        return [interrupted, *_check_space(inspection.path)]
+    if set_aside.is_unfinished(inspection.path):  # the same goes for an interrupted quarantine
+        return [*diagnose_quarantine_dirs(inspection.path), *_check_space(inspection.path)]
+    return [
+        *_check_log(inspection),
+        *_check_membership(inspection),
+        *diagnose_quarantine_dirs(inspection.path),
+        *_check_space(inspection.path),
+    ]
 
 
-def _log(inspection: Inspection) -> Iterator[Finding]:
+def _check_log(inspection: Inspection) -> Iterator[Finding]:
     verdict = inspection.verdict.value
     if verdict in _ADVICE:
         detail = (
-            "; ".join(_without_advice(fault.path, fault.text) for fault in inspection.findings)
+            "; ".join(_strip_advice(fault.path, fault.text) for fault in inspection.findings)
             or "it lost its tail"
         )
         if any(fault.kind == "CorruptIdentity" for fault in inspection.findings):
-            yield Finding(inspection.path, detail, _WITHOUT_IDENTITY, Section.DAMAGED)
+            yield Finding(inspection.path, detail, _CORRUPT_IDENTITY_ADVICE, Section.DAMAGED)
             return
-        if any(fault.kind == "Unreadable" and _FORBIDDEN in fault.text for fault in inspection.findings):
-            yield Finding(inspection.path, detail, _OTHER_USER)
+        if any(fault.kind == "Unreadable" and _EACCES in fault.text for fault in inspection.findings):
+            yield Finding(inspection.path, detail, _PERMISSION_ADVICE)
             return
         yield Finding(
             inspection.path, f"the log is {verdict}: {detail}", *_ADVICE[verdict], verdict != "unknown"
         )
 
 
-def _without_advice(path: str, text: str) -> str:
+def _strip_advice(path: str, text: str) -> str:
     """Remove the advice from a startup error: it assumes that there are other members."""
     text = text.partition(" What to do: ")[0]
     return text if path in text else f"{path}: {text}"
 
 
-def _membership(inspection: Inspection) -> Iterator[Finding]:
+def _check_membership(inspection: Inspection) -> Iterator[Finding]:
     if inspection.directory is not None and inspection.directory.is_removed:
         yield Finding(
             inspection.path,
@@ -99,7 +103,7 @@ def _membership(inspection: Inspection) -> Iterator[Finding]:
         )
 
 
-def _space(path: str) -> Iterator[Finding]:
+def _check_space(path: str) -> Iterator[Finding]:
     if (free := free_bytes(path)) < SPACE_BYTES_MIN:
         yield Finding(
             path,

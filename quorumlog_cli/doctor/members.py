@@ -39,13 +39,13 @@ SPACE_DAYS: Final = 14
 
 _SPACE_REMEDIES: Final = {DISK: "enlarge the disk", QUOTA: "raise --quota-backend-bytes"}
 HEALTH_CHECK: Final = "etcd_server_healthcheck"
-_CLEAN_UP: Final = (
+_QUARANTINE_ADVICE: Final = (
     "The member's log has the cause. If that was damage, check the disk. Once the cluster is healthy, delete "
     "what was set aside."
 )
 
 
-def reported_cause(metrics: str) -> Cause | None:
+def parse_stop_cause(metrics: str) -> Cause | None:
     """Return why a member stopped serving according to its metrics, or None if it did not stop."""
     reported = {each.labels["cause"] for each in samples(metrics, ASIDE_METRIC, "cause") if each.value}
     return next((cause for cause in Cause if cause.value in reported), None)
@@ -65,7 +65,7 @@ def diagnose_stopped(name: str, observed: Observation) -> Iterator[Finding]:
         )
 
 
-def reported_space_left(metrics: str) -> Mapping[str, float]:
+def parse_space_left(metrics: str) -> Mapping[str, float]:
     series = samples(metrics, SPACE_LEFT_METRIC, "limit")
     return {each.labels["limit"]: each.value for each in series if each.labels["limit"] in _SPACE_REMEDIES}
 
@@ -131,10 +131,10 @@ def diagnose_quarantine(metrics: Mapping[str, Mapping[str, float]]) -> Iterator[
     for name, values in metrics.items():
         if count := values.get(set_aside.METRIC):
             what = f"has set unusable data aside, in its data directory ({count:.0f} of {set_aside.PREFIX}*)"
-            yield Finding(name, what, _CLEAN_UP, Section.REJOINING, is_urgent=False)
+            yield Finding(name, what, _QUARANTINE_ADVICE, Section.REJOINING, is_urgent=False)
 
 
-def diagnose_kept(data_dir: str) -> Iterator[Finding]:
+def diagnose_quarantine_dirs(data_dir: str) -> Iterator[Finding]:
     """Yield a finding for each quarantined directory in `data_dir`."""
     for path in set_aside.directories(data_dir):
         if path.endswith(set_aside.UNFINISHED):
@@ -142,4 +142,4 @@ def diagnose_kept(data_dir: str) -> Iterator[Finding]:
             yield Finding(path, problem, "Start it: it finishes that, and rejoins.", Section.REJOINING)
         else:
             problem = "holds unusable data that the member has set aside"
-            yield Finding(path, problem, _CLEAN_UP, Section.REJOINING, is_urgent=False)
+            yield Finding(path, problem, _QUARANTINE_ADVICE, Section.REJOINING, is_urgent=False)

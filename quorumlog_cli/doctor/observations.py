@@ -70,7 +70,7 @@ class FailingService:
     """A service that distributed transactions cannot call: an address, or a single route."""
 
     address: str
-    for_s: float
+    duration_s: float
     waiting: int
     """The number of transactions waiting for the service."""
     reason: str

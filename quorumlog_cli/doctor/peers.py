@@ -15,7 +15,7 @@ from quorumlog_cli.doctor.observations import ClusterState, samples
 from quorumlog_server.monitoring.metrics import OUTSIDER, OUTSIDER_LABELS
 from raft import OutsiderKind
 
-_ELSEWHERE: Final = (
+_WRONG_MEMBER: Final = (
     "This address leads to another member: does the machine of {source} resolve the name wrongly? If the "
     "address is outdated: quorumlog member update {target} --peer-urls URL",
     Section.ADDRESS,
@@ -27,7 +27,7 @@ _UNKNOWN_NAME: Final = (
     Section.ADDRESS,
 )
 
-_SOME_TLS: Final = (
+_MIXED_TLS: Final = (
     "Do all members have https peer URLs, or none? If only some have, stop all members, and start them with "
     "the same kind.",
     Section.PEER_TLS,
@@ -42,11 +42,11 @@ ADVICE: Mapping[str, tuple[str, Section]] = {
     "runs release": ("Give {source} and {target} the same release.", Section.UPGRADE),
     "own certificate": ("Give {source} a certificate that the others accept.", Section.PEER_TLS),
     "certificate": ("Give {target} a certificate that the others accept.", Section.PEER_TLS),
-    "no TLS": _SOME_TLS,
-    "closed the connection": _SOME_TLS,
-    "Connection reset": _SOME_TLS,
-    "this is member": _ELSEWHERE,
-    "belongs to cluster": _ELSEWHERE,
+    "no TLS": _MIXED_TLS,
+    "closed the connection": _MIXED_TLS,
+    "Connection reset": _MIXED_TLS,
+    "this is member": _WRONG_MEMBER,
+    "belongs to cluster": _WRONG_MEMBER,
     "name resolution": _UNKNOWN_NAME,
     "not known": _UNKNOWN_NAME,
     "Connection refused": (
@@ -57,11 +57,11 @@ ADVICE: Mapping[str, tuple[str, Section]] = {
 }
 """Advice keyed by a substring of the reason. The first match wins."""
 
-OTHERWISE = (
+DEFAULT_ADVICE = (
     "Look for a firewall or a route that stops connections in this direction.",
     Section.NO_CONTACT,
 )
-_CHOOSE: Final = (
+_SPLIT_BRAIN_ADVICE: Final = (
     "Delete nothing: each cluster may have writes that the other lacks. Find out which one has the data that "
     "you need, stop the members of the other, and keep their data directories."
 )
@@ -70,14 +70,14 @@ _FINDINGS: Final[Mapping[OutsiderKind, Finding]] = {
     OutsiderKind.OTHER_FOUNDING: Finding(
         "",
         "there are two clusters with the same id and different data, which refuse each other",
-        f"Members that all start without their volumes found a new, empty cluster. {_CHOOSE}",
+        f"Members that all start without their volumes found a new, empty cluster. {_SPLIT_BRAIN_ADVICE}",
         Section.TWO_CLUSTERS,
     ),
     OutsiderKind.OTHER_CLUSTER: Finding(
         "",
         "members of another cluster use the addresses of this one, and clients may reach both",
         "A restore or force-new-cluster may have left old members running, or an address is outdated. "
-        f"{_CHOOSE}",
+        f"{_SPLIT_BRAIN_ADVICE}",
         Section.TWO_CLUSTERS,
     ),
     OutsiderKind.OTHER_RELEASE: Finding(
@@ -108,12 +108,12 @@ def diagnose_links(statuses: Sequence[MemberStatus], names: Mapping[int, str]) -
                 sources.setdefault((target, reason), []).append(names.get(source, f"{source:x}"))
     for (target, reason), reporters in sources.items():
         source_names, target_name = ", ".join(reporters), names.get(target, f"{target:x}")
-        advice, section = next((entry for part, entry in ADVICE.items() if part in reason), OTHERWISE)
+        advice, section = next((entry for part, entry in ADVICE.items() if part in reason), DEFAULT_ADVICE)
         advice = advice.format(source=source_names, target=target_name)
         yield Finding(source_names, f"cannot reach {target_name}: {reason}", advice, section)
 
 
-def reported_outsiders(metrics: str) -> Mapping[OutsiderKind, Sequence[str]]:
+def parse_outsiders(metrics: str) -> Mapping[OutsiderKind, Sequence[str]]:
     """Return the outsiders in a member's metrics, each as its address or else its id."""
     series = [each.labels for each in samples(metrics, OUTSIDER, *OUTSIDER_LABELS)]
     return {
@@ -127,7 +127,7 @@ def reported_outsiders(metrics: str) -> Mapping[OutsiderKind, Sequence[str]]:
     }
 
 
-def has_other_founding(state: ClusterState) -> bool:
+def has_duplicate_cluster(state: ClusterState) -> bool:
     """Return whether the responding members may belong to two clusters, although their cluster ids match."""
     return any(OutsiderKind.OTHER_FOUNDING in observed.outsiders for observed in state.observations)
 
@@ -135,10 +135,10 @@ def has_other_founding(state: ClusterState) -> bool:
 def diagnose_outsiders(state: ClusterState) -> Iterator[Finding]:
     """Yield a finding for each kind of outsider, listing the members that encountered it."""
     for kind, finding in _FINDINGS.items():
-        meetings = [
+        encounters = [
             f"{observed.endpoint} has met {', '.join(sorted(set(observed.outsiders[kind])))}"
             for observed in state.observations
             if kind in observed.outsiders
         ]
-        if meetings:
-            yield finding._replace(what=f"{finding.what}: {'; '.join(meetings)}")
+        if encounters:
+            yield finding._replace(what=f"{finding.what}: {'; '.join(encounters)}")

@@ -10,8 +10,8 @@ from kvstore.client import AckHealth, AckStatus, Recovery
 from quorumlog_cli.doctor.findings import Finding, Section
 from quorumlog_cli.doctor.observations import ClusterState
 
-TARGET: Final = "quorumlog_target_voters"
-LAST_REMOVAL: Final = "quorumlog_dead_member_removed_timestamp_seconds"
+TARGET_VOTERS_METRIC: Final = "quorumlog_target_voters"
+LAST_REMOVAL_METRIC: Final = "quorumlog_dead_member_removed_timestamp_seconds"
 
 RECENT_S: Final = 3600
 """The period during which a removal is reported."""
@@ -22,12 +22,12 @@ def diagnose_acks(status: AckStatus | None) -> Iterator[Finding]:
     if status is None:
         return
     if status.recovery is not None:
-        yield _recovered(status.recovery)
+        yield _recovery_finding(status.recovery)
     if status.health is not None and status.health.is_met is False:
-        yield _unmet(status, status.health)
+        yield _unmet_policy_finding(status, status.health)
 
 
-def _unmet(status: AckStatus, health: AckHealth) -> Finding:
+def _unmet_policy_finding(status: AckStatus, health: AckHealth) -> Finding:
     if status.settings.on_timeout == "degrade":
         effect = "Writes fall back to a majority"
     elif status.settings.wait_point == "before_apply":
@@ -43,7 +43,7 @@ def _unmet(status: AckStatus, health: AckHealth) -> Finding:
     )
 
 
-def _recovered(recovery: Recovery) -> Finding:
+def _recovery_finding(recovery: Recovery) -> Finding:
     dismiss = "To go on without a policy: quorumlog ack set --off"
     if not recovery.policy:
         return Finding(
@@ -67,8 +67,8 @@ def diagnose_voters(state: ClusterState) -> Iterator[Finding]:
         if observed.status is None or not observed.metrics:
             continue
         name = state.names.get(observed.status.header.member_id, observed.endpoint)
-        targets[name] = int(observed.metrics.get(TARGET, 0))
-        ago_s = time.time() + (observed.clock_ahead_s or 0) - observed.metrics.get(LAST_REMOVAL, 0)
+        targets[name] = int(observed.metrics.get(TARGET_VOTERS_METRIC, 0))
+        ago_s = time.time() + (observed.clock_ahead_s or 0) - observed.metrics.get(LAST_REMOVAL_METRIC, 0)
         if targets[name] and ago_s < RECENT_S:
             yield _finding(
                 f"{name} removed a dead member {max(ago_s, 0) / 60:.0f} min ago, in favour of a new one",

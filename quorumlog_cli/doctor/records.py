@@ -22,14 +22,14 @@ RANGE_KEYS_MAX: Final = 20_000
 RANGE_BYTES_MAX: Final = 64 << 20
 """The scan limits for each range of records. A busy cluster has millions; beyond these limits, doctor relies
 on the members to report the records that they failed to read."""
-NAMED_MAX: Final = 20
+REPORTED_KEYS_MAX: Final = 20
 """The maximum number of keys that are reported individually."""
 
 _METRIC: Final = "quorumlog_transactions_unreadable_record"
-_LARGE: Final = (keys.GROUP, keys.STATUS, *keys.SEARCH_INDEXES)
+_LARGE_PREFIXES: Final = (keys.GROUP, keys.STATUS, *keys.SEARCH_INDEXES)
 """Prefixes that may hold many keys. Each is scanned as a separate range, so it cannot crowd out others."""
 _BOUNDS: Final = sorted(
-    {bound for prefix in (keys.PREFIX, *_LARGE) for bound in (prefix, prefix_end(prefix))}
+    {bound for prefix in (keys.PREFIX, *_LARGE_PREFIXES) for bound in (prefix, prefix_end(prefix))}
 )
 
 
@@ -46,13 +46,13 @@ async def _scan(client: Client, start: str, end: str, problems: dict[str, str]) 
     pager = Pager(partial(client.range, serializable=True), start.encode(), end.encode(), pin_revision=False)
     read_keys = read_bytes = 0
     last_request = ""
-    while read_keys < RANGE_KEYS_MAX and read_bytes < RANGE_BYTES_MAX and len(problems) <= NAMED_MAX:
+    while read_keys < RANGE_KEYS_MAX and read_bytes < RANGE_BYTES_MAX and len(problems) <= REPORTED_KEYS_MAX:
         page = await pager.read(PAGE_KEYS)
         for record in page:
             key = record.key.decode(errors="backslashreplace")
             last_request = key if key.endswith("/request") else last_request
             problem = schema.problem(key, record.value) or _missing_request(key, record.value, last_request)
-            if problem and not await _is_newer(client, key):
+            if problem and not await _is_from_newer_release(client, key):
                 problems[key] = problem
             read_bytes += len(record.value)
         if not pager.has_more:
@@ -63,21 +63,21 @@ async def _scan(client: Client, start: str, end: str, problems: dict[str, str]) 
 def _missing_request(key: str, value: bytes, last_request: str) -> str | None:
     """Return a problem if the record is a state whose required request record is missing, or else None."""
     gid = keys.gid_in(key)
-    is_alone = gid is not None and key == keys.state_key(gid) and last_request != keys.request_key(gid)
-    if not is_alone or packing.is_packed(value) or b'"calls":' not in value:  # a tombstone has no calls
+    lacks_request = gid is not None and key == keys.state_key(gid) and last_request != keys.request_key(gid)
+    if not lacks_request or packing.is_packed(value) or b'"calls":' not in value:  # a tombstone has no calls
         return None
     state = encoding.decode(value)
     return schema.INCOMPLETE if "calls" in state and not encoding.is_over(state) else None
 
 
-async def _is_newer(client: Client, key: str) -> bool:
+async def _is_from_newer_release(client: Client, key: str) -> bool:
     """Return whether a key belongs to a transaction written by a newer release."""
     gid = keys.gid_in(key)
     state = await client.get(keys.state_key(gid), serializable=True) if gid else None
     return state is not None and schema.has_newer_version(state.value)
 
 
-def reported_unreadable(metrics: str) -> dict[str, str]:
+def parse_unreadable(metrics: str) -> dict[str, str]:
     """Return the keys that a member's metrics report as unreadable, with their problems."""
     return {
         each.labels["key"]: each.labels["problem"] for each in samples(metrics, _METRIC, "key", "problem")
@@ -90,7 +90,7 @@ def is_readable(record: KeyValue) -> bool:
 
 def diagnose_records(unreadable: Mapping[str, str]) -> Iterator[Finding]:
     """Yield a finding for each key. `unreadable` maps the keys to their problems."""
-    for key in sorted(unreadable, key=lambda key: (not _is_essential(key), key))[:NAMED_MAX]:
+    for key in sorted(unreadable, key=lambda key: (not _is_essential(key), key))[:REPORTED_KEYS_MAX]:
         impact, advice = _consequence(key)
         yield Finding(
             key,
@@ -99,7 +99,7 @@ def diagnose_records(unreadable: Mapping[str, str]) -> Iterator[Finding]:
             Section.RECORDS,
             is_urgent=_is_essential(key),
         )
-    if len(unreadable) > NAMED_MAX:
+    if len(unreadable) > REPORTED_KEYS_MAX:
         yield Finding(
             "", "more records cannot be read", "Repair those above, and check again.", Section.RECORDS
         )

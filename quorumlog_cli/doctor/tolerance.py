@@ -48,13 +48,13 @@ def find_tolerance(state: ClusterState) -> Tolerance | None:
     )
     running = {status.header.member_id for status in statuses}
     if state.acks is not None:
-        membership = _with_acks(membership, state.acks)
+        membership = _apply_ack_status(membership, state.acks)
         # Prefer the leader's view: this machine may not reach every member.
         running = {each.member_id for each in state.acks.members if each.is_heard} or running
     down = membership.members - running
     names = state.names
-    majority = _survived(membership, lambda lost: bootstrap.fault_tolerance(membership, down | lost).majority)
-    policy = _survived(membership, lambda lost: bootstrap.fault_tolerance(membership, down | lost).policy)
+    majority = _evaluate(membership, lambda lost: bootstrap.fault_tolerance(membership, down | lost).majority)
+    policy = _evaluate(membership, lambda lost: bootstrap.fault_tolerance(membership, down | lost).policy)
     return Tolerance(
         down=sorted(names[each] for each in down),
         majority=majority,
@@ -64,7 +64,7 @@ def find_tolerance(state: ClusterState) -> Tolerance | None:
             for label, zones in sorted(bootstrap.zones_of(membership).items())
             if (unlabelled := membership.voters.difference(*zones.values()))
         },
-        advice=[*_advice_on_size(len(membership.voters)), *islice(_better_placements(membership), 1)],
+        advice=[*_size_advice(len(membership.voters)), *islice(_better_placements(membership), 1)],
     )
 
 
@@ -79,7 +79,7 @@ def describe_tolerance(tolerance: Tolerance) -> str:
     return line
 
 
-def _with_acks(membership: Membership, acks: AckStatus) -> Membership:
+def _apply_ack_status(membership: Membership, acks: AckStatus) -> Membership:
     """Add the labels and the ack policy."""
     settings = acks.settings
     required = AckRequirement(
@@ -91,7 +91,7 @@ def _with_acks(membership: Membership, acks: AckStatus) -> Membership:
     return replace(membership, labels=labels, ack=replace(membership.ack, policy=AckPolicy(required)))
 
 
-def _survived(membership: Membership, tolerance: Callable[[Set[int]], int]) -> SurvivedLosses:
+def _evaluate(membership: Membership, tolerance: Callable[[Set[int]], int]) -> SurvivedLosses:
     """Return the survivable losses. `tolerance` returns how many more members can fail after a given set."""
     survived = {}
     for label, zones in sorted(bootstrap.zones_of(membership).items()):
@@ -119,7 +119,7 @@ def _describe(losses: SurvivedLosses) -> str:
     return ", but ".join(clauses)
 
 
-def _advice_on_size(voters: int) -> list[str]:
+def _size_advice(voters: int) -> list[str]:
     return [] if voters % 2 else [f"{voters} voters tolerate no more failures than {voters - 1}"]
 
 
@@ -128,9 +128,9 @@ def _better_placements(membership: Membership) -> Iterator[str]:
     zones are tried first."""
     labels, new_id = dict(membership.labels), max(membership.members) + 1
     for label, zones in sorted(bootstrap.zones_of(membership).items()):
-        addresses = {value: f"{label} {value}" for value in sorted(zones)}
-        addresses[f"{max(zones)}+"] = f"a new {label}"  # any value that no member has
-        for target, place in addresses.items():
+        destinations = {value: f"{label} {value}" for value in sorted(zones)}
+        destinations[f"{max(zones)}+"] = f"a new {label}"  # any value that no member has
+        for target, place in destinations.items():
             for source, zone in sorted(zones.items()):
                 for voter in zone & membership.voters:
                     moved = tuple((dict(labels[voter]) | {label: target}).items())

@@ -13,14 +13,14 @@ from quorumlog_cli.doctor.findings import Finding, Section
 from quorumlog_cli.doctor.observations import ClusterState, UnservedFunction, samples
 from quorumlog_server.monitoring.transactions import FUNCTION_WORKERS, UNFINISHED
 
-FAILING_S = 300.0
+URGENT_AFTER_S = 300.0
 """Once a service has been failing for this long, the transactions that wait for it need attention."""
 SERVICES_MAX: Final = 10
 FUNCTIONS_MAX: Final = 5
 """The maximum numbers of services, and of functions per service, that are reported by name."""
 
 
-def diagnose_closed(metrics: Mapping[str, Mapping[str, float]]) -> Iterator[Finding]:
+def diagnose_missing_tokens(metrics: Mapping[str, Mapping[str, float]]) -> Iterator[Finding]:
     """Yield a finding for the members whose coordinator has no token file. `metrics` is keyed by member."""
     closed = {name: each for name, each in metrics.items() if each.get("quorumlog_coordinator_closed")}
     if closed:
@@ -50,17 +50,17 @@ def diagnose_transactions(state: ClusterState) -> Iterator[Finding]:
             "Once no other copy of this cluster runs: quorumlog tx resume",
             Section.TRANSACTIONS,
         )
-        return  # anything else would describe the time of the backup
+        return  # further findings would describe the cluster as it was when the backup was taken
     for service in state.failing:
         waiting = f", and {service.waiting:,} transactions wait for it" if service.waiting else ""
         yield Finding(
             service.address,
             f"distributed transactions cannot call it: {service.reason}. It has failed for "
-            f"{_duration(service.for_s)}{waiting}",
+            f"{_duration(service.duration_s)}{waiting}",
             "Repair that service. The coordinator keeps retrying with backoff; to retry now: quorumlog tx "
             "retry --attention",
             Section.TRANSACTIONS,
-            is_urgent=service.for_s >= FAILING_S,
+            is_urgent=service.duration_s >= URGENT_AFTER_S,
         )
     yield from diagnose_workers(state)
     counted = [
@@ -80,7 +80,7 @@ def _duration(seconds: float) -> str:
     return f"{seconds / 60:.0f} minutes" if seconds >= 120 else f"{seconds:.0f} seconds"
 
 
-def reported_unserved(metrics: str) -> list[UnservedFunction]:
+def parse_unserved(metrics: str) -> list[UnservedFunction]:
     """Return the functions that have no worker according to a member's metrics."""
     counts = {
         (each.labels["service"], each.labels["function"], each.labels["state"]): int(each.value)
@@ -97,9 +97,9 @@ def reported_unserved(metrics: str) -> list[UnservedFunction]:
 
 def diagnose_workers(state: ClusterState) -> Iterator[Finding]:
     """Yield a finding for each service. Leaderless members are ignored: they receive no heartbeats."""
-    informed = [observed for observed in state.observations if observed.status and observed.status.leader]
+    with_leader = [observed for observed in state.observations if observed.status and observed.status.leader]
     services: dict[str, list[UnservedFunction]] = {}
-    for each in next((observed.unserved for observed in informed if observed.unserved is not None), ()):
+    for each in next((observed.unserved for observed in with_leader if observed.unserved is not None), ()):
         services.setdefault(each.service, []).append(each)
     for service, functions in islice(services.items(), SERVICES_MAX):
         queued = sum(each.queued for each in functions)

@@ -130,7 +130,7 @@ class Reader:
                 for _ in stream.items():
                     yield self._consul_entry()
             elif first == "{":
-                yield from self._top_object()
+                yield from self._read_top_level_object()
             else:
                 raise stream.expected(
                     "JSON from `quorumlog export`, `etcdctl get -w json` or `consul kv export`"
@@ -139,7 +139,7 @@ class Reader:
         if self._open_exports > 0:
             raise stream.error(f"the export is truncated: its last line, {LAST_LINE}, is missing")
 
-    def _top_object(self) -> Iterator[Entry]:
+    def _read_top_level_object(self) -> Iterator[Entry]:
         """Read a line of an export, or the whole output of etcdctl."""
         position = self._position = self._json.position()
         fields: dict[str, Any] = {}
@@ -154,7 +154,7 @@ class Reader:
                 yield from self._etcdctl_entries()
                 self._position = position
             elif name == "header":
-                self._header()
+                self._read_header()
             else:
                 fields[name] = self._value(name)
             if name == _VERSION_FIELD and fields[name] != VERSION:
@@ -174,12 +174,12 @@ class Reader:
     def _export_entry(self, fields: dict[str, Any]) -> Entry:
         lease = self._id(fields, "lease")
         if lease:
-            self._export_lease(self.leases[lease], fields)
-        elif fields.keys() == {"key", "value", "ttl_s"}:  # not an exported line whose lease was removed
+            self._update_lease(self.leases[lease], fields)
+        elif fields.keys() == {"key", "value", "ttl_s"}:  # hand-written: exports also have "cluster"
             raise self._error('"ttl_s" needs a "lease": without one, the key would never expire')
         return self._entry(self._text(fields, "key"), self._text(fields, "value"), lease)
 
-    def _export_lease(self, lease: FileLease, fields: dict[str, Any]) -> None:
+    def _update_lease(self, lease: FileLease, fields: dict[str, Any]) -> None:
         if "ttl_s" in fields:
             lease.ttl_s = self._number(fields, "ttl_s", _TTL_S_MAX)
         cluster_id, restored_from = self._id(fields, "cluster"), self._id(fields, "restored_from")
@@ -200,7 +200,7 @@ class Reader:
             raise self._error(f'"{name}" must be a hexadecimal id in double quotes')
         return int(text, 16)
 
-    def _header(self) -> None:
+    def _read_header(self) -> None:
         """Read the header of etcdctl's output, or the `header` line of a lease in an old export."""
         if self._json.peek() != "{":
             self._json.skip()
@@ -216,13 +216,13 @@ class Reader:
             else:
                 self._json.skip()
         if "lease" in lease_fields:
-            self._required(lease_fields, "ttl_s")
-            self._export_lease(self.leases[self._id(lease_fields, "lease")], lease_fields)
+            self._require(lease_fields, "ttl_s")
+            self._update_lease(self.leases[self._id(lease_fields, "lease")], lease_fields)
 
     def _etcdctl_entries(self) -> Iterator[Entry]:
         has_keys = has_values = False
         for _ in self._json.items():
-            fields = self._object(_ETCDCTL_ENTRY_FIELDS)
+            fields = self._read_object(_ETCDCTL_ENTRY_FIELDS)
             has_keys, has_values = True, has_values or "value" in fields
             lease = fields.get("lease", 0)
             if type(lease) is not int:
@@ -238,7 +238,7 @@ class Reader:
             )
 
     def _consul_entry(self) -> Entry:
-        fields = self._object(_CONSUL_ENTRY_FIELDS)
+        fields = self._read_object(_CONSUL_ENTRY_FIELDS)
         if "flags" not in fields:
             raise self._error(
                 '"flags" is missing. If the values are in base64, as for `consul kv import`, add "flags":0 '
@@ -264,7 +264,7 @@ class Reader:
             )
         return Entry(self._position[0], key, value, lease)
 
-    def _object(self, names: Collection[str]) -> dict[str, Any]:
+    def _read_object(self, names: Collection[str]) -> dict[str, Any]:
         self._json.peek()
         self._position = self._json.position()
         fields: dict[str, Any] = {}
@@ -289,18 +289,18 @@ class Reader:
         fields: dict[str, Any] = {}
         for inner in self._json.fields():
             if inner != BASE64_FIELD or fields:
-                raise self._not_text(name)
+                raise self._type_error(name)
             fields[name] = self._json.scalar()
         if not fields:
-            raise self._not_text(name)
+            raise self._type_error(name)
         return self._base64(fields, name)
 
     def _text(self, fields: dict[str, Any], name: str) -> bytes:
-        value = self._required(fields, name)
+        value = self._require(fields, name)
         if isinstance(value, bytes):
             return value
         if not isinstance(value, str):
-            raise self._not_text(name)
+            raise self._type_error(name)
         try:
             return value.encode()
         except UnicodeEncodeError:
@@ -308,16 +308,16 @@ class Reader:
 
     def _base64(self, fields: dict[str, Any], name: str) -> bytes:
         try:
-            return binascii.a2b_base64(self._required(fields, name), strict_mode=True)
+            return binascii.a2b_base64(self._require(fields, name), strict_mode=True)
         except ValueError, TypeError:
             raise self._error(f'"{name}" is not valid base64') from None
 
-    def _required(self, fields: dict[str, Any], name: str) -> Any:
+    def _require(self, fields: dict[str, Any], name: str) -> Any:
         if name not in fields:
             raise self._error(f'"{name}" is missing')
         return fields[name]
 
-    def _not_text(self, name: str) -> InvalidFile:
+    def _type_error(self, name: str) -> InvalidFile:
         return self._error(f'"{name}" must be a string in double quotes, or {{"base64":"..."}}')
 
     def _error(self, reason: str) -> InvalidFile:

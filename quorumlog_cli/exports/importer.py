@@ -58,36 +58,36 @@ class Importer:
         self.written = 0
         self.existing = 0
         """The number of written keys that already exist in the store. Only `preview` sets it."""
-        self.without_lease = 0
+        self.skipped = 0
         """The number of keys skipped because their lease does not exist."""
         self.first_revision = self.last_revision = 0
-        self.unmet: AckReport | None = None
+        self.unmet_ack: AckReport | None = None
         """The acknowledgements of a write that did not meet the ack policy."""
-        self.has_failed_policy = False
+        self.has_policy_error = False
         """Whether the server reported the unmet policy as an error."""
 
     async def check(self, on_progress: OnProgress) -> None:
         """Raise RequestRefused if an entry cannot be written."""
         if self._spool.largest is not None:
-            await self._check(self._spool.largest)
+            await self._check_entry(self._spool.largest)
         may_reject_keys = self._repair or await self._may_require_login()
-        await self._each_batch(self._check_batch if may_reject_keys else self._plan_leases, on_progress)
+        await self._for_each_batch(self._check_batch if may_reject_keys else self._plan_leases, on_progress)
 
     async def write(self, on_progress: OnProgress) -> None:
-        await self._each_batch(self._write_batch, on_progress)
+        await self._for_each_batch(self._write_batch, on_progress)
 
     async def preview(self, on_change: Callable[[Change, bytes], None], on_progress: OnProgress) -> None:
         """Count as `write` would, and report each key that is absent, or has a different value or lease."""
-        await self._each_batch(lambda batch: self._preview_batch(batch, on_change), on_progress)
+        await self._for_each_batch(lambda batch: self._preview_batch(batch, on_change), on_progress)
 
-    async def _each_batch(self, step: _Step, on_progress: OnProgress) -> None:
+    async def _for_each_batch(self, step: _Step, on_progress: OnProgress) -> None:
         done = 0
         for batch in _batches(self._spool):
-            await self._within_limits(step, batch)
+            await self._apply_or_split(step, batch)
             done += len(batch)
             on_progress(done / self._spool.count)
 
-    async def _within_limits(self, step: _Step, batch: list[Entry]) -> None:
+    async def _apply_or_split(self, step: _Step, batch: list[Entry]) -> None:
         """Apply `step` to `batch`, or to its halves if the server rejects it as too large."""
         self.line = batch[0].line
         try:
@@ -95,8 +95,8 @@ class Importer:
         except RequestRefused as error:
             if len(batch) == 1 or not is_too_large(error):
                 raise
-            await self._within_limits(step, batch[: len(batch) // 2])
-            await self._within_limits(step, batch[len(batch) // 2 :])
+            await self._apply_or_split(step, batch[: len(batch) // 2])
+            await self._apply_or_split(step, batch[len(batch) // 2 :])
 
     async def _may_require_login(self) -> bool:
         """Return False if authentication is known to be off."""
@@ -112,18 +112,18 @@ class Importer:
 
     async def _check_batch(self, batch: list[Entry]) -> None:
         await self._plan_leases(batch)
-        kept = _last_of_each_key(self.leases.kept(batch))
+        kept = _deduplicate(self.leases.importable(batch))
         try:
             await probe(self._client, (Put(each.key, lease=each.lease) for each in kept), repair=self._repair)
         except RequestRefused as error:
             if not is_too_large(error):
                 for entry in kept:  # find the line of the rejected key
-                    await self._check(entry)
+                    await self._check_entry(entry)
             raise
 
     async def _write_batch(self, batch: list[Entry]) -> None:
-        await self.leases.provide(batch)
-        while kept := self.leases.kept(batch):
+        await self.leases.grant_or_renew(batch)
+        while kept := self.leases.importable(batch):
             try:
                 await self._put(kept)
                 break
@@ -133,10 +133,10 @@ class Importer:
         self._count(batch, kept)
 
     async def _preview_batch(self, batch: list[Entry], on_change: Callable[[Change, bytes], None]) -> None:
-        kept = self.leases.kept(batch)
+        kept = self.leases.importable(batch)
         result = await self._client.txn(Txn(success=tuple(Range(entry.key) for entry in kept)))
         stored = {kv.key: kv for read in result.responses if isinstance(read, RangeResult) for kv in read.kvs}
-        for entry in _last_of_each_key(kept):
+        for entry in _deduplicate(kept):
             if (kv := stored.get(entry.key)) is None:
                 on_change("create", entry.key)
             elif (kv.value, kv.lease) != (entry.value, entry.lease):
@@ -146,9 +146,9 @@ class Importer:
 
     def _count(self, batch: list[Entry], kept: list[Entry]) -> None:
         self.written += len(kept)
-        self.without_lease += len(batch) - len(kept)
+        self.skipped += len(batch) - len(kept)
 
-    async def _check(self, entry: Entry) -> None:
+    async def _check_entry(self, entry: Entry) -> None:
         """Raise RequestRefused if the server would reject `entry` for its size or a missing permission."""
         self.line = entry.line
         put = Put(entry.key, entry.value, entry.lease)
@@ -157,7 +157,7 @@ class Importer:
         await probe(self._client, [shortened], repair=self._repair)
 
     async def _put(self, batch: list[Entry]) -> None:
-        puts = tuple(Put(entry.key, entry.value, entry.lease) for entry in _last_of_each_key(batch))
+        puts = tuple(Put(entry.key, entry.value, entry.lease) for entry in _deduplicate(batch))
         try:
             if len(puts) == 1:  # the largest value that the server accepts does not fit into a txn
                 (put,) = puts
@@ -167,13 +167,13 @@ class Importer:
                 result = await self._client.txn(Txn(success=puts), repair=self._repair)
                 revision, ack = result.header.revision, result.ack
         except PolicyUnmet as error:  # committed anyway
-            revision, ack, self.has_failed_policy = error.revision, error.ack, True
+            revision, ack, self.has_policy_error = error.revision, error.ack, True
         if ack is not None and ack.met != "yes":
-            self.unmet = ack
+            self.unmet_ack = ack
         self.first_revision, self.last_revision = self.first_revision or revision, revision
 
 
-def _last_of_each_key(batch: list[Entry]) -> list[Entry]:
+def _deduplicate(batch: list[Entry]) -> list[Entry]:
     """Keep only the last entry of each key, since a txn must not put a key twice."""
     return list({entry.key: entry for entry in batch}.values())
 

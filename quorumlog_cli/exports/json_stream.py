@@ -38,12 +38,12 @@ class JsonStream:
     """A position in a sequence of JSON values. Methods raise InvalidFile and OSError."""
 
     def __init__(self, file: BinaryIO) -> None:
-        self._pieces = _decoded(file)
+        self._chunks = _decode_chunks(file)
         self._text = ""
         self._offset = 0
         self._line_start = 0
         """The index in `_text` at which the current line begins. Negative if that part was dropped."""
-        self._is_after_return = False
+        self._is_after_cr = False
         self.line = 1
 
     def position(self) -> tuple[int, int]:
@@ -60,11 +60,11 @@ class JsonStream:
         while self._look_ahead():
             character = self._text[self._offset]
             if not is_comment and "!" <= character <= "~" and character not in "#/`":
-                self._is_after_return = False
+                self._is_after_cr = False
                 return character
             if is_comment or self._text.startswith(("#", "//", "```"), self._offset):
-                self._is_after_return = False
-                self._offset = _end(_REST_OF_LINE, self._text, self._offset)
+                self._is_after_cr = False
+                self._offset = _match_end(_REST_OF_LINE, self._text, self._offset)
                 is_comment = self._offset == len(self._text)
             elif not self._skip_blanks():
                 return character
@@ -79,7 +79,7 @@ class JsonStream:
 
     def fields(self) -> Iterator[str]:
         """Yield the names of an object's fields. The caller reads the value of each."""
-        for _ in self._parts("{", "}"):
+        for _ in self._elements("{", "}"):
             if self.peek() != '"':
                 raise self.expected("the name of a field in double quotes")
             name = self._string()
@@ -89,7 +89,7 @@ class JsonStream:
 
     def items(self) -> Iterator[None]:
         """Yield before each item of an array. The caller reads the item."""
-        return self._parts("[", "]")
+        return self._elements("[", "]")
 
     def scalar(self) -> Any:
         """Read a string, a number, true, false or null."""
@@ -119,7 +119,7 @@ class JsonStream:
         hint = f", but {character} is a typographic quote" if intended_quoting(character) else ""
         return self.error(f"expected {what}{hint}")
 
-    def _parts(self, opening: str, closing: str) -> Iterator[None]:
+    def _elements(self, opening: str, closing: str) -> Iterator[None]:
         if not self.take(opening):
             raise self.expected(f"'{opening}'")
         while not self.take(closing):
@@ -150,11 +150,11 @@ class JsonStream:
 
     def _skip_blanks(self) -> bool:
         """Skip buffered whitespace, counting lines. Return whether there was any."""
-        start, self._offset = self._offset, _end(_BLANKS, self._text, self._offset)
+        start, self._offset = self._offset, _match_end(_BLANKS, self._text, self._offset)
         blanks = self._text[start : self._offset]
         self.line += blanks.count("\n") + blanks.count("\r") - blanks.count("\r\n")
-        self.line -= self._is_after_return and blanks.startswith("\n")  # CRLF split across reads
-        self._is_after_return = blanks.endswith("\r")
+        self.line -= self._is_after_cr and blanks.startswith("\n")  # CRLF split across reads
+        self._is_after_cr = blanks.endswith("\r")
         if (last := max(blanks.rfind("\n"), blanks.rfind("\r"))) >= 0:
             self._line_start = start + last + 1
         return bool(blanks)
@@ -169,7 +169,7 @@ class JsonStream:
         """Read until the buffer has this many unread characters. Return False if the file had no more."""
         pieces = [self._text[self._offset :]]
         buffered = len(pieces[0])
-        for piece in self._pieces:
+        for piece in self._chunks:
             pieces.append(piece)
             if (buffered := buffered + len(piece)) >= characters:
                 break
@@ -179,7 +179,7 @@ class JsonStream:
         return True
 
 
-def _end(pattern: re.Pattern[str], text: str, start: int) -> int:
+def _match_end(pattern: re.Pattern[str], text: str, start: int) -> int:
     match = pattern.match(text, start)
     return match.end() if match else start
 
@@ -192,7 +192,7 @@ def _describe_string_error(message: str, character: str) -> str:
     return f"write this control character as {json.dumps(character)[1:-1]}"
 
 
-def _decoded(file: BinaryIO) -> Iterator[str]:
+def _decode_chunks(file: BinaryIO) -> Iterator[str]:
     try:
         yield from decoded_pieces(file)
     except NotText as error:

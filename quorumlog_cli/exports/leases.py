@@ -35,33 +35,33 @@ class ImportLeases:
     """The leases of one file. Methods raise ClientError."""
 
     def __init__(
-        self, client: Client, in_file: Mapping[int, FileLease], *, user: str, skips_missing: bool
+        self, client: Client, file_leases: Mapping[int, FileLease], *, user: str, skips_missing: bool
     ) -> None:
-        """Manage the leases in `in_file`. With `skips_missing`, no lease is granted or renewed."""
+        """Manage the leases in `file_leases`. With `skips_missing`, no lease is granted or renewed."""
         self._client = client
-        self._in_file = in_file
+        self._file_leases = file_leases
         self._skips_missing = skips_missing
         self._actions: dict[int, _Action] = {0: "use"}
-        self._origin = Origin(client, in_file, user)
+        self._origin = Origin(client, file_leases, user)
         self.missing = 0
         """The number of leases that the import has to grant."""
 
     async def plan(self, batch: Sequence[Entry]) -> Entry | None:
         """Plan each lease in `batch`. Return the first entry whose lease cannot be provided."""
         keys = {entry.lease: entry.key for entry in reversed(batch) if entry.lease not in self._actions}
-        actions = await for_each_lease(lambda lease: self._action(lease, keys[lease]), keys)
+        actions = await for_each_lease(lambda lease: self._choose_action(lease, keys[lease]), keys)
         self._actions |= actions
         self.missing += list(actions.values()).count("grant")
         return next((entry for entry in batch if self._actions[entry.lease] == "refuse"), None)
 
-    def kept(self, batch: Sequence[Entry]) -> list[Entry]:
+    def importable(self, batch: Sequence[Entry]) -> list[Entry]:
         """Return the entries that are not skipped."""
         return [entry for entry in batch if self._actions[entry.lease] != "skip"]
 
-    async def provide(self, batch: Sequence[Entry]) -> None:
+    async def grant_or_renew(self, batch: Sequence[Entry]) -> None:
         """Grant or renew the leases of `batch` that still need it."""
         due = {entry.lease for entry in batch if self._actions[entry.lease] in ("grant", "renew")}
-        await for_each_lease(self._provide, due)
+        await for_each_lease(self._grant_or_renew, due)
 
     async def skip_ended(self, batch: Sequence[Entry]) -> bool:
         """Skip the keys of provided leases that have since ended. Return whether any lease ended."""
@@ -72,8 +72,8 @@ class ImportLeases:
             self._actions[lease] = "skip"
         return bool(ended)
 
-    async def _action(self, lease: int, key: bytes) -> _Action:
-        exists, ttl_s = await self._client.lease_status(lease) is not None, self._in_file[lease].ttl_s
+    async def _choose_action(self, lease: int, key: bytes) -> _Action:
+        exists, ttl_s = await self._client.lease_status(lease) is not None, self._file_leases[lease].ttl_s
         if exists and ttl_s is None:
             return "use"
         if self._skips_missing or ttl_s == 0 or await self._origin.is_local(lease, key):
@@ -82,15 +82,15 @@ class ImportLeases:
             return "refuse"
         return "renew" if exists else "grant"
 
-    async def _provide(self, lease: int) -> None:
+    async def _grant_or_renew(self, lease: int) -> None:
         if self._actions[lease] == "grant" or await self._client.lease_keep_alive(lease) <= 0:
-            ttl_s = self._in_file[lease].ttl_s
+            ttl_s = self._file_leases[lease].ttl_s
             assert ttl_s is not None
             try:
                 with suppress(PolicyUnmet):  # granted anyway; the puts will report the unmet policy
                     await self._client.lease_grant(ttl_s, lease_id=lease)
             except RequestRefused:
-                if await self._client.lease_status(lease) is None:  # otherwise another import was faster
+                if await self._client.lease_status(lease) is None:  # a concurrent import may have granted it
                     raise
         self._actions[lease] = "use"
 

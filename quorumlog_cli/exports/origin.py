@@ -5,13 +5,14 @@ user can read counts, since keys can be renamed in the file. If that revision ca
 decides. The id is weaker evidence, since clusters started with the same settings share it. If a file has
 neither a cluster id nor a TTL, its lease counts as local, so that such a backup can be imported.
 
-Each key's line records the revision of its put. A put at any other revision proves nothing, since an earlier
-import may have made it. The put revision is also used if the file lost its first line, or comes from a
-restored copy, whose history matches the original's only up to the backup. For such a key, a restored cluster
-also matches the original's id. If a file has no revision at all, the whole history is searched.
+Each line also records its key's put revision. Only a put at that revision counts as evidence, since an
+earlier import may have made any other. The history is also read at the put revision if the file lost its
+header, or was exported from a restored copy, whose history matches the original's only up to the backup.
+For keys that came from the backup, a restored cluster also accepts the original's cluster id. If a file has
+no revision at all, the whole history is searched.
 
-An earlier import may also have written at that very revision. If the file names another cluster, a put
-therefore counts only in the part of the history that this cluster restored from a backup.
+An earlier import may happen to have written the key at its put revision. So if the file names another
+cluster, a put counts only if it is in the part of the history that this cluster restored from a backup.
 """
 
 from __future__ import annotations
@@ -47,17 +48,17 @@ class Origin:
         """Prepare to query `client`. `user` is the name in its login or certificate, if any."""
         self._client = client
         self._user = user
-        self._in_file = in_file
+        self._file_leases = in_file
         self._cluster_id = 0
         self._source = Source()
         self._readable: list[KeyRange] | None = None
         self._scanned: dict[tuple[KeyRange, int | None], set[int]] = {}
         """The file's leases that were attached to a key, for each scanned range and revision."""
-        self._scanning = asyncio.Lock()
+        self._scan_lock = asyncio.Lock()
 
     async def is_local(self, lease: int, key: bytes) -> bool:
         """Return whether the lease of `key` in the file comes from this cluster. Raises ClientError."""
-        in_file = self._in_file[lease]
+        in_file = self._file_leases[lease]
         if in_file.cluster_id and not self._cluster_id:
             self._source = await fetch_source(self._client._calls)
             self._cluster_id = (await self._client.member_list(linearizable=False)).header.cluster_id
@@ -76,11 +77,11 @@ class Origin:
                 if kv is not None and kv.lease == lease and self._is_exported_put(kv):
                     if not may_be_imported or kv.mod_revision <= self._source.revision:
                         return True
-        return not is_foreign and await self._any_key_had(lease, key, scan_revision)
+        return not is_foreign and await self._was_attached_to_any_key(lease, key, scan_revision)
 
     def _is_exported_put(self, kv: KeyValue) -> bool:
         """Return whether `kv` has one of the file's leases, and was put at the revision given in the file."""
-        in_file = self._in_file.get(kv.lease)
+        in_file = self._file_leases.get(kv.lease)
         return in_file is not None and in_file.put_revision in (0, kv.mod_revision)
 
     def _matches_cluster_id(self, in_file: FileLease) -> bool:
@@ -90,8 +91,8 @@ class Origin:
         local_ids = {float(self._cluster_id), float(self._source.cluster_at(in_file.put_revision))}
         return any(float(id_) in local_ids for id_ in (in_file.cluster_id, in_file.restored_from) if id_)
 
-    async def _any_key_had(self, lease: int, key: bytes, revision: int | None) -> bool:
-        async with self._scanning:
+    async def _was_attached_to_any_key(self, lease: int, key: bytes, revision: int | None) -> bool:
+        async with self._scan_lock:
             if self._readable is None:
                 self._readable = await self._readable_ranges()
             for keys in self._readable or [(key, b"")]:
@@ -104,7 +105,8 @@ class Origin:
         return False
 
     async def _readable_ranges(self) -> list[KeyRange]:
-        """Return the readable ranges; [] if roles are unreadable, as behind a proxy with its own cert."""
+        """Return the key ranges that the user may read, or [] if the user's roles cannot be looked up, for
+        example behind a proxy that uses its own certificate."""
         everything = prefix_range(b"")
         with suppress(PermissionDenied):
             await self._client.range(*everything, count_only=True, timeout_s=SCAN_TIMEOUT_S)

@@ -40,7 +40,7 @@ def request_from(message: KeyRequest) -> Request:
     """Convert a request. A read of a past revision becomes a serializable one. Raises Unsupported."""
     if isinstance(message, rpc_pb2.TxnRequest):
         success, failure = (
-            tuple(_single_request(_chosen(op, "request")) for op in branch)
+            tuple(_single_request(_oneof_value(op, "request")) for op in branch)
             for branch in (message.success, message.failure)
         )
         return Txn(tuple(map(_compare, message.compare)), success, failure)
@@ -55,7 +55,7 @@ def result_from(response: Any, request: Request) -> Result:
     branch = request.success if response.succeeded else request.failure
     parts = zip(response.responses, branch, strict=True)
     return TxnResult(
-        response.succeeded, tuple(_single_result(_chosen(part, "response"), op) for part, op in parts)
+        response.succeeded, tuple(_single_result(_oneof_value(part, "response"), op) for part, op in parts)
     )
 
 
@@ -64,7 +64,7 @@ def kv_from(kv: Any) -> Kv:
     return Kv(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
 
 
-def _chosen(message: Any, oneof: str) -> Any:
+def _oneof_value(message: Any, oneof: str) -> Any:
     return getattr(message, message.WhichOneof(oneof))
 
 
@@ -100,7 +100,7 @@ def _range(message: rpc_pb2.RangeRequest) -> Range:
 
 def _compare(message: rpc_pb2.Compare) -> Compare:
     target, operator = _TARGETS[message.target], _OPERATORS[message.result]
-    return Compare(message.key, target, _chosen(message, "target_union"), operator, message.range_end)
+    return Compare(message.key, target, _oneof_value(message, "target_union"), operator, message.range_end)
 
 
 def _single_result(response: Any, request: Request) -> PutResult | DeleteResult | RangeResult:

@@ -230,7 +230,7 @@ def _compare_to_protobuf(compare: Compare) -> rpc_pb2.Compare:
     return message
 
 
-async def past(rpc: Rpc, revisions: Sequence[int]) -> dict[int, dict[bytes, bytes | None]]:
+async def read_past_changes(rpc: Rpc, revisions: Sequence[int]) -> dict[int, dict[bytes, bytes | None]]:
     """Return the changes made at each revision, from the store's own history."""
     records = {}
     for revision in revisions:

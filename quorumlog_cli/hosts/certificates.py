@@ -13,11 +13,11 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from quorumlog_cli.hosts.names import Host, ip_of
+from quorumlog_cli.hosts.names import Host, parse_ip
 
 AUTHORITY_LIFETIME: Final = timedelta(days=3653)
 CERTIFICATE_LIFETIME: Final = timedelta(days=365)
-_BACKDATED: Final = timedelta(days=1)
+_CLOCK_SKEW_MARGIN: Final = timedelta(days=1)
 """How far certificates are backdated, so that a host with a slow clock accepts them."""
 
 
@@ -47,7 +47,7 @@ class Authority:
 
     @classmethod
     def load(cls, pair: KeyPair) -> Authority:
-        certificate = _parsed(pair.certificate)
+        certificate = _parse(pair.certificate)
         try:
             key = serialization.load_pem_private_key(pair.key, password=None)
         except ValueError, TypeError:
@@ -70,7 +70,7 @@ class Authority:
 
     def renew(self, certificate: bytes, addresses: Sequence[str]) -> bytes:
         """Return a new certificate with the same key, subject and purposes. A client has no addresses."""
-        old = self._verified(certificate)
+        old = self._verify(certificate)
         key = old.public_key()
         assert isinstance(key, ec.EllipticCurvePublicKey)
         purposes = [each.value for each in old.extensions if isinstance(each.value, x509.ExtendedKeyUsage)]
@@ -78,24 +78,24 @@ class Authority:
             old.subject, key, [*purposes, _alternative_names(addresses)] if addresses else purposes
         )
 
-    def host_of(self, certificate: bytes) -> Host:
+    def get_host(self, certificate: bytes) -> Host:
         """Return the host of a certificate created by `issue_for_member`."""
-        [name] = self._verified(certificate).subject.get_attributes_for_oid(NameOID.COMMON_NAME)
-        address, *_ = self.addresses_of(certificate)
+        [name] = self._verify(certificate).subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+        address, *_ = self.get_addresses(certificate)
         return Host(str(name.value), address)
 
-    def addresses_of(self, certificate: bytes) -> list[str]:
+    def get_addresses(self, certificate: bytes) -> list[str]:
         """Return the DNS names and IP addresses for which a certificate is valid."""
-        values = (each.value for each in self._verified(certificate).extensions)
+        values = (each.value for each in self._verify(certificate).extensions)
         return [
             str(n.value) for names in values if isinstance(names, x509.SubjectAlternativeName) for n in names
         ]
 
-    def expiry_of(self, certificate: bytes) -> datetime:
-        return self._verified(certificate).not_valid_after_utc
+    def get_expiry(self, certificate: bytes) -> datetime:
+        return self._verify(certificate).not_valid_after_utc
 
-    def _verified(self, certificate: bytes) -> x509.Certificate:
-        parsed = _parsed(certificate)
+    def _verify(self, certificate: bytes) -> x509.Certificate:
+        parsed = _parse(certificate)
         try:
             parsed.verify_directly_issued_by(self._certificate)
         except ValueError, TypeError, InvalidSignature:
@@ -142,7 +142,7 @@ def _builder(
         .subject_name(subject)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(_now() - _BACKDATED)
+        .not_valid_before(_now() - _CLOCK_SKEW_MARGIN)
         .not_valid_after(end)
         .add_extension(usage, critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
@@ -151,11 +151,11 @@ def _builder(
 
 def _alternative_names(addresses: Sequence[str]) -> x509.SubjectAlternativeName:
     return x509.SubjectAlternativeName(
-        x509.IPAddress(ip) if (ip := ip_of(each)) else x509.DNSName(each) for each in addresses
+        x509.IPAddress(ip) if (ip := parse_ip(each)) else x509.DNSName(each) for each in addresses
     )
 
 
-def _parsed(certificate: bytes) -> x509.Certificate:
+def _parse(certificate: bytes) -> x509.Certificate:
     try:
         return x509.load_pem_x509_certificate(certificate)
     except ValueError:

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from quorumlog_cli.cluster.numbering import FIRST_COORDINATOR_PORT, FIRST_PORT
-from quorumlog_cli.hosts.names import Host, ip_of
+from quorumlog_cli.hosts.names import Host, parse_ip
 
 _CLIENT_PORT: Final = FIRST_PORT
 PEER_PORT: Final = FIRST_PORT + 1
@@ -29,7 +29,7 @@ _VALUE: Final = rf"""{_STRING}|\[(?:{_STRING}|#.*+|[^]"'#])*\]"""
 def listener(host: Host) -> Host:
     """Return the host with the address at which its member listens."""
     # On the host itself, its name often resolves to a loopback address, which other hosts cannot reach.
-    return host if ip_of(host.address) or host.address == "localhost" else host._replace(address="::")
+    return host if parse_ip(host.address) or host.address == "localhost" else host._replace(address="::")
 
 
 def initial_cluster(members: Sequence[Host]) -> str:
@@ -44,7 +44,7 @@ listen-metrics-urls = "http://{listener(host).url_host}:{_METRICS_PORT}"
 """
 
 
-def member_settings(host: Host, members: Sequence[Host], cluster_token: str, *, is_founder: bool) -> str:
+def member_settings(host: Host, members: Sequence[Host], cluster_token: str, *, is_initial: bool) -> str:
     listen = listener(host)
     return f"""\
 # Settings of the member {host.name}. `quorumlog manual settings` explains them.
@@ -72,7 +72,7 @@ peer-trusted-ca-file = "/etc/quorumlog/members-ca.crt"
 # With an empty, lost or damaged disk, the member joins the others by itself.
 auto-join = true
 initial-cluster-token = "{cluster_token}"
-initial-cluster-state = "{"new" if is_founder else "existing"}"
+initial-cluster-state = "{"new" if is_initial else "existing"}"
 {initial_cluster(members)}
 
 # Clients of the coordinator need a token. "none" instead of the URL turns the coordinator off.
@@ -102,17 +102,17 @@ unset quorumlog_folder
 """
 
 
-def settings_with_metrics(text: str, host: Host) -> str:
+def enable_metrics(text: str, host: Host) -> str:
     """Enable the metrics port, unless the settings already configure it. Raises ValueError."""
     return text if "listen-metrics-urls" in tomllib.loads(text) else text + metrics_setting(host)
 
 
-def settings_of_moved_host(text: str, old: Host, new: Host, members: Sequence[Host]) -> str:
+def readdress_settings(text: str, old: Host, new: Host, members: Sequence[Host]) -> str:
     """Return settings that never form a new cluster, even on an empty disk. Raises ValueError."""
-    text = _moved(text, _setting("listen-[a-z]+-urls"), old, listener(new))
-    text = _moved(text, _setting("(?:initial-)?advertise-[a-z]+-urls"), old, new)
-    text = re.sub(_setting("initial-cluster"), initial_cluster(members), text)
-    text = re.sub(_setting("initial-cluster-state"), 'initial-cluster-state = "existing"', text)
+    text = _replace_host(text, _setting_pattern("listen-[a-z]+-urls"), old, listener(new))
+    text = _replace_host(text, _setting_pattern("(?:initial-)?advertise-[a-z]+-urls"), old, new)
+    text = re.sub(_setting_pattern("initial-cluster"), initial_cluster(members), text)
+    text = re.sub(_setting_pattern("initial-cluster-state"), 'initial-cluster-state = "existing"', text)
     settings = tomllib.loads(text)
     if f"//{new.url_host}:" not in str(settings.get("initial-advertise-peer-urls")):
         raise ValueError(f"set initial-advertise-peer-urls to {new.address}, since it lacks {old.address}")
@@ -121,30 +121,30 @@ def settings_of_moved_host(text: str, old: Host, new: Host, members: Sequence[Ho
     return text
 
 
-def settings_with_moved_peer(text: str, old: Host, new: Host) -> str:
-    return _moved(text, _setting("initial-cluster"), old, new)
+def readdress_peer(text: str, old: Host, new: Host) -> str:
+    return _replace_host(text, _setting_pattern("initial-cluster"), old, new)
 
 
-def variables_with_moved_host(text: str, old: Host, new: Host) -> str:
-    return _moved(text, rf"(?m)^export (?:{'|'.join(ENDPOINT_PORTS)})=.*", old, new)
+def readdress_endpoints(text: str, old: Host, new: Host) -> str:
+    return _replace_host(text, rf"(?m)^export (?:{'|'.join(ENDPOINT_PORTS)})=.*", old, new)
 
 
-def variables_with_hosts(text: str, added: Sequence[Host], members: Sequence[Host]) -> str:
+def add_endpoints(text: str, added: Sequence[Host], members: Sequence[Host]) -> str:
     """Add hosts to the endpoints. Lists that name no member, such as a load balancer's URL, are kept."""
 
-    def extended(line: re.Match[str]) -> str:
+    def extend_urls(line: re.Match[str]) -> str:
         port, urls = ENDPOINT_PORTS[line[1]], line[2].split(",")
         if any(each.url(port) in urls for each in members):
             urls += [each.url(port) for each in added if each.url(port) not in urls]
         return f"export {line[1]}='{','.join(urls)}'"
 
-    return re.sub(rf"(?m)^export ({'|'.join(ENDPOINT_PORTS)})='([^']*)'", extended, text)
+    return re.sub(rf"(?m)^export ({'|'.join(ENDPOINT_PORTS)})='([^']*)'", extend_urls, text)
 
 
-def _setting(name: str) -> str:
+def _setting_pattern(name: str) -> str:
     return rf"(?m)^[ \t]*{name}[ \t]*=[ \t]*(?:{_VALUE})"
 
 
-def _moved(text: str, pattern: str, old: Host, new: Host) -> str:
+def _replace_host(text: str, pattern: str, old: Host, new: Host) -> str:
     """Replace the host in URLs wherever `pattern` matches."""
     return re.sub(pattern, lambda match: match[0].replace(f"//{old.url_host}:", f"//{new.url_host}:"), text)

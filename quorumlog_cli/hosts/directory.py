@@ -34,7 +34,7 @@ from typing import Final, Literal, NamedTuple
 
 from quorumlog_cli.hosts import contents
 from quorumlog_cli.hosts.certificates import Authority, KeyPair
-from quorumlog_cli.hosts.names import Host, checked_address
+from quorumlog_cli.hosts.names import Host, normalize_address
 from raft import sync_file, sync_path
 
 ADMIN: Final = "admin"
@@ -70,7 +70,7 @@ class Change(NamedTuple):
 class _Cluster(NamedTuple):
     """The content of ca/."""
 
-    founders: Sequence[Host]
+    initial_members: Sequence[Host]
     cluster_token: str
     operator_token: str
     members_ca: Authority
@@ -79,10 +79,10 @@ class _Cluster(NamedTuple):
     has_metrics: bool = False
 
     @classmethod
-    def create(cls, founders: Sequence[Host]) -> _Cluster:
+    def create(cls, initial_members: Sequence[Host]) -> _Cluster:
         token = f"quorumlog-{secrets.token_hex(8)}"
         members_ca, store_ca = (Authority.create(f"{token} {name}") for name in ("members-ca", "store-ca"))
-        return cls(founders, token, secrets.token_hex(16), members_ca, store_ca)
+        return cls(initial_members, token, secrets.token_hex(16), members_ca, store_ca)
 
     @classmethod
     def read(cls, folder: Path) -> _Cluster:
@@ -93,16 +93,16 @@ class _Cluster(NamedTuple):
 
         try:
             record = json.loads((folder / "cluster.json").read_bytes())
-            founders = [Host.parse(each) for each in record["founders"]]
+            initial = [Host.parse(each) for each in record["founders"]]
             cluster_token, operator_token = record["cluster_token"], record["operator_token"]
             options = (
-                tuple(map(checked_address, record.get("load_balancers", []))),
+                tuple(map(normalize_address, record.get("load_balancers", []))),
                 bool(record.get("metrics")),
             )
         except ValueError, KeyError, TypeError, AttributeError:
             raise DirectoryError(f"{folder / 'cluster.json'} is damaged") from None
         return cls(
-            founders, cluster_token, operator_token, authority("members-ca"), authority("store-ca"), *options
+            initial, cluster_token, operator_token, authority("members-ca"), authority("store-ca"), *options
         )
 
     def with_options(self, load_balancers: Sequence[str], has_metrics: bool) -> _Cluster:
@@ -117,7 +117,7 @@ class _Cluster(NamedTuple):
 
     def files(self) -> dict[str, bytes]:
         record = {
-            "founders": list(map(str, self.founders)),
+            "founders": list(map(str, self.initial_members)),
             "cluster_token": self.cluster_token,
             "operator_token": self.operator_token,
             "load_balancers": self.load_balancers,
@@ -146,22 +146,24 @@ def configure(
     if hosts:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     with _locked(directory):
-        cluster, changes = _cluster(directory, hosts, load_balancers, has_metrics)
-        present = _hosts_with_folder(directory, cluster)
+        cluster, changes = _load_or_create_cluster(directory, hosts, load_balancers, has_metrics)
+        present = _existing_hosts(directory, cluster)
         members = _members(cluster, present, hosts)
         with _reporting_path(directory / "ca"):
             for host in dict.fromkeys([*present, *hosts] if load_balancers or has_metrics else hosts):
                 if host in present:
-                    edit = partial(contents.settings_with_metrics, host=host) if has_metrics else None
-                    changes.append(_updated_host(directory, cluster, host, edit, host_files))
+                    edit = partial(contents.enable_metrics, host=host) if has_metrics else None
+                    changes.append(_plan_host_update(directory, cluster, host, edit, host_files))
                 else:
-                    changes.append(_new_host(directory, cluster, host, members, host_files))
+                    changes.append(_plan_new_host(directory, cluster, host, members, host_files))
             added = [host for host in hosts if host not in present]
-            edit = partial(contents.variables_with_hosts, added=added, members=members)
-            updated = _updated_clients(directory, cluster, edit) if added else {}
+            edit = partial(contents.add_endpoints, added=added, members=members)
+            updated = _plan_client_updates(directory, cluster, edit) if added else {}
             for name in dict.fromkeys([ADMIN, ARCHIVE_HOST, *clients, *updated]):
-                changes.append(updated.get(name) or _client(directory, cluster, name, members, host_files))
-        # Hosts last: once a host has a folder, no later run adds it to the endpoints.
+                changes.append(
+                    updated.get(name) or _plan_client(directory, cluster, name, members, host_files)
+                )
+        # Write the hosts last. A rerun adds only hosts without a folder to the clients' endpoints.
         _write(directory, sorted(changes, key=lambda each: each.folder.parent == directory / "hosts"))
         return changes
 
@@ -170,20 +172,20 @@ def move(directory: Path, new: Host, host_files: Mapping[str, bytes]) -> list[Ch
     """Change the named host's address in all folders. Raises DirectoryError and OSError."""
     with _locked(directory):
         cluster = _read_cluster(directory)
-        present = _hosts_with_folder(directory, cluster)
+        present = _existing_hosts(directory, cluster)
         others = [each for each in present if each.name != new.name]
         old = next((each for each in present if each.name == new.name), None)
         if old is None:
-            raise _no_host(new.name, "move", present)
+            raise _no_host_error(new.name, "move", present)
         if old == new:
-            return [_updated_host(directory, cluster, new, None, host_files)]
+            return [_plan_host_update(directory, cluster, new, None, host_files)]
         members = _members(cluster, others, [new])
-        edit = partial(contents.variables_with_moved_host, old=old, new=new)
-        changes = list(_updated_clients(directory, cluster, edit).values())
-        edit = partial(contents.settings_with_moved_peer, old=old, new=new)
-        changes += [_updated_host(directory, cluster, each, edit, host_files) for each in others]
-        edit = partial(contents.settings_of_moved_host, old=old, new=new, members=members)
-        changes.append(_updated_host(directory, cluster, new, edit, host_files))
+        edit = partial(contents.readdress_endpoints, old=old, new=new)
+        changes = list(_plan_client_updates(directory, cluster, edit).values())
+        edit = partial(contents.readdress_peer, old=old, new=new)
+        changes += [_plan_host_update(directory, cluster, each, edit, host_files) for each in others]
+        edit = partial(contents.readdress_settings, old=old, new=new, members=members)
+        changes.append(_plan_host_update(directory, cluster, new, edit, host_files))
         _write(directory, changes)
         return changes
 
@@ -193,19 +195,19 @@ def renew(directory: Path, hosts: Sequence[str], clients: Sequence[str]) -> list
     NAME, HOST or NAME=HOST. Raises DirectoryError and OSError."""
     with _locked(directory):
         cluster = _read_cluster(directory)
-        existing = _hosts_with_folder(directory, cluster)
+        existing = _existing_hosts(directory, cluster)
         if hosts or clients:
-            chosen = [_find(text, existing) for text in hosts]
+            chosen = [_find_host(text, existing) for text in hosts]
         else:
-            chosen, clients = existing, _names(directory / "clients")
+            chosen, clients = existing, _folder_names(directory / "clients")
         changes = [
-            _renewal(
+            _plan_renewal(
                 directory / "hosts" / h.name, _MEMBER_CERTIFICATE, cluster.members_ca, cluster.addresses(h)
             )
             for h in chosen
         ]
         changes += [
-            _renewal(directory / "clients" / n, _CLIENT_CERTIFICATE, cluster.store_ca) for n in clients
+            _plan_renewal(directory / "clients" / n, _CLIENT_CERTIFICATE, cluster.store_ca) for n in clients
         ]
         _write(directory, changes)
         return changes
@@ -214,19 +216,19 @@ def renew(directory: Path, hosts: Sequence[str], clients: Sequence[str]) -> list
 # Computing the changes
 
 
-def _cluster(
-    directory: Path, founders: Sequence[Host], load_balancers: Sequence[str], has_metrics: bool
+def _load_or_create_cluster(
+    directory: Path, initial_members: Sequence[Host], load_balancers: Sequence[str], has_metrics: bool
 ) -> tuple[_Cluster, list[Change]]:
     """Return the new or existing cluster with these options, and the change to ca/ if there is one."""
     folder = directory / "ca"
-    is_new = bool(founders) and not folder.exists()
+    is_new = bool(initial_members) and not folder.exists()
     if is_new and set(os.listdir(directory)) - {_PARTIAL, "lost+found"}:
         raise DirectoryError(f"{directory} is not empty, and has no folder ca: choose another --dir")
-    before = _Cluster.create(founders) if is_new else _read_cluster(directory)
+    before = _Cluster.create(initial_members) if is_new else _read_cluster(directory)
     cluster = before.with_options(load_balancers, has_metrics)
     if cluster == before and not is_new:
         return cluster, []
-    expires, files = cluster.members_ca.expiry_of(cluster.members_ca.pem.certificate), cluster.files()
+    expires, files = cluster.members_ca.get_expiry(cluster.members_ca.pem.certificate), cluster.files()
     if is_new:
         return cluster, [Change(folder, "created", expires, files)]
     return cluster, [Change(folder, "updated", expires, {"cluster.json": files["cluster.json"]})]
@@ -234,15 +236,15 @@ def _cluster(
 
 def _read_cluster(directory: Path) -> _Cluster:
     if not (directory / "ca").exists():
-        raise _no_cluster(directory)
+        raise _no_cluster_error(directory)
     return _Cluster.read(directory / "ca")
 
 
-def _no_cluster(directory: Path) -> DirectoryError:
+def _no_cluster_error(directory: Path) -> DirectoryError:
     return DirectoryError(f"there is no cluster in {directory}: name its directory with --dir")
 
 
-def _names(parent: Path) -> list[str]:
+def _folder_names(parent: Path) -> list[str]:
     return sorted(folder.name for folder in parent.glob("[!.]*") if folder.is_dir())
 
 
@@ -252,7 +254,7 @@ def _check_distinct(hosts: Sequence[Host]) -> None:
             raise DirectoryError(f"the hosts {first} and {second} have the same name or address")
 
 
-def _find(text: str, existing: Sequence[Host]) -> Host:
+def _find_host(text: str, existing: Sequence[Host]) -> Host:
     with suppress(ValueError):
         parsed = Host.parse(text)
         for host in existing:
@@ -261,18 +263,18 @@ def _find(text: str, existing: Sequence[Host]) -> Host:
     for host in existing:
         if host.name == text:
             return host
-    raise _no_host(text, "renew", existing)
+    raise _no_host_error(text, "renew", existing)
 
 
-def _no_host(text: str, verb: str, existing: Sequence[Host]) -> DirectoryError:
+def _no_host_error(text: str, verb: str, existing: Sequence[Host]) -> DirectoryError:
     return DirectoryError(f"there is no host {text!r} to {verb}; these exist: {' '.join(map(str, existing))}")
 
 
-def _hosts_with_folder(directory: Path, cluster: _Cluster) -> list[Host]:
+def _existing_hosts(directory: Path, cluster: _Cluster) -> list[Host]:
     hosts = []
-    for name in _names(directory / "hosts"):
+    for name in _folder_names(directory / "hosts"):
         with _reporting_path(path := directory / "hosts" / name / _MEMBER_CERTIFICATE):
-            hosts.append(cluster.members_ca.host_of(path.read_bytes()))
+            hosts.append(cluster.members_ca.get_host(path.read_bytes()))
     return hosts
 
 
@@ -286,19 +288,19 @@ def _members(cluster: _Cluster, present: Sequence[Host], new: Sequence[Host]) ->
             )
     hosts = list(dict.fromkeys([*present, *new]))
     _check_distinct(hosts)
-    return [*hosts, *(each for each in cluster.founders if not any(map(each.collides_with, hosts)))]
+    return [*hosts, *(each for each in cluster.initial_members if not any(map(each.collides_with, hosts)))]
 
 
-def _new_host(
+def _plan_new_host(
     directory: Path, cluster: _Cluster, host: Host, members: Sequence[Host], host_files: Mapping[str, bytes]
 ) -> Change:
     folder = directory / "hosts" / host.name
     if folder.exists():
         raise DirectoryError(f"{folder} has no certificate of {host}: move it away")
-    is_founder = host in cluster.founders
-    listed = cluster.founders if is_founder else members
+    is_initial = host in cluster.initial_members
+    listed = cluster.initial_members if is_initial else members
     pair = cluster.members_ca.issue_for_member(host.name, cluster.addresses(host))
-    settings = contents.member_settings(host, listed, cluster.cluster_token, is_founder=is_founder)
+    settings = contents.member_settings(host, listed, cluster.cluster_token, is_initial=is_initial)
     if cluster.has_metrics:
         settings += contents.metrics_setting(host)
     files = {
@@ -309,10 +311,10 @@ def _new_host(
         _SETTINGS: settings.encode(),
         **{name: host_files[name] for name in _MEMBER_FILES},
     }
-    return Change(folder, "created", cluster.members_ca.expiry_of(pair.certificate), files)
+    return Change(folder, "created", cluster.members_ca.get_expiry(pair.certificate), files)
 
 
-def _updated_host(
+def _plan_host_update(
     directory: Path,
     cluster: _Cluster,
     host: Host,
@@ -325,31 +327,31 @@ def _updated_host(
         cluster.members_ca,
         cluster.addresses(host),
     )
-    if authority.addresses_of((folder / _MEMBER_CERTIFICATE).read_bytes()) == addresses:
-        change = _unchanged(folder, _MEMBER_CERTIFICATE, authority)
+    if authority.get_addresses((folder / _MEMBER_CERTIFICATE).read_bytes()) == addresses:
+        change = _no_change(folder, _MEMBER_CERTIFICATE, authority)
     else:
-        change = _renewal(folder, _MEMBER_CERTIFICATE, authority, addresses)
-    if edit and (settings := _edited(folder / _SETTINGS, edit)):
-        # The folder may have a script that does not install changed settings.
+        change = _plan_renewal(folder, _MEMBER_CERTIFICATE, authority, addresses)
+    if edit and (settings := _apply_edit(folder / _SETTINGS, edit)):
+        # Update install.sh too: the folder's copy may be one that does not install changed settings.
         files = {_SCRIPT: host_files[_SCRIPT], _SETTINGS: settings, **change.files}
         return change._replace(state="updated", files=files)
     return change
 
 
-def _updated_clients(directory: Path, cluster: _Cluster, edit: Callable[[str], str]) -> dict[str, Change]:
+def _plan_client_updates(directory: Path, cluster: _Cluster, edit: Callable[[str], str]) -> dict[str, Change]:
     """Edit the variables of all clients that have them. Return the changes by client name."""
     changes = {}
-    for name in _names(directory / "clients"):
+    for name in _folder_names(directory / "clients"):
         folder = directory / "clients" / name
-        if (folder / "env").exists() and (variables := _edited(folder / "env", edit)):
+        if (folder / "env").exists() and (variables := _apply_edit(folder / "env", edit)):
             # A client whose certificate is missing or from another CA must not block changes to the hosts.
             with suppress(DirectoryError, FileNotFoundError):
-                change = _unchanged(folder, _CLIENT_CERTIFICATE, cluster.store_ca)
+                change = _no_change(folder, _CLIENT_CERTIFICATE, cluster.store_ca)
                 changes[name] = change._replace(state="updated", files={"env": variables})
     return changes
 
 
-def _edited(path: Path, edit: Callable[[str], str]) -> bytes | None:
+def _apply_edit(path: Path, edit: Callable[[str], str]) -> bytes | None:
     """Return the new content of a file, or None if the edit changes nothing."""
     before = path.read_bytes()
     with _reporting_path(path):
@@ -357,12 +359,12 @@ def _edited(path: Path, edit: Callable[[str], str]) -> bytes | None:
     return None if after == before else after
 
 
-def _client(
+def _plan_client(
     directory: Path, cluster: _Cluster, name: str, members: Sequence[Host], host_files: Mapping[str, bytes]
 ) -> Change:
     folder = directory / "clients" / name
     if folder.exists():
-        return _unchanged(folder, _CLIENT_CERTIFICATE, cluster.store_ca)
+        return _no_change(folder, _CLIENT_CERTIFICATE, cluster.store_ca)
     pair = cluster.store_ca.issue_for_client("root" if name == ARCHIVE_HOST else name)
     files = {
         **_pair_files("client", pair),
@@ -371,20 +373,20 @@ def _client(
     }
     if name == ARCHIVE_HOST:
         files |= {each: host_files[each] for each in _ARCHIVER_FILES}
-    return Change(folder, "created", cluster.store_ca.expiry_of(pair.certificate), files)
+    return Change(folder, "created", cluster.store_ca.get_expiry(pair.certificate), files)
 
 
-def _unchanged(folder: Path, file: str, authority: Authority) -> Change:
+def _no_change(folder: Path, file: str, authority: Authority) -> Change:
     with _reporting_path(folder / file):
-        return Change(folder, "unchanged", authority.expiry_of((folder / file).read_bytes()), {})
+        return Change(folder, "unchanged", authority.get_expiry((folder / file).read_bytes()), {})
 
 
-def _renewal(folder: Path, file: str, authority: Authority, addresses: Sequence[str] = ()) -> Change:
+def _plan_renewal(folder: Path, file: str, authority: Authority, addresses: Sequence[str] = ()) -> Change:
     if not folder.exists():
         raise DirectoryError(f"there is no {folder} to renew")
     with _reporting_path(folder / file):
         certificate = authority.renew((folder / file).read_bytes(), addresses)
-    return Change(folder, "renewed", authority.expiry_of(certificate), {file: certificate})
+    return Change(folder, "renewed", authority.get_expiry(certificate), {file: certificate})
 
 
 def _pair_files(name: str, pair: KeyPair) -> dict[str, bytes]:
@@ -408,7 +410,7 @@ def _locked(directory: Path) -> Iterator[None]:
     try:
         descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     except FileNotFoundError:
-        raise _no_cluster(directory) from None
+        raise _no_cluster_error(directory) from None
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield
@@ -423,7 +425,7 @@ def _write(directory: Path, changes: Sequence[Change]) -> None:
         for change in changes:
             if change.files:
                 _write_folder(staging, change.files)
-                _put_in_place(staging, change)
+                _move_into_place(staging, change)
                 sync_path(directory)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
@@ -440,7 +442,7 @@ def _write_folder(folder: Path, files: Mapping[str, bytes]) -> None:
     sync_path(folder)
 
 
-def _put_in_place(staging: Path, change: Change) -> None:
+def _move_into_place(staging: Path, change: Change) -> None:
     if change.state == "created":
         change.folder.parent.mkdir(mode=0o700, exist_ok=True)
         staging.rename(change.folder)

@@ -23,10 +23,10 @@ class Host(NamedTuple):
     def parse(cls, text: str) -> Host:
         """Parse [NAME=]ADDRESS. Raises ValueError."""
         name, has_name, host = text.rpartition("=")
-        address = checked_address(host)
+        address = normalize_address(host)
         if not has_name and not _NAME.fullmatch(address):
             raise ValueError(f"this host needs a name for its member, as in n1={address}")
-        return cls(checked_name(name) if has_name else address, address)
+        return cls(validate_name(name) if has_name else address, address)
 
     def __str__(self) -> str:
         return f"{self.name}={self.address}"
@@ -43,12 +43,12 @@ class Host(NamedTuple):
         return self.name == other.name or self.address == other.address
 
 
-def ip_of(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+def parse_ip(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     """Parse an IP address; return None for a DNS name."""
     return None if _DNS_NAME.fullmatch(address) else ipaddress.ip_address(address)
 
 
-def checked_name(text: str) -> str:
+def validate_name(text: str) -> str:
     """Validate and return a member or client name. Raises ValueError."""
     if not _NAME.fullmatch(text):
         raise ValueError(
@@ -58,7 +58,7 @@ def checked_name(text: str) -> str:
     return text
 
 
-def checked_address(text: str) -> str:
+def normalize_address(text: str) -> str:
     """Return a DNS name or an IP address in its canonical form. Raises ValueError."""
     if text.isascii() and _DNS_NAME.fullmatch(text.lower()):
         return text.lower()

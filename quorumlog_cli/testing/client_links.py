@@ -27,7 +27,7 @@ class ClientLink(Relay):
         self._changed = asyncio.Condition()
         self._losses: list[Loss] = []
         self._conversations: dict[Splice, Conversation] = {}
-        self._silenced: set[Splice] = set()
+        self._hung_splices: set[Splice] = set()
         """Connections that lost a response and stay open until the link heals."""
 
     async def __aexit__(self, *_: object) -> None:
@@ -48,7 +48,7 @@ class ClientLink(Relay):
 
     async def heal(self) -> None:
         self._losses.clear()
-        self._silenced.clear()
+        self._hung_splices.clear()
         await self.set_mode("forward")
 
     async def hold(self, splice: Splice, data: bytes, *, is_outward: bool) -> None:
@@ -61,15 +61,15 @@ class ClientLink(Relay):
             }
             self._conversations[splice] = Conversation(splice, self._target[1])
         conversation = self._conversations[splice]
-        if self._mode == "refuse" or splice.is_torn:
+        if self._mode == "refuse" or splice.is_aborted:
             conversation.reset()
         self._losses = [loss for loss in self._losses if loss.repeats or not loss.happened.is_set()]
         if is_outward:
-            return await self._requests(conversation, data)
-        await self._responses(conversation, data)
+            return await self._handle_requests(conversation, data)
+        await self._handle_responses(conversation, data)
         return data
 
-    async def _responses(self, conversation: Conversation, data: bytes) -> None:
+    async def _handle_responses(self, conversation: Conversation, data: bytes) -> None:
         started, completed = conversation.connection.from_server(data)
         try:
             for sent in started:
@@ -80,7 +80,7 @@ class ClientLink(Relay):
             for sent, response in completed:
                 await self._interceptor().after_message(Exchange(conversation, sent), response)
 
-    async def _requests(self, conversation: Conversation, data: bytes) -> bytes:
+    async def _handle_requests(self, conversation: Conversation, data: bytes) -> bytes:
         """Process bytes from a client, and return the bytes that are not held."""
         pieces = conversation.connection.from_client(data)
         for piece in pieces:
@@ -103,8 +103,8 @@ class ClientLink(Relay):
             loss.happened.set()
             if loss.hangs:
                 splice = exchange.conversation.splice
-                self._silenced.add(splice)
-                await self._wait_for(lambda: splice not in self._silenced)
+                self._hung_splices.add(splice)
+                await self._wait_for(lambda: splice not in self._hung_splices)
             exchange.conversation.reset()
 
     async def _wait_for(self, condition: Callable[[], bool]) -> None:
@@ -115,7 +115,7 @@ class ClientLink(Relay):
         async with self._changed:
             if self._mode == "refuse" or not self._is_node_up:
                 await self.stop_listening()
-                self.tear()
+                self.abort()
             elif self._server is None:
                 await self.listen()
             self._changed.notify_all()

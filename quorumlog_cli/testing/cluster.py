@@ -255,11 +255,11 @@ class LocalCluster:
 
     def endpoints(self, *nodes: LocalNode) -> list[str]:
         """Return the store addresses of these nodes (default: all)."""
-        return [node.endpoint for node in self._checked(*nodes)]
+        return [node.endpoint for node in self._validate_nodes(*nodes)]
 
     def coordinator_urls(self, *nodes: LocalNode) -> list[str]:
         """Return the transaction and workflow URLs of these nodes (default: all)."""
-        return [node.coordinator_url for node in self._checked(*nodes)]
+        return [node.coordinator_url for node in self._validate_nodes(*nodes)]
 
     def participant_url(self, url: str) -> str:
         """Put the HTTP service at `url` behind a proxy, and return the URL to use in transactions instead.
@@ -267,7 +267,7 @@ class LocalCluster:
         The search for faults then injects faults into calls to that service. Otherwise the proxy only
         forwards. The path is kept, and the service need not be running yet.
         """
-        self._checked()
+        self._validate_nodes()
         return self._run(self._participant_links.url_for(url))
 
     def client(self, *nodes: LocalNode, **options: Any) -> SyncClient:
@@ -296,35 +296,35 @@ class LocalCluster:
 
     def move_leader(self, node: LocalNode, **options: Any) -> None:
         """Make `node` the leader."""
-        self._begin("move the leader to", node)
+        self._log_action("move the leader to", node)
         self._run(control.move_leader(self._members(), node.direct, options))
 
     # Process faults
 
     def kill(self, node: LocalNode) -> None:
         """Kill a node (SIGKILL)."""
-        self._begin("kill", node)
+        self._log_action("kill", node)
         self._end_process(node, signal.SIGKILL)
 
     def stop(self, node: LocalNode) -> None:
         """Stop a node cleanly (SIGTERM)."""
-        self._begin("stop", node)
+        self._log_action("stop", node)
         self._end_process(node, signal.SIGTERM)
 
     def pause(self, node: LocalNode) -> None:
         """Freeze a node (SIGSTOP). Its connections stay open."""
-        self._begin("pause", node)
+        self._log_action("pause", node)
         _signal(node, "paused", signal.SIGSTOP)
 
     def resume(self, node: LocalNode) -> None:
         """Resume a paused node (SIGCONT)."""
-        self._begin("resume", node)
+        self._log_action("resume", node)
         _signal(node, "running", signal.SIGCONT)
         self._peer_links.flush()
 
     def restart(self, node: LocalNode) -> None:
         """Stop a node if it is running, and start it. It may still have to catch up when this returns."""
-        self._begin("restart", node)
+        self._log_action("restart", node)
         if node.state != "stopped":
             self._end_process(node, signal.SIGTERM)
         self._run(self._launch([node]))
@@ -342,7 +342,7 @@ class LocalCluster:
             raise ValueError("each group must be a list of nodes: partition([a], [b, c])")
         sides = [list(group) for group in groups]
         named = [node for side in sides for node in side]
-        self._checked(*named)
+        self._validate_nodes(*named)
         sides = [side for side in (*sides, [node for node in self.nodes if node not in named]) if side]
         if len(sides) < 2 or len(set(named)) < len(named):
             raise ValueError(f"a partition needs at least two groups without a common node, not {sides}")
@@ -389,12 +389,12 @@ class LocalCluster:
 
     def refuse_clients(self, *nodes: LocalNode) -> None:
         """Close the client connections of these nodes (default: all), and refuse new ones."""
-        self._begin("refuse the clients of", *nodes)
+        self._log_action("refuse the clients of", *nodes)
         self._change_client_links(nodes, lambda link: link.set_mode("refuse"))
 
     def hang_clients(self, *nodes: LocalNode) -> None:
         """Hold all data between clients and these nodes (default: all), and deliver it after `heal`."""
-        self._begin("hang the clients of", *nodes)
+        self._log_action("hang the clients of", *nodes)
         self._change_client_links(nodes, lambda link: link.set_mode("hang"))
 
     def lose_response(
@@ -419,7 +419,7 @@ class LocalCluster:
             raise ValueError(f"operation must be one of {', '.join(OPERATIONS)}, not {operation!r}")
         key = None if key is None else to_bytes("key", key)
         loss = Loss(to_bytes("containing", containing), operation, key, hang, repeat)
-        self._begin(f"lose {'every' if repeat else 'the next'} response of", *nodes)
+        self._log_action(f"lose {'every' if repeat else 'the next'} response of", *nodes)
         self._change_client_links(nodes, lambda link: link.lose(loss))
         self._losses.append((loss, extract_stack(limit=2)[0]))
         return loss.happened
@@ -427,7 +427,7 @@ class LocalCluster:
     def _change_client_links(
         self, nodes: Sequence[LocalNode], change: Callable[[ClientLink], Awaitable[None]]
     ) -> None:
-        links = [link for node in self._checked(*nodes) for link in self._client_links[node]]
+        links = [link for node in self._validate_nodes(*nodes) for link in self._client_links[node]]
 
         async def change_all() -> None:
             await asyncio.gather(*map(change, links))
@@ -464,7 +464,7 @@ class LocalCluster:
         partition heals at that point. Within the block, no client's requests are faulted; only watches and
         transactions that started earlier can encounter a fault. Outside a search, this does nothing.
         """
-        self._checked()
+        self._validate_nodes()
         return WithoutFaults(self._interceptor, self._submit)
 
     def assert_linearizable(self, **options: Any) -> None:
@@ -512,7 +512,7 @@ class LocalCluster:
 
     # Helpers
 
-    def _checked(self, *nodes: LocalNode) -> Sequence[LocalNode]:
+    def _validate_nodes(self, *nodes: LocalNode) -> Sequence[LocalNode]:
         """Return these nodes, or all if none is given."""
         if not self._is_running:
             raise ClusterError("the cluster is not running: use it inside `with LocalCluster() as cluster`")
@@ -522,11 +522,11 @@ class LocalCluster:
         return nodes or self.nodes
 
     def _members(self, *nodes: LocalNode) -> list[Node]:
-        return [node.direct for node in self._checked(*nodes)]
+        return [node.direct for node in self._validate_nodes(*nodes)]
 
-    def _begin(self, action: str, *nodes: LocalNode) -> None:
+    def _log_action(self, action: str, *nodes: LocalNode) -> None:
         """Validate an action's nodes, and log the action for the report."""
-        self._note(f"{action} {', '.join(map(str, self._checked(*nodes)))}")
+        self._note(f"{action} {', '.join(map(str, self._validate_nodes(*nodes)))}")
 
     def _note(self, text: str) -> None:
         now = datetime.now().isoformat(timespec="milliseconds")  # as in the nodes' logs

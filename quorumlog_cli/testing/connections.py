@@ -50,7 +50,7 @@ class Sent:
     headers: Sequence[tuple[bytes, bytes]] = ()
     """The headers of a gRPC call."""
 
-    def alone(self) -> bytes:
+    def serialize_standalone(self) -> bytes:
         """Return the bytes that would send this request on a new connection."""
         if not self.request.is_grpc:
             return self.content
@@ -125,8 +125,8 @@ class Connection:
 
     def __init__(self) -> None:
         self._protocol: _Http1 | _Http2 | None = None
-        self._beginning = b""
-        self._early = b""
+        self._client_prefix = b""
+        self._server_prefix = b""
         """The bytes that the server sent before the protocol was known."""
         self._is_invalid = False
 
@@ -134,12 +134,12 @@ class Connection:
         """Parse the client's next bytes, and return the pieces that can be forwarded."""
         pieces = []
         if self._protocol is None:
-            data = self._beginning = self._beginning + data
+            data = self._client_prefix = self._client_prefix + data
             if len(data) < len(_PREFACE) and _PREFACE.startswith(data):
                 return []
             if data.startswith(_PREFACE):
                 self._protocol, data = _Http2(), data.removeprefix(_PREFACE)
-                self._protocol.from_server(self._early)
+                self._protocol.from_server(self._server_prefix)
                 pieces.append(Piece(_PREFACE))
             else:
                 self._protocol = _Http1()
@@ -151,9 +151,8 @@ class Connection:
         return [*pieces, Piece(data)]
 
     def from_server(self, data: bytes) -> Received:
-        """Parse the server's next bytes."""
         if self._protocol is None:
-            self._early += data
+            self._server_prefix += data
             return Received([], [])
         return self._protocol.from_server(data)
 

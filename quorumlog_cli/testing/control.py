@@ -60,7 +60,7 @@ async def confirmed_leader(nodes: Sequence[Node], timeout_s: float) -> Node:
 
     async def wait_until_leader(node: Node) -> Node:
         while True:
-            answer = await probe.ask_node(node, deadline, linearizable=True)
+            answer = await probe.query_node(node, deadline, linearizable=True)
             if isinstance(answer, probe.Serving) and answer.role == "leader":
                 return node
             await asyncio.sleep(probe.RETRY_INTERVAL_S)
@@ -80,7 +80,7 @@ async def confirmed_leader(nodes: Sequence[Node], timeout_s: float) -> Node:
 async def wait_until_caught_up(nodes: Sequence[Node]) -> None:
     """Wait until each running node has served a linearizable read."""
     running = [node for node in nodes if node.state == "running"]
-    for number, answer in (await probe.ask_all(running, TIMEOUT_S, linearizable=True)).items():
+    for number, answer in (await probe.query_all(running, TIMEOUT_S, linearizable=True)).items():
         if isinstance(answer, probe.NotServing):
             raise ClusterError(f"n{number} does not serve: {answer.reason}")
 

@@ -37,7 +37,7 @@ class Loss:
     def matches(self, sent: Sent) -> bool:
         request = sent.request
         if request.is_probe and (request.is_grpc or not (self.pattern or self.repeats)):
-            return False  # a probe must not use up the loss
+            return False  # a client's background probe must not consume the fault
         return (
             self.pattern in sent.content
             and self.operation in (None, request.operation)
@@ -58,7 +58,7 @@ class Conversation:
         """The bytes that the client sent since a request was held, by stream."""
 
     def reset(self) -> NoReturn:
-        self.splice.tear()
+        self.splice.abort()
         raise ConnectionResetError
 
 
@@ -77,7 +77,9 @@ class Exchange:
     def is_awaited(self) -> bool:
         """Whether the client of a held request still waits for the response."""
         conversation = self.conversation
-        return not conversation.splice.far.is_closing() and conversation.connection.is_open(self.sent.stream)
+        return not conversation.splice.upstream.is_closing() and conversation.connection.is_open(
+            self.sent.stream
+        )
 
     def hold(self) -> None:
         """Withhold this request, and everything after it in its stream."""
@@ -89,18 +91,18 @@ class Exchange:
         data = conversation.held.pop(self.sent.stream, b"")
         if not self.is_awaited:
             return False
-        conversation.splice.far.write(data)
+        conversation.splice.upstream.write(data)
         return True
 
     async def deliver(self) -> Response | None:
         """Forward the held bytes, even if the client has given up. In that case, return the response."""
         if self.release():
             return None
-        data, connection = self.sent.alone(), Connection()
+        data, connection = self.sent.serialize_standalone(), Connection()
         connection.from_client(data)
         with suppress(OSError):  # the node is down, or takes too long
             async with asyncio.timeout(LATE_RESPONSE_S_MAX):
-                address = self.conversation.splice.far.get_extra_info("peername")
+                address = self.conversation.splice.upstream.get_extra_info("peername")
                 reader, writer = await asyncio.open_connection(*address)
                 with closing(writer):
                     writer.write(data)

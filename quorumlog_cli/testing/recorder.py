@@ -23,7 +23,7 @@ from quorumlog_cli.testing.exchanges import WITHOUT_FAULTS_DEPTH
 
 OPERATIONS_MAX: Final = 1_000_000
 """The longest history that is checked: about a gigabyte with small values."""
-SPARING_DELETE: Final = "a delete whose range includes the coordinator's records"
+RESERVED_RANGE_DELETE: Final = "a delete whose range includes the coordinator's records"
 
 
 class Recorder:
@@ -71,12 +71,12 @@ class Recorder:
         try:
             answer = await send()
         except ClientError as error:
-            self._failed(operation, error)
+            self._record_failure(operation, error)
             raise
         response, trailers = answer if isinstance(answer, tuple) else (answer, {})
         if trailers.get(SPARED_TRAILER):
-            self.omissions.add(SPARING_DELETE)
-        if parse_leader_ack(trailers) is None:  # otherwise the write may still be lost
+            self.omissions.add(RESERVED_RANGE_DELETE)
+        if parse_leader_ack(trailers) is None:  # a leader-only ack leaves the outcome unknown
             is_historical = isinstance(operation.request, Range) and message.revision > 0
             if is_historical:
                 self.historical_reads.add(operation.id)
@@ -101,7 +101,7 @@ class Recorder:
             self._operations.append(Operation(number, number, "", request, time.monotonic_ns()))
             return self._operations[-1]
 
-    def _failed(self, operation: Operation, error: ClientError) -> None:
+    def _record_failure(self, operation: Operation, error: ClientError) -> None:
         revision = error.revision if isinstance(error, AppliedWithFault) else 0
         if error.applied == "no":
             self._end(operation, outcome="fail", error=str(error))

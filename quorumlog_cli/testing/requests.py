@@ -96,7 +96,7 @@ class Request:
     @property
     def is_probe(self) -> bool:
         """Whether this is a client's own background request: a node check, lock check or session opening."""
-        if self.is_grpc and self.operation == "range":  # `Lock._is_first`, with each renewal
+        if self.is_grpc and self.operation == "range":  # a lock checks its ownership at each lease renewal
             return bool(self.message.max_create_revision) and self.message.limit == 2
         if self.is_grpc:
             return not self.body and self.operation == OTHER
@@ -129,12 +129,12 @@ class Request:
     @property
     def keys(self) -> list[Keys]:
         """The keys that the request reads, compares, writes or watches, and any lock or election name."""
-        return _keys_of(self._parts)
+        return _extract_keys(self._parts)
 
     @property
     def written_keys(self) -> list[Keys]:
         """The keys that the request puts or deletes. For a txn, this covers both branches."""
-        return [] if self.message is None else written_by(self.message)
+        return [] if self.message is None else keys_written_by(self.message)
 
     @property
     def leases(self) -> set[int]:
@@ -143,37 +143,37 @@ class Request:
 
     @cached_property
     def _parts(self) -> list[Message]:
-        return [] if self.message is None else list(_nested(self.message))
+        return [] if self.message is None else list(_walk(self.message))
 
     def __str__(self) -> str:
         """Return the operation and its keys, but no values."""
         if self.operation == OTHER:
             return shown(f"{self.method} {self.path}".strip())
         operation = f"serializable {self.operation}" if self.is_serializable else self.operation
-        return f"{operation} {listed([keys_text(*each) for each in self.keys])}".strip()
+        return f"{operation} {join_truncated([keys_text(*each) for each in self.keys])}".strip()
 
 
-def listed(items: Sequence[str]) -> str:
+def join_truncated(items: Sequence[str]) -> str:
     """Join the first few items with commas."""
     return ", ".join([*items[:KEYS_SHOWN], "..."] if len(items) > KEYS_SHOWN else items)
 
 
-def written_by(*messages: Message) -> list[Keys]:
+def keys_written_by(*messages: Message) -> list[Keys]:
     """Return the keys of all puts and deletes within these messages."""
     writes = rpc_pb2.PutRequest | rpc_pb2.DeleteRangeRequest
-    return _keys_of([part for each in messages for part in _nested(each) if isinstance(part, writes)])
+    return _extract_keys([part for each in messages for part in _walk(each) if isinstance(part, writes)])
 
 
-def _nested(message: Message) -> Iterator[Message]:
+def _walk(message: Message) -> Iterator[Message]:
     """Yield a message, and all messages within it."""
     yield message
     for field, value in message.ListFields():
         if field.message_type is not None:
             for each in [value] if isinstance(value, Message) else value:
-                yield from _nested(each)
+                yield from _walk(each)
 
 
-def _keys_of(parts: list[Message]) -> list[Keys]:
+def _extract_keys(parts: list[Message]) -> list[Keys]:
     keys = (
         Keys(key, getattr(part, "range_end", b""))
         for part in parts

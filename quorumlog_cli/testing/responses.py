@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError, Message
 
 from kvstore.checking.describe import data_text, shown
 from kvstore.pb import rpc_pb2
-from quorumlog_cli.testing.requests import Keys, Request, listed, written_by
+from quorumlog_cli.testing.requests import Keys, Request, join_truncated, keys_written_by
 
 _TYPES: Final[dict[str, type[Message]]] = {
     "range": rpc_pb2.RangeResponse,
@@ -78,7 +78,7 @@ class Response:
             return []
         if self.request.operation == "txn":
             txn = self.request.message
-            return written_by(*(txn.success if self.message.succeeded else txn.failure))
+            return keys_written_by(*(txn.success if self.message.succeeded else txn.failure))
         return self.request.written_keys
 
     def __str__(self) -> str:
@@ -109,5 +109,5 @@ def _watch_text(message: rpc_pb2.WatchResponse) -> str:
         return f"cancelled: {shown(message.cancel_reason) or 'as requested'}"
     if message.events:
         events = [f"{'delete' if each.type else 'put'} {data_text(each.kv.key)}" for each in message.events]
-        return f"event {listed(events)}, revision {message.events[-1].kv.mod_revision}"
+        return f"event {join_truncated(events)}, revision {message.events[-1].kv.mod_revision}"
     return f"{'created' if message.created else 'progress'}, revision {message.header.revision}"

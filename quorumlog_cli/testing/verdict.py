@@ -28,7 +28,7 @@ from kvstore.client import Client, ClientError, HistoryCompacted, WatchEvent
 from kvstore.key_ranges import RESERVED_PREFIX
 from quorumlog_cli.history.messages import kv_from
 from quorumlog_cli.testing.control import TIMEOUT_S
-from quorumlog_cli.testing.recorder import SPARING_DELETE, Recorder
+from quorumlog_cli.testing.recorder import RESERVED_RANGE_DELETE, Recorder
 
 VIOLATIONS_SHOWN: Final = 3
 
@@ -101,8 +101,8 @@ def judge(
     """Check the calls against the store's `changes`, which are None if they were compacted. Raises
     NotLinearizable or Inconclusive."""
     is_compacted, changes = changes is None, changes or {}
-    calls = _with_results(calls, changes)
-    used, lease_ends = _UsedKeys(calls), _lease_ends(calls, changes, live_leases)
+    calls = _fill_in_results(calls, changes)
+    used, lease_ends = _UsedKeys(calls), _find_lease_ends(calls, changes, live_leases)
     external: dict[int, Effects] = {}
     records: dict[int, dict[bytes, bytes | None]] = {}
     for revision, events in changes.items():
@@ -131,7 +131,7 @@ def judge(
 def describe_stale_reads(calls: Sequence[Operation], changes: Changes) -> str | None:
     """Describe the serializable reads that missed a change. Return None if there are none."""
     others = {revision: _effects(events) for revision, events in changes.items()}
-    if not (reads := stale_reads(_with_results(calls, changes), others)):
+    if not (reads := stale_reads(_fill_in_results(calls, changes), others)):
         return None
     lines = [f"    {operation_text(read, calls[0].call_ns)}" for read in reads[:VIOLATIONS_SHOWN]]
     count = "a serializable read was" if len(reads) == 1 else f"{len(reads)} serializable reads were"
@@ -158,7 +158,7 @@ class _UsedKeys:
         return key in self._keys or any(is_in_range(key, *bounds) for bounds in self._ranges)
 
 
-def _with_results(calls: Sequence[Operation], changes: Changes) -> Sequence[Operation]:
+def _fill_in_results(calls: Sequence[Operation], changes: Changes) -> Sequence[Operation]:
     """Fill in the results of the writes whose error reported only the revision at which they applied.
 
     Such a write either made that revision, or ran after it and changed nothing. Replaying the history shows
@@ -187,7 +187,7 @@ def _with_results(calls: Sequence[Operation], changes: Changes) -> Sequence[Oper
         for call in pending[revision]:
             result, effects = apply(state, call.request, revision + 1)
             if any(key.startswith(RESERVED_PREFIX) for key in effects):
-                raise Inconclusive(f"the checker does not support {SPARING_DELETE}")
+                raise Inconclusive(f"the checker does not support {RESERVED_RANGE_DELETE}")
             completed[call.id] = replace(call, result=result)
     return list(completed.values())
 
@@ -198,7 +198,7 @@ def _began_after_its_revision(call: Operation, ok_calls: Iterable[Operation]) ->
     )
 
 
-def _lease_ends(calls: Iterable[Operation], changes: Changes, live_leases: Collection[int]) -> set[int]:
+def _find_lease_ends(calls: Iterable[Operation], changes: Changes, live_leases: Collection[int]) -> set[int]:
     """Return the revisions that only delete keys of one lease, which is gone and was not seen afterwards."""
     last_seen: dict[int, int] = defaultdict(int)
     for call in calls:

@@ -67,7 +67,7 @@ class _UnknownRoute(UnknownTransaction):
     """The node's release is too old for the request. During an upgrade, another node may support it."""
 
 
-class _RepeatRefused(RequestError):
+class _RetryRejected(RequestError):
     """A change was rejected, but perhaps only because an earlier attempt succeeded."""
 
 
@@ -110,7 +110,7 @@ class CoordinatorClient:
     def __init__(self, urls: str, *, token: str, timeout_s: float, tls_files: Sequence[str] = ()) -> None:
         """Parse the URLs. `token` is the default for URLs without one, and `tls_files` are --cacert, --cert
         and --key. Raises UsageError."""
-        parsed = (_address(number, url) for number, url in enumerate(split_list(urls), 1))
+        parsed = (_parse_address(number, url) for number, url in enumerate(split_list(urls), 1))
         self._addresses = self._configured = [*dict.fromkeys(parsed)]
         if not self._addresses:
             raise UsageError("no address of a coordinator is given")
@@ -160,25 +160,25 @@ class CoordinatorClient:
         query = f"?{urlencode({'reason': reason})}" if reason else ""
         try:
             return self._request("POST", f"{_path(gid)}/{name}{query}", expects="gid")
-        except _RepeatRefused:
+        except _RetryRejected:
             with suppress(RequestError):  # a transaction often finishes right after its retry
                 if name == "retry" and (transaction := self.transaction(gid))["finished"]:
                     return transaction
             raise
 
-    def act(self, gid: str, how: str, parameters: Mapping[str, str], value: str | None = None) -> Json:
+    def act(self, gid: str, action: str, parameters: Mapping[str, str], value: str | None = None) -> Json:
         """Repair a call of a transaction, or act on a workflow. `value` is JSON."""
         body = None if value is None else value.encode()
         if "message" in parameters:  # the id deduplicates repeated sends
             parameters = {"message_id": secrets.token_hex(12), **parameters}
-        path = f"{_path(gid)}/{how}?{urlencode(parameters)}"
-        is_idempotent = how not in ("rerun", "redirect") or "dry_run" in parameters
+        path = f"{_path(gid)}/{action}?{urlencode(parameters)}"
+        is_idempotent = action not in ("rerun", "redirect") or "dry_run" in parameters
         return self._request("POST", path, expects="gid", body=body, is_idempotent=is_idempotent)
 
     def purge(self, query: Query, *, is_dry_run: bool) -> Json:
         """Purge one page of finished transactions."""
         path = f"/v1/purge?{urlencode([*query, ('dry_run', 'true')] if is_dry_run else [*query])}"
-        # A repeated purge would miscount.
+        # Do not hedge a real purge: a second attempt would not count what the first one removed.
         return self._request("POST", path, expects="purged", is_idempotent=is_dry_run)
 
     def resume(self) -> Json:
@@ -188,13 +188,13 @@ class CoordinatorClient:
         """Return {"schedules": [...]}."""
         return self._request("GET", "/v1/schedules", expects="schedules")
 
-    def census(self, what: str, query: Query) -> Json:
+    def census(self, kind: str, query: Query) -> Json:
         """Return {what: [...], "more": ...}, for "workers" or "functions"."""
-        return self._request("GET", f"/v1/{what}?{urlencode(list(query))}", expects=what)
+        return self._request("GET", f"/v1/{kind}?{urlencode(list(query))}", expects=kind)
 
-    def change_schedule(self, name: str, how: str) -> Json:
+    def change_schedule(self, name: str, action: str) -> Json:
         """Pause, resume or remove a schedule, and return all schedules."""
-        path = f"/v1/schedules/{quote(name, safe='')}/{how}"
+        path = f"/v1/schedules/{quote(name, safe='')}/{action}"
         return self._request("POST", path, expects="schedules", is_idempotent=False)
 
     def export(self, query: Query) -> Iterator[Json]:
@@ -202,7 +202,7 @@ class CoordinatorClient:
         with closing(self._open("GET", f"/v1/export?{urlencode(list(query))}")) as response:
             try:
                 for line in _lines(response):
-                    yield self._parsed(line, expects="gid")
+                    yield self._parse(line, expects="gid")
             except (OSError, HTTPException) as error:
                 raise RequestError(f"the export broke off: {_reason(error)}", Exit.UNAVAILABLE) from None
 
@@ -255,7 +255,7 @@ class CoordinatorClient:
                     return self._accept(address, attempt.result(), method)
                 except _NoAnswer as error:
                     failures[address] = error
-                    if error.was_sent:  # a wrong address fails immediately
+                    if error.was_sent:  # do not retry an address that could not be reached
                         retriable.add(address)
                         if is_change:
                             ambiguous.append(_outcome_unknown(f"{address}: {error}"))
@@ -268,12 +268,12 @@ class CoordinatorClient:
                     elif not isinstance(error, _UnknownRoute):
                         if is_change and (ambiguous or in_flight) and error.exit_status is Exit.REFUSED:
                             unknown = _outcome_unknown(f"an attempt got no answer, and the next was {error}")
-                            raise _RepeatRefused(str(unknown), Exit.UNKNOWN) from None
+                            raise _RetryRejected(str(unknown), Exit.UNKNOWN) from None
                         raise
                 if ambiguous and not is_idempotent:
                     break
         if len(self._configured) == 1:
-            self._addresses = self._configured  # to look the name up again
+            self._addresses = self._configured  # resolve the host name again on the next request
         raise next(iter(ambiguous), refusal) or _unreachable(failures)
 
     def _accept(self, address: _Address, response: HTTPResponse, method: str) -> HTTPResponse:
@@ -282,7 +282,7 @@ class CoordinatorClient:
         self.now = _date(response)
         if response.status != 200:
             with closing(response):
-                raise self._refusal(response, method)
+                raise self._error_from_response(response, method)
         self.ack_warning = _unmet_policy(response) or self.ack_warning
         return response
 
@@ -304,7 +304,7 @@ class CoordinatorClient:
                 return connection.getresponse()
             except (OSError, HTTPException) as error:
                 if isinstance(error, BadStatusLine) and not isinstance(error, RemoteDisconnected):
-                    raise _no_coordinator(address) from None
+                    raise _not_a_coordinator_error(address) from None
                 raise _no_answer(error, self._timeout_s, was_sent=True) from None
 
     def _connect(self, address: _Address, timeout_s: float) -> socket.socket:
@@ -314,7 +314,7 @@ class CoordinatorClient:
             return self._tls.context().wrap_socket(sock, server_hostname=address.host)
         return sock
 
-    def _refusal(self, response: HTTPResponse, method: str) -> RequestError:
+    def _error_from_response(self, response: HTTPResponse, method: str) -> RequestError:
         """Convert a non-200 response to the caller's error."""
         payload = self._read(response, method, expects="error")
         text = short(str(payload["error"]))
@@ -344,15 +344,15 @@ class CoordinatorClient:
             raise (
                 RequestError(text, Exit.UNAVAILABLE) if method == "GET" else _outcome_unknown(text)
             ) from None
-        return self._parsed(body, expects=expects)
+        return self._parse(body, expects=expects)
 
-    def _parsed(self, body: bytes, *, expects: str) -> Json:
+    def _parse(self, body: bytes, *, expects: str) -> Json:
         try:
             payload = json.loads(body)
         except ValueError:
             payload = None
         if not isinstance(payload, dict) or expects not in payload:
-            raise _no_coordinator(self._addresses[0])
+            raise _not_a_coordinator_error(self._addresses[0])
         return payload
 
 
@@ -372,7 +372,7 @@ def _path(gid: str) -> str:
     return f"/v1/transactions/{quote(gid, safe='')}"
 
 
-def _address(number: int, url: str) -> _Address:
+def _parse_address(number: int, url: str) -> _Address:
     """Parse [http[s]://][USER:TOKEN@]HOST[:PORT]. Raises UsageError, which does not quote the token."""
     with suppress(ValueError):
         parts = urlsplit(url if "://" in url else f"http://{url}")
@@ -455,6 +455,6 @@ def _outcome_unknown(text: str) -> RequestError:
     return RequestError(f"outcome unknown: {text}; check the transaction before you retry", Exit.UNKNOWN)
 
 
-def _no_coordinator(address: _Address) -> RequestError:
+def _not_a_coordinator_error(address: _Address) -> RequestError:
     text = f"the server at {address} is not a coordinator: is the port right?"
     return RequestError(f"{text} (usual: {DEFAULT_PORT})", Exit.REFUSED)

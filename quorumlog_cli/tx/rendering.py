@@ -137,12 +137,12 @@ def _summary(transaction: Json, now: datetime) -> Iterator[tuple[str, str]]:
 def _locks(runs_in: Json) -> Iterator[tuple[str, str]]:
     """Describe the locks that a workflow holds or waits for, and the workflows that it blocks."""
     if runs_in.get("locks"):
-        yield "wants lock" if runs_in["blocked_by"] else "holds lock", _listed(runs_in["locks"])
+        yield "wants lock" if runs_in["blocked_by"] else "holds lock", _join(runs_in["locks"])
     if runs_in.get("blocks"):
-        yield "blocks", _listed(runs_in["blocks"])
+        yield "blocks", _join(runs_in["blocks"])
 
 
-def _listed(names: Iterable[str]) -> str:
+def _join(names: Iterable[str]) -> str:
     return ", ".join(map(printable, names))
 
 
@@ -173,7 +173,7 @@ def _steps(transaction: Json) -> Iterator[Row]:
         return
     yield "STEP", "LAST RESULT", "ATTEMPTS", "URL"
     for call in transaction["calls"]:
-        yield _name(call), printable(call["last_result"] or ""), str(call["attempts"]), short(call["url"])
+        yield (_name(call), printable(call["last_result"] or ""), str(call["attempts"]), short(call["url"]))
 
 
 def timeline(transaction: Json, now: datetime) -> Iterator[str]:
@@ -222,7 +222,6 @@ def _timeline_row(entry: Json, started: datetime) -> Row:
 
 
 def retry_effect(transaction: Json) -> str:
-    """Summarize the effect of a retry."""
     return "failed calls are retried now"
 
 
@@ -241,7 +240,6 @@ def retry_warning(transaction: Json) -> Iterator[str]:
 
 
 def rollback_effect(transaction: Json) -> str:
-    """Summarize the effect of a rollback."""
     effects = {"tcc": "reservation is cancelled", "xa": "database rolls back"}
     return f"rolled back: every {effects.get(transaction['type'], 'step that was called is compensated')}"
 
@@ -260,7 +258,6 @@ def rollback_warning(transaction: Json) -> Iterator[str]:
 
 
 def stop_effect(transaction: Json) -> str:
-    """Summarize the effect of a stop."""
     return "stopped: nothing more is called, and nothing is compensated"
 
 
@@ -312,11 +309,11 @@ def why_blocked(participant: Json, now: datetime) -> str:
 def participant_rows(participants: Sequence[Json], now: datetime) -> Iterator[Sequence[str]]:
     """Yield a row for each address, and for each route that is failing or has a queue."""
     failing = {each["address"] for each in participants if each.get("failing_since")}
-    partly_failing = {_split(address)[0] for address in failing}
+    partly_failing = {_split_route(address)[0] for address in failing}
     for each in participants:
-        address, route = _split(each["address"])
+        address, route = _split_route(each["address"])
         if address in failing and each["address"] not in failing:
-            continue  # this route only waits for its address
+            continue  # the whole address is failing, and has its own row
         yield (
             printable(address),
             printable(route),
@@ -326,7 +323,7 @@ def participant_rows(participants: Sequence[Json], now: datetime) -> Iterator[Se
         )
 
 
-def _split(participant: str) -> tuple[str, str]:
+def _split_route(participant: str) -> tuple[str, str]:
     """Return the address of a participant, and the path if it is a single route."""
     if method := grpc_calls.method_of(participant):
         return participant.removesuffix(method), method

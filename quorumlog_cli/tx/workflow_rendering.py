@@ -38,18 +38,18 @@ def summary(history: Json, now: datetime) -> Iterator[tuple[str, str]]:
     if arguments := format_arguments(history["arguments"]):
         yield "arguments", short(arguments)
     if history["generation"]:
-        yield "continued", f"as new {_times(history['generation'])}; the steps are those of its current run"
+        yield ("continued", f"as new {_times(history['generation'])}; the steps are those of its current run")
     yield from ((name, short(history[name])) for name in ("progress", "result") if history[name])
-    yield from _listed("waits for", [_wait(each, now) for each in history["waits"]], len(history["waits"]))
-    yield from _listed("unreceived", [*map(_delivery, history["unreceived"])], history["unreceived_total"])
+    yield from _rows("waits for", [_wait_text(each, now) for each in history["waits"]], len(history["waits"]))
+    yield from _rows("unreceived", [*map(_delivery_text, history["unreceived"])], history["unreceived_total"])
     if history["parent"]:
-        yield "parent", _link(history["parent"])
-    yield from _listed(
-        "children", [*map(_link, history["children"][-_LISTED_MAX:])], history["children_total"]
+        yield "parent", _link_text(history["parent"])
+    yield from _rows(
+        "children", [*map(_link_text, history["children"][-_LISTED_MAX:])], history["children_total"]
     )
 
 
-def _listed(label: str, texts: Sequence[str], total: int) -> Iterator[tuple[str, str]]:
+def _rows(label: str, texts: Sequence[str], total: int) -> Iterator[tuple[str, str]]:
     shown = texts[:_LISTED_MAX]
     yield from ((label if number == 0 else "", text) for number, text in enumerate(shown))
     if total > len(shown):
@@ -65,13 +65,13 @@ def format_arguments(arguments: str | None) -> str:
     with suppress(ValueError, RecursionError):
         match json.loads(text):
             case [list(), dict()] | [list(), dict(), dict()]:  # the third item has corrections
-                positional, named = map(_members, _members(text.strip())[:2])
+                positional, named = map(_split_json, _split_json(text.strip())[:2])
                 pairs = zip(named[::2], named[1::2], strict=True)
                 return ", ".join([*positional, *(f"{json.loads(name)}={value}" for name, value in pairs)])
     return text
 
 
-def _members(text: str) -> list[str]:
+def _split_json(text: str) -> list[str]:
     """Split a JSON array into its values, or an object into names and values. Each is kept verbatim,
     since parsing would round long numbers."""
     decoder, members, end = json.JSONDecoder(), [], 1
@@ -81,7 +81,7 @@ def _members(text: str) -> list[str]:
     return members
 
 
-def _wait(wait: Json, now: datetime) -> str:
+def _wait_text(wait: Json, now: datetime) -> str:
     kind, name = wait["type"], short(wait["name"] or "")
     due = until(parse_time(wait["until"]), now) if wait["until"] else ""
     timeout = f", which times out {due}" if due else ", without a timeout"
@@ -102,13 +102,13 @@ def _wait(wait: Json, now: datetime) -> str:
     return step + texts.get(kind, f"{printable(kind)} {name}")
 
 
-def _delivery(sent: Json) -> str:
+def _delivery_text(sent: Json) -> str:
     return f"{printable(sent['type'])} {short(sent['name'])}" + (
         f": {_cell(sent['value'])}" if sent["value"] else ""
     )
 
 
-def _link(link: Json) -> str:
+def _link_text(link: Json) -> str:
     summary = [link["function"], link.get("shown_status", link["status"])]
     if link["status"] == "failed" and link.get("may_be_committed"):
         summary.append("some work may be committed")
@@ -132,7 +132,7 @@ def steps(history: Json, now: datetime) -> Iterator[str]:
     failing = sorted((step for step in shown if step["failures"]), key=lambda step: step["state"] == "done")
     for step in failing[:_FAILING_SHOWN_MAX]:
         yield ""
-        yield from _failures_of(step, now)
+        yield from _step_failures(step, now)
     if len(failing) > _FAILING_SHOWN_MAX:
         yield from ("", "--step shows the failed attempts of the other steps.")
 
@@ -146,7 +146,7 @@ def step_details(history: Json, now: datetime) -> Iterator[str]:
                 yield f"  {label:6}  {printable(step[label])}"
         if step["failures"]:
             yield ""
-            yield from _failures_of(step, now)
+            yield from _step_failures(step, now)
 
 
 def _row(step: Json, now: datetime) -> Sequence[str]:
@@ -176,7 +176,7 @@ def _cell(text: str) -> str:
     return printable(text if len(text) <= _CELL_CHARACTERS_MAX else f"{text[: _CELL_CHARACTERS_MAX - 3]}...")
 
 
-def _failures_of(step: Json, now: datetime) -> Iterator[str]:
+def _step_failures(step: Json, now: datetime) -> Iterator[str]:
     title = f"Step {_step_id(step['id'], step['op'])}, {short(step['name'])},"
     yield f"{title} has failed {_times(step['failures_total'])}:"
     yield from _failures(step["failures"], now)

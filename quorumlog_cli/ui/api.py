@@ -192,7 +192,7 @@ class Api:
         }
 
     async def _frame(self, body: Json) -> Json:
-        if (frame := self._timeline.frame_of(_field(body, "event", int))) is None:
+        if (frame := self._timeline.get_frame(_field(body, "event", int))) is None:
             raise HttpError(HTTPStatus.NOT_FOUND, "the timeline no longer has this event")
         return frame
 

@@ -22,10 +22,10 @@ def command_line(cluster: Cluster, arguments: Sequence[str]) -> str:
     """Return the command as a user would type it."""
     if arguments[0] == "ctl" and cluster.login.user:
         arguments = ["ctl", f"--user={cluster.login.user}", *arguments[1:]]
-    return f"{cluster.program} {' '.join(map(_quoted, arguments))}"
+    return f"{cluster.program} {' '.join(map(_quote, arguments))}"
 
 
-def _quoted(argument: str) -> str:
+def _quote(argument: str) -> str:
     """Quote an argument for the shell, escaping characters that would not survive copy and paste."""
     if argument.isprintable():
         return shlex.quote(argument)
@@ -67,11 +67,11 @@ async def run(cluster: Cluster, arguments: Sequence[str]) -> Json:
     finally:
         # Wait even if cancelled, or the command could take effect after a scenario's cleanup.
         status = await process.wait()
-    text = _with_reason(printable_lines(stdout.decode(errors="replace").strip()), status)
+    text = _append_exit_reason(printable_lines(stdout.decode(errors="replace").strip()), status)
     return {"command": line, "is_ok": status == 0, "output": text, "output_zh": text.chinese}
 
 
-def _with_reason(output: str, status: int) -> Text:
+def _append_exit_reason(output: str, status: int) -> Text:
     """Append the exit status or signal if the command could not report its own failure."""
     if status < 0:
         ending = Text(

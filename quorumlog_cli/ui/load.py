@@ -30,7 +30,7 @@ LOGIN_INTERVAL_S: Final = 30.0
 """The interval between logins, well below a token's lifetime."""
 
 
-def verdict_on(operations: Sequence[Operation]) -> Json:
+def check_history(operations: Sequence[Operation]) -> Json:
     """Check whether a history is linearizable, violated or undecided. Only a linearizable read can reveal a
     violation, so there is nothing to check unless at least one succeeded."""
     answered = [op for op in operations if op.outcome == "ok" and not may_be_stale(op.request)]
@@ -87,7 +87,7 @@ class Load:
         recording = self._recording
         # Calls in flight are copied, since they may still change.
         operations = [op if op.return_ns else replace(op) for op in recording.history.operations]
-        verdict = await asyncio.to_thread(verdict_on, operations)
+        verdict = await asyncio.to_thread(check_history, operations)
         if recording is self._recording:
             self._verdict = verdict
         return verdict
@@ -100,7 +100,7 @@ class Load:
         try:
             while len(recording.history.operations) < CALLS_MAX:
                 await asyncio.sleep(POLL_INTERVAL_S)
-                clients.raise_failed()
+                clients.raise_if_failed()
                 self._writes.update(answer.outcome for answer in recording.answers if answer.kind == "write")
                 recording.answers.clear()
                 recording.samples.clear()

@@ -17,7 +17,7 @@ SPANS_MAX: Final = 256
 """The number of spans kept per log, so that memory does not grow with the load."""
 REPLACED_MAX: Final = 64
 ROWS_MAX: Final = 11
-OWN_ROWS_MAX: Final = 3
+NODE_ROWS_MAX: Final = 3
 """The number of a node's last rows that are shown even if the other logs are far ahead."""
 
 
@@ -42,7 +42,7 @@ class Configurations:
     def __init__(self) -> None:
         self._entries: dict[int, Entry] = {}
 
-    def unless_repeated(self, entry: Entry) -> Entry:
+    def mark_if_repeated(self, entry: Entry) -> Entry:
         """Mark a repeated configuration as bookkeeping, as when a member only adds labels."""
         if not entry.text.startswith("config: "):
             return entry
@@ -78,7 +78,7 @@ class LogTail:
         self.replaced = dict([*self.replaced.items(), *((old.index, old) for old in lost)][-REPLACED_MAX:])
         for entry in entries:
             if self.commit_index < entry.index <= state.commit_index:
-                _append(self._committed, self._configurations.unless_repeated(entry))
+                _append(self._committed, self._configurations.mark_if_repeated(entry))
         self.commit_index = max(self.commit_index, state.commit_index)
         self._uncommitted = [entry for entry in entries if entry.index > self.commit_index]
         return lost
@@ -90,14 +90,14 @@ class LogTail:
         return spans
 
 
-def _fold_of(entry: Entry) -> Fold:
+def _fold_reason(entry: Entry) -> Fold:
     if entry.is_bookkeeping:
         return "bookkeeping"
     return "load" if entry.text.startswith(f"put {LOAD_PREFIX}") else ""
 
 
 def _append(spans: MutableSequence[Span], entry: Entry) -> None:
-    if not (fold := _fold_of(entry)):
+    if not (fold := _fold_reason(entry)):
         spans.append(Span(entry.index, entry.index, entry.term, entry.text))
     elif spans and (last := spans[-1]).fold and (last.last + 1, last.term) == (entry.index, entry.term):
         spans[-1] = last._replace(last=entry.index, fold=fold if fold == "load" else last.fold)
@@ -112,7 +112,10 @@ def rows(
     and a cell for each node."""
     spans = {state.name: tails[state.name].spans() for state in states}
     end = max((state.last_index for state in states), default=0) + 1
-    starts = {end, *(index for state in states for index in _starts(spans[state.name], tails[state.name]))}
+    starts = {
+        end,
+        *(index for state in states for index in _row_starts(spans[state.name], tails[state.name])),
+    }
     for state in states:
         if state.first_index > 1:
             starts.update((1, state.first_index, state.snapshot_index + 1))
@@ -120,7 +123,7 @@ def rows(
     ranges = [range(*pair) for pair in pairwise(bounds)]
     shown = {*range(len(ranges))[-ROWS_MAX:], *(bisect_right(bounds, index) - 1 for index in pinned)}
     for state in states:
-        shown.update(range(bisect_right(bounds, state.last_index))[-OWN_ROWS_MAX:])
+        shown.update(range(bisect_right(bounds, state.last_index))[-NODE_ROWS_MAX:])
     return [
         {
             "first": indexes[0],
@@ -132,13 +135,13 @@ def rows(
     ]
 
 
-def _starts(spans: Sequence[Span], tail: LogTail) -> set[int]:
+def _row_starts(spans: Sequence[Span], tail: LogTail) -> set[int]:
     """Return the indexes at which this log needs a new row. A trailing fold needs no row after it, since the
     same fold may be longer on another node."""
     starts = {span.first for span in spans}
     starts.update(span.last + 1 for span in spans if not span.fold or span is not spans[-1])
     for index, old in tail.replaced.items():
-        if not _fold_of(old):
+        if not _fold_reason(old):
             starts.update((index, index + 1))
     return starts
 

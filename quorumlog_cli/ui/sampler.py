@@ -41,25 +41,25 @@ class Sampler:
         self._problems: dict[Node, str] = {}
         self._member_ids: dict[Node, int] = {}
         self._threads = ThreadPoolExecutor(SIZE_MAX, "sampler")
-        self._wanted_s = 0.0
-        self._is_wanted = asyncio.Event()
+        self._last_request_s = 0.0
+        self._has_viewer = asyncio.Event()
         self._is_current = asyncio.Event()
 
     async def watch(self) -> None:
         """Record that a page is watching, and wait until the timeline is up to date."""
-        self._wanted_s = time.monotonic()
-        self._is_wanted.set()
+        self._last_request_s = time.monotonic()
+        self._has_viewer.set()
         await self._is_current.wait()
 
     async def run(self) -> None:
         try:
             while True:
-                await self._is_wanted.wait()
+                await self._has_viewer.wait()
                 await self._sample(SILENT_AFTER_S)
                 self._is_current.set()
-                while time.monotonic() - self._wanted_s < IDLE_AFTER_S:
+                while time.monotonic() - self._last_request_s < IDLE_AFTER_S:
                     await asyncio.gather(self._sample(INTERVAL_S), asyncio.sleep(INTERVAL_S))
-                self._is_wanted.clear()
+                self._has_viewer.clear()
                 self._is_current.clear()
                 self.timeline.interrupt()
         finally:
@@ -68,7 +68,7 @@ class Sampler:
             self._threads.shutdown(wait=False)
 
     async def _sample(self, timeout_s: float) -> None:
-        self.follow_members()
+        self.refresh_members()
         nodes, now_s = self.cluster.nodes, time.monotonic()
         for node in nodes:
             if node not in self._polls and node.state == "running":
@@ -84,7 +84,7 @@ class Sampler:
             states = {name: replace(state, **members.get(name, {})) for name, state in states.items()}
         self.timeline.add(states, reports, time.time())
 
-    def follow_members(self) -> None:
+    def refresh_members(self) -> None:
         """Detect added or removed nodes, and a wiped cluster."""
         with suppress(ClusterError, OSError):  # the nodes run even if the file is damaged
             current = load(Settings(self.cluster.directory))
@@ -112,8 +112,8 @@ class Sampler:
         return report
 
     def _state(self, node: Node, report: Report | None) -> NodeState:
-        """Return a node's state. Its process is checked last, so a kill is never seen later than its
-        effects."""
+        """Return a node's state. The process is checked after the reports have arrived, so the timeline
+        never shows the effects of a kill before the kill itself."""
         old = self.timeline.states.get(node.name) or NodeState(node.name, "silent")
         state = replace(report.state, zone=old.zone, is_voter=old.is_voter) if report else old
         match node.state:

@@ -196,7 +196,7 @@ class Scenario:
         if not self._needs_cleanup:
             return
         try:
-            self._sampler.follow_members()
+            self._sampler.refresh_members()
             if self._sampler.is_same_cluster:
                 try:
                     if any(node.state != "stopped" for node in self._cluster.nodes):  # not after `stop`

@@ -92,7 +92,7 @@ class Report:
     """The `zone` and `is_voter` of every node."""
 
 
-def leader_of(states: Iterable[NodeState]) -> NodeState | None:
+def find_leader(states: Iterable[NodeState]) -> NodeState | None:
     """Return the running leader with the highest term. A partitioned leader may be unaware of a successor."""
     leaders = [state for state in states if state.role == "leader" and state.process == "running"]
     return max(leaders, key=lambda state: state.term, default=None)

@@ -40,7 +40,7 @@ async def put(
     With `isolates`, the node is cut off just before the write is sent: a leader would step down before a
     user could do both by hand. Raises ClusterError if the isolation fails.
     """
-    leader = _running(cluster, states).get(states[node.name].leader)
+    leader = _running_nodes(cluster, states).get(states[node.name].leader)
     description = f"put {abbreviated(key.encode(), KEY_BYTES_MAX)}"
     trace = WriteTrace(leader, cluster.nodes, description) if leader else None
     try:
@@ -95,14 +95,14 @@ async def get(
             result = await client.range(key, serializable=is_serializable)
     except ClientError as error:
         return answer | _failure(error)
-    answer |= {"outcome": "local" if is_serializable else "current", "found": _first(result)}
+    answer |= {"outcome": "local" if is_serializable else "current", "found": _first_kv_json(result)}
     if (
         other
         and newer is not None
         and newer.header.revision > result.header.revision
         and newer.kvs != result.kvs
     ):
-        answer |= {"outcome": "stale", "newer_at": other.name, "newer": _first(newer)}
+        answer |= {"outcome": "stale", "newer_at": other.name, "newer": _first_kv_json(newer)}
     return answer
 
 
@@ -115,7 +115,7 @@ async def keys(cluster: Cluster, node: Node, prefix: str) -> Json:
             result = await client.range(*prefix_range(prefix.encode()), limit=KEYS_MAX, serializable=True)
     except ClientError as error:
         return answer | _failure(error)
-    return answer | {"outcome": "listed", "keys": [*map(_shown, result.kvs)], "count": result.count}
+    return answer | {"outcome": "listed", "keys": [*map(_kv_json, result.kvs)], "count": result.count}
 
 
 def _client(cluster: Cluster, node: Node) -> Client:
@@ -123,13 +123,13 @@ def _client(cluster: Cluster, node: Node) -> Client:
     return Client(node.client_url, user=login.user, password=login.password, exactly_once=False)
 
 
-def _running(cluster: Cluster, states: Mapping[str, NodeState]) -> dict[str, Node]:
+def _running_nodes(cluster: Cluster, states: Mapping[str, NodeState]) -> dict[str, Node]:
     return {node.name: node for node in cluster.nodes if states[node.name].process == "running"}
 
 
-def _most_up_to_date(cluster: Cluster, states: Mapping[str, NodeState], besides: Node) -> Node | None:
-    """Return the running node with the highest term and applied index, excluding `besides`."""
-    others = [node for node in _running(cluster, states).values() if node != besides]
+def _most_up_to_date(cluster: Cluster, states: Mapping[str, NodeState], excluded: Node) -> Node | None:
+    """Return the running node with the highest term and applied index, excluding `excluded`."""
+    others = [node for node in _running_nodes(cluster, states).values() if node != excluded]
     return max(
         others, key=lambda node: (states[node.name].term, states[node.name].applied_index), default=None
     )
@@ -147,11 +147,11 @@ def _failure(error: ClientError) -> Json:
     }
 
 
-def _first(result: RangeResult) -> Json | None:
-    return _shown(result.kvs[0]) if result.kvs else None
+def _first_kv_json(result: RangeResult) -> Json | None:
+    return _kv_json(result.kvs[0]) if result.kvs else None
 
 
-def _shown(kv: KeyValue) -> Json:
+def _kv_json(kv: KeyValue) -> Json:
     return {
         "key": abbreviated(kv.key, SHOWN_BYTES_MAX),
         "value": abbreviated(kv.value, SHOWN_BYTES_MAX),

@@ -14,11 +14,11 @@ from functools import partial
 from typing import Any, Final
 
 from quorumlog_cli.ui import logs
-from quorumlog_cli.ui.states import Json, LinkFault, NodeState, Report, RoleChange, leader_of
+from quorumlog_cli.ui.states import Json, LinkFault, NodeState, Report, RoleChange, find_leader
 
 EVENTS_MAX: Final = 200
 """A seven-node election produces about twenty events. Each event's frame takes up to about 100 kB."""
-REPLACED_NAMED_MAX: Final = 3
+REPLACED_SHOWN_MAX: Final = 3
 _NODE_FIELDS: Final = ("name", "process", "problem", "zone", "is_voter", "role", "term", "leader")
 _LOG_FIELDS: Final = ("first_index", "last_index", "snapshot_index")
 
@@ -39,7 +39,7 @@ class Timeline:
     def present(self) -> Json:
         return frame([*self.states.values()], self._rows)
 
-    def frame_of(self, event_id: int) -> Json | None:
+    def get_frame(self, event_id: int) -> Json | None:
         """Return an event's frame, or None if the event is unknown or was dropped."""
         pairs = zip(self.events, self._frames, strict=True)
         return next((event_frame for event, event_frame in pairs if event["id"] == event_id), None)
@@ -50,27 +50,27 @@ class Timeline:
 
     def add(self, states: Mapping[str, NodeState], reports: Sequence[Report], now_s: float) -> None:
         """Add a sample: the states of all nodes, and the reports received since the previous sample."""
-        is_first, policy = self._started_s is None, policy_of([*self.states.values()])
+        is_first, policy = self._started_s is None, current_policy([*self.states.values()])
         if not is_first:
             self._add_faults(states)
             self._add_role_changes(change for report in reports for change in report.role_changes)
-        before, self.states, self._sampled_s = self.states, dict(states), now_s
-        lost = {
+        previous, self.states, self._sampled_s = self.states, dict(states), now_s
+        overwritten = {
             each.state.name: self.tails[each.state.name].update(each.state, each.entries) for each in reports
         }
         self._rows = logs.rows([*states.values()], self.tails)
         if is_first:
             self._started_s = now_s
             self._add_event(now_s, "watching")
-        elif (new_policy := policy_of([*states.values()])) != policy:
+        elif (new_policy := current_policy([*states.values()])) != policy:
             self._add_event(now_s, "policy", policy=new_policy)
-        for name, entries in lost.items():
-            if named := entries[:REPLACED_NAMED_MAX]:
+        for name, entries in overwritten.items():
+            if named := entries[:REPLACED_SHOWN_MAX]:
                 rows = logs.rows([*states.values()], self.tails, pinned=[entry.index for entry in named])
                 texts = [entry.text for entry in named]
                 self._add_event(now_s, "replaced", rows, node=name, count=len(entries), texts=texts)
-        for name in () if is_first else sorted(before.keys() & states.keys()):
-            self._add_compaction(before[name], states[name])
+        for name in () if is_first else sorted(previous.keys() & states.keys()):
+            self._add_compaction(previous[name], states[name])
 
     def _add_compaction(self, old: NodeState, new: NodeState) -> None:
         """Record a snapshot or compaction that advanced a log's first index. While a snapshot is being
@@ -120,21 +120,21 @@ class Timeline:
 
 def frame(states: Sequence[NodeState], rows: Sequence[Json]) -> Json:
     """Return everything that the page draws for one point in time, as JSON."""
-    leader = leader_of(states)
+    leader = find_leader(states)
     replication = leader.replication if leader else None
     return {
         "nodes": [{name: getattr(state, name) for name in _NODE_FIELDS + _LOG_FIELDS} for state in states],
         "leader": leader.name if leader else None,
         "faults": [fault._asdict() for fault in link_faults(states)],
         "sides": sides(states),
-        "policy": policy_of(states),
+        "policy": current_policy(states),
         "majority_index": replication.majority_index if replication else None,
         "policy_index": replication.policy_index if replication else None,
         "rows": rows,
     }
 
 
-def policy_of(states: Sequence[NodeState]) -> Json | None:
+def current_policy(states: Sequence[NodeState]) -> Json | None:
     """Return the ack policy according to the most up-to-date node, or None if it is off."""
     best = max(states, key=lambda state: (state.commit_index, state.role == "leader"), default=None)
     if best is None or best.policy is None:
@@ -167,8 +167,8 @@ def sides(states: Sequence[NodeState]) -> list[list[str]]:
     groups: list[list[str]] = []
     for state in sorted(states, key=lambda state: state.process == "stopped"):
         is_stopped = state.process == "stopped"
-        holds = all if is_stopped else any
-        joined = [group for group in groups if holds({state.name, other} not in cut for other in group)]
+        quantifier = all if is_stopped else any
+        joined = [group for group in groups if quantifier({state.name, other} not in cut for other in group)]
         joined = joined[:1] if is_stopped else joined
         groups = [group for group in groups if group not in joined]
         groups.append(sorted([state.name, *(name for group in joined for name in group)]))

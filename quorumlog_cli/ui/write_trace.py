@@ -31,7 +31,7 @@ class WriteTrace:
         self._leader = leader
         self._nodes = nodes
         self._description = description
-        self._after = sys.maxsize
+        self._last_index = sys.maxsize
         self._start_s = 0.0
         self._entries: set[Entry] = set()
         self._samples: list[tuple[float, int, Replication]] = []
@@ -66,8 +66,8 @@ class WriteTrace:
 
     async def _sample(self) -> None:
         with suppress(AskError):  # on failure, only the write's own response is shown
-            report = await observe(self._leader, self._nodes, self._after)
-            self._after = report.state.last_index
+            report = await observe(self._leader, self._nodes, self._last_index)
+            self._last_index = report.state.last_index
             self._entries.update(entry for entry in report.entries if entry.text == self._description)
             if (replication := report.state.replication) is not None:
                 self._samples.append((time.monotonic() - self._start_s, report.state.term, replication))
@@ -77,10 +77,10 @@ class WriteTrace:
             return None
         [entry] = self._entries
 
-        def first_ms(index_of: Callable[[Replication], int | None]) -> int | None:
-            for took_s, term, replication in self._samples:
-                if term == entry.term and (index_of(replication) or 0) >= entry.index:
-                    return math.ceil(took_s * 1000)
+        def first_ms(get_index: Callable[[Replication], int | None]) -> int | None:
+            for elapsed_s, term, replication in self._samples:
+                if term == entry.term and (get_index(replication) or 0) >= entry.index:
+                    return math.ceil(elapsed_s * 1000)
             return None
 
         def stored_ms(node: Node) -> int | None:

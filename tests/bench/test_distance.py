@@ -37,7 +37,7 @@ def test_data_in_flight_does_not_lengthen_the_delay_of_later_data() -> None:
         loop.call_later(1, reader.feed_data, b"b")
         loop.call_later(2, reader.feed_eof)
         writer = Mock(write=record, close=record, drain=AsyncMock())
-        await DelayingRelay(0, 0, delay_s=10).carry(reader, writer, Mock(), is_outward=True)
+        await DelayingRelay(0, 0, delay_s=10).pump(reader, writer, Mock(), is_outward=True)
 
     run_virtually(scenario())
     assert seen == [(10, b"a"), (11, b"b"), (32, None)]  # the end includes the round trip of a refusal

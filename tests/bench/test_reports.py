@@ -22,7 +22,7 @@ from tests.support.bench_fields import undocumented
 def figures_of(latencies_us: list[int], **options: Any) -> Figures:
     tally = Tally()
     for latency_us in latencies_us:
-        tally.succeeded("put", 0, latency_us * 1000)
+        tally.record_success("put", 0, latency_us * 1000)
     return Figures("grpc", Options(("127.0.0.1:1",), **options), 2.0, tally)
 
 

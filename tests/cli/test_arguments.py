@@ -23,7 +23,7 @@ from quorumlog_cli.console.arguments import (
     whole_seconds,
 )
 from quorumlog_cli.console.exits import UsageError
-from quorumlog_cli.main import COMMAND_NAMES, build_parser, command_in, main
+from quorumlog_cli.main import COMMAND_NAMES, build_parser, find_command, main
 from tests.cli.helpers import assert_one_line, quorumlog
 
 
@@ -67,9 +67,9 @@ def test_global_options_stand_before_or_after_the_command() -> None:
 
 
 def test_the_command_is_found_without_parsing() -> None:
-    assert command_in(["--endpoints", "serve", "-o", "json", "get", "serve"]) == "get"
-    assert command_in(["--endpoints=x", "serve"]) == "serve"
-    assert command_in(["--version"]) is None
+    assert find_command(["--endpoints", "serve", "-o", "json", "get", "serve"]) == "get"
+    assert find_command(["--endpoints=x", "serve"]) == "serve"
+    assert find_command(["--version"]) is None
 
 
 @pytest.mark.parametrize("flag", ["-h", "--help"])

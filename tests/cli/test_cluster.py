@@ -18,16 +18,16 @@ import pytest
 from coordinator.participants.allowed import AllowList
 from quorumlog.initiator import DEFAULT_URLS
 from quorumlog_cli.cluster import operations, probe
-from quorumlog_cli.cluster.launch import check_sockets, labels_of, last_log_lines, launch, serve_command
+from quorumlog_cli.cluster.launch import check_sockets, label_flags, last_log_lines, launch, serve_command
 from quorumlog_cli.cluster.node import ClusterError, process_state
 from quorumlog_cli.cluster.record import (
     Cluster,
     Settings,
     default_directory,
-    node_called,
     numbers,
     parse,
-    settings_of,
+    read_settings,
+    resolve_node,
 )
 from quorumlog_cli.cluster.restore import restore_nodes
 from quorumlog_cli.commands.cluster import COMMANDS
@@ -85,14 +85,14 @@ def test_a_directory_that_cannot_be_created(
 
 def test_settings() -> None:
     given = {"QUORUMLOG_CLUSTER_DIR": "here", "QUORUMLOG_CLUSTER_PORT": "4000"}
-    assert settings_of(given, "x") == Settings(Path.cwd() / "here", 4000, None, "x")
+    assert read_settings(given, "x") == Settings(Path.cwd() / "here", 4000, None, "x")
     assert (
-        settings_of({"QUORUMLOG_CLUSTER_DIR": '"here"\r', "QUORUMLOG_CLUSTER_PORT": "4000\r"}, "x").port
+        read_settings({"QUORUMLOG_CLUSTER_DIR": '"here"\r', "QUORUMLOG_CLUSTER_PORT": "4000\r"}, "x").port
         == 4000
     )
-    assert settings_of({"QUORUMLOG_CLUSTER_DIR": '"here"\r'}, "x").directory == Path.cwd() / "here"
+    assert read_settings({"QUORUMLOG_CLUSTER_DIR": '"here"\r'}, "x").directory == Path.cwd() / "here"
     with pytest.raises(UsageError, match="QUORUMLOG_COORDINATOR_PORT is not a port with 90 more above it: 0"):
-        settings_of({"QUORUMLOG_COORDINATOR_PORT": "0"}, "x")
+        read_settings({"QUORUMLOG_COORDINATOR_PORT": "0"}, "x")
 
 
 def test_services_find_a_local_cluster_by_default() -> None:
@@ -103,7 +103,7 @@ def test_services_find_a_local_cluster_by_default() -> None:
 def test_the_file_of_a_cluster_keeps_its_form() -> None:
     cluster = parse(FILE, SETTINGS)
     assert cluster.text() == FILE
-    assert (cluster.numbers, cluster.joined, cluster.gone) == ([2, 3, 4], [4], [1])
+    assert (cluster.numbers, cluster.joined, cluster.removed) == ([2, 3, 4], [4], [1])
     cluster = parse(OLD_FILE, SETTINGS)
     assert cluster.numbers == [1, 2, 3] and cluster.coordinator_port == 36789
     assert parse(OLD_FILE.replace("2379", "4000"), SETTINGS).coordinator_port == 4002
@@ -125,9 +125,9 @@ def test_a_damaged_file(text: str, says: str) -> None:
 def test_names_of_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = cluster_of(1, 2, 4)
     monkeypatch.setattr(probe, "leader", lambda nodes: nodes[-1])
-    assert [node_called(text, cluster).number for text in ("1", "n2", " N4 ", "leader")] == [1, 2, 4, 4]
+    assert [resolve_node(text, cluster).number for text in ("1", "n2", " N4 ", "leader")] == [1, 2, 4, 4]
     with pytest.raises(UsageError, match="no node '3': this cluster has nodes 1, 2, 4"):
-        node_called("3", cluster)
+        resolve_node("3", cluster)
     assert numbers(cluster_of(1, 2, 3)) == "1 to 3"
     assert numbers(cluster_of(1)) == "1"
 
@@ -179,8 +179,8 @@ def test_a_node_that_joined_gets_the_current_members() -> None:
         f"n{number}=http://127.0.0.1:{port}" for number, port in ((2, 4011), (3, 4021), (4, 4031))
     )
     labels = {"QUORUMLOG_CLUSTER_LABELS": "zone=a  zone=b,rack=1"}
-    assert labels_of(cluster.node(2), labels) == ["--labels", "zone=b,rack=1"]
-    assert labels_of(cluster.node(3), labels) == labels_of(cluster.node(1), {}) == []
+    assert label_flags(cluster.node(2), labels) == ["--labels", "zone=b,rack=1"]
+    assert label_flags(cluster.node(3), labels) == label_flags(cluster.node(1), {}) == []
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.9.9.9", "[::1]", "localhost"])
@@ -224,7 +224,7 @@ def test_restored_nodes_are_those_that_start(tmp_path: Path) -> None:
     """`serve` computes the ids from its flags. With others in the directories, no node would start."""
     backup = str(snapshot_file(tmp_path))
     cluster = replace(cluster_of(1, 2, 3), directory=tmp_path / "cluster")
-    (cluster.restoring / "n1").mkdir(parents=True)  # a restore was killed
+    (cluster.staging_directory / "n1").mkdir(parents=True)  # a restore was killed
     summary, revision = restore_nodes(cluster, backup)
     assert summary.header.revision == 4 and revision > 10**12
     assert sorted(path.name for path in cluster.directory.iterdir()) == ["n1", "n2", "n3"]
@@ -299,7 +299,7 @@ def test_help(capsys: pytest.CaptureFixture[str]) -> None:
 def test_a_node_that_lost_its_data_is_told_how_to_rejoin(monkeypatch: pytest.MonkeyPatch) -> None:
     last = "quorumlog serve: n1 refuses this member. In one step: `quorumlog member replace n2 n2 ...`"
     monkeypatch.setattr(operations, "last_log_lines", lambda node: ["started", last])
-    monkeypatch.setattr(probe, "ask", lambda *_, **__: {2: probe.NotServing("connection refused")})
+    monkeypatch.setattr(probe, "query", lambda *_, **__: {2: probe.NotServing("connection refused")})
     with pytest.raises(ClusterError, match="quorumlog cluster replace 2"):
         operations.wait_until_serving(cluster_of(1, 2, 3), [], linearizable=True)
 
@@ -319,7 +319,7 @@ def test_waiting_is_advised_only_for_nodes_that_still_run(
     for node in map(cluster.node, running):
         node.home.mkdir()
         node.write_pid(os.getpid())
-    monkeypatch.setattr(probe, "ask", lambda *_, **__: dict.fromkeys((2, 3), probe.NotServing("refused")))
+    monkeypatch.setattr(probe, "query", lambda *_, **__: dict.fromkeys((2, 3), probe.NotServing("refused")))
     with pytest.raises(ClusterError, match=advice):
         operations.wait_until_serving(cluster, [], linearizable=True)
 
@@ -346,7 +346,7 @@ def test_a_file_system_without_sockets_gets_no_cluster(
 def test_a_cluster_that_is_already_on_such_a_file_system_gets_the_same_advice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(probe, "ask", lambda *_, **__: {1: probe.NotServing("its process has ended")})
+    monkeypatch.setattr(probe, "query", lambda *_, **__: {1: probe.NotServing("its process has ended")})
     fail_to_bind(monkeypatch, errno.EOPNOTSUPP)
     with pytest.raises(ClusterError, match="export QUORUMLOG_CLUSTER_DIR="):
         operations.wait_until_serving(replace(cluster_of(1), directory=tmp_path), [], linearizable=True)

@@ -276,7 +276,7 @@ def test_wipe_removes_only_what_is_its_own(script: Script) -> None:
 def test_status_names_the_nodes_with_older_code(
     script, sleeper, tmp_path, monkeypatch, file, age_s, warns
 ) -> None:
-    monkeypatch.setattr(stale, "_TOP", tmp_path)
+    monkeypatch.setattr(stale, "_ROOT", tmp_path)
     script.pretend(sleeper.pid, started_at(sleeper.pid))
     script.ok("pause", "1")  # so that `status` waits for no answer
     (tmp_path / file).parent.mkdir(parents=True)
@@ -298,7 +298,7 @@ def test_the_advice_after_an_update_names_the_command_that_compiles(
     monkeypatch.chdir(tmp_path / directory)
     monkeypatch.setattr(operations, "SOURCE_TREE", clone and tmp_path / clone)
     monkeypatch.setattr(compiled, "SOURCE_TREE", tmp_path / "a clone")
-    monkeypatch.setattr(stale, "with_older_code", list)
+    monkeypatch.setattr(stale, "find_outdated", list)
     monkeypatch.setattr(probe, "lacks_compiled_modules", lambda _: True)
     cluster = load(Settings(tmp_path / "cluster"))
     cluster.numbers = [1]

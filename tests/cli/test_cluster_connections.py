@@ -144,7 +144,7 @@ def test_what_is_not_http_is_passed_on():
 @pytest.mark.parametrize("data", [grpc("/s/Put", PUT), post("/v3/kv/put", key=b"k" * 40_000)], ids=len)
 def test_a_request_can_be_repeated_on_another_connection(data):
     [sent] = send(data, 100)
-    [again] = send(sent.alone())
+    [again] = send(sent.serialize_standalone())
     assert again.request == sent.request
 
 

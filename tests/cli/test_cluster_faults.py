@@ -15,7 +15,7 @@ from typing import IO
 import pytest
 
 from quorumlog_cli.cluster import faults
-from quorumlog_cli.cluster.faults import groups_of
+from quorumlog_cli.cluster.faults import parse_groups
 from quorumlog_cli.cluster.node import process_state
 from quorumlog_cli.cluster.record import Cluster
 from quorumlog_cli.commands.cluster import main
@@ -37,7 +37,7 @@ URLS = {node.number: node.peer_url for node in CLUSTER.nodes}
     ],
 )
 def test_groups(text: str, groups: list[str]) -> None:
-    found = groups_of(text, CLUSTER)
+    found = parse_groups(text, CLUSTER)
     assert ["".join(str(node.number) for node in group) for group in found] == groups
 
 
@@ -55,12 +55,12 @@ def test_groups(text: str, groups: list[str]) -> None:
 )
 def test_groups_that_make_no_sense(text: str, says: str) -> None:
     with pytest.raises(UsageError, match=says):
-        groups_of(text, CLUSTER)
+        parse_groups(text, CLUSTER)
 
 
 def test_both_ends_are_told_of_a_cut() -> None:
     one, two, three, nine = (CLUSTER.node(number) for number in (1, 2, 3, 9))
-    told = faults.partition(groups_of("1,2|3,4|7,9", CLUSTER))
+    told = faults.partition(parse_groups("1,2|3,4|7,9", CLUSTER))
     others = [URLS[number] for number in (3, 4, 7, 9)]
     assert told[one] == told[two]
     assert told[one]["links"] == [{"peers": "all", "cut": False}, {"peers": others, "cut": True}]

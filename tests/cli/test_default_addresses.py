@@ -106,7 +106,7 @@ def test_the_coordinator_is_where_the_running_cluster_has_it(tmp_path: Path, env
     ],
 )
 def test_only_the_cluster_that_was_meant(tmp_path: Path, environ, asked: list[str], ports: list[int]) -> None:
-    pretend(Cluster(tmp_path, "", 5000, 6000, "token", 3, numbers=[2, 4, 5], gone=[1]), 2, 4, 5)
+    pretend(Cluster(tmp_path, "", 5000, 6000, "token", 3, numbers=[2, 4, 5], removed=[1]), 2, 4, 5)
     assert ports_of(other_local_nodes(asked, environ)) == ports
 
 

@@ -9,7 +9,7 @@ import pytest
 from quorumlog_cli.doctor.cluster import diagnose
 from quorumlog_cli.doctor.findings import Section
 from quorumlog_cli.doctor.observations import ClusterState
-from quorumlog_cli.doctor.peers import reported_outsiders
+from quorumlog_cli.doctor.peers import parse_outsiders
 from quorumlog_server.monitoring.metrics import as_text, outsider_metrics
 from raft import OutsiderKind
 from raft.transport.interface import TransportStats
@@ -20,7 +20,7 @@ def having_met(kind: OutsiderKind, **status):
     stats = TransportStats()
     stats.outsiders.record(kind, 2, "old2:2380")
     stats.outsiders.record(kind, 0xAB, "")
-    return replace(seen(1, **status), outsiders=reported_outsiders(as_text(list(outsider_metrics(stats)))))
+    return replace(seen(1, **status), outsiders=parse_outsiders(as_text(list(outsider_metrics(stats)))))
 
 
 @pytest.mark.parametrize(

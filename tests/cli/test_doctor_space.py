@@ -11,7 +11,7 @@ from kvstore.storage.usage import Usage
 from kvstore.store import Store
 from quorumlog_cli.doctor.cluster import diagnose
 from quorumlog_cli.doctor.examination import examine
-from quorumlog_cli.doctor.members import reported_space_left
+from quorumlog_cli.doctor.members import parse_space_left
 from quorumlog_cli.doctor.observations import ClusterState
 from quorumlog_server.monitoring import forecast as forecast_module
 from quorumlog_server.monitoring.forecast import DAY_S, HOUR_S, SAMPLE_INTERVAL_S, SpaceForecast
@@ -24,7 +24,7 @@ def test_doctor_reads_the_metric():
     forecast = SpaceForecast()
     for now_s in range(0, 4 * DAY_S, SAMPLE_INTERVAL_S):
         forecast.add({"quota": 9 * DAY_S - now_s, "disk": 19 * DAY_S - now_s})
-    left = reported_space_left(as_text([forecast.metric()]))
+    left = parse_space_left(as_text([forecast.metric()]))
     [found] = diagnose(ClusterState([seen(1, space_left_s=left)], MEMBERS[:1]))
     assert (found.what, found.is_urgent) == ("at the present growth, its quota is full in 5 days", False)
     [found] = diagnose(ClusterState([seen(1, space_left_s={"disk": 5 * HOUR_S})], MEMBERS[:1]))

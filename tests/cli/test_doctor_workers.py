@@ -6,7 +6,7 @@ from coordinator.storage.workflows import RunState
 from coordinator.workflows.census import FunctionLoad
 from quorumlog_cli.doctor.cluster import diagnose
 from quorumlog_cli.doctor.observations import ClusterState, UnservedFunction
-from quorumlog_cli.doctor.transactions import reported_unserved
+from quorumlog_cli.doctor.transactions import parse_unserved
 from quorumlog_server.monitoring.metrics import as_text
 from quorumlog_server.monitoring.transactions import workflow_metrics
 from tests.cli.observations import MEMBERS, seen
@@ -19,8 +19,8 @@ def load(function: str, workers: int, **counts: int) -> FunctionLoad:
 def test_the_metrics_name_the_functions() -> None:
     loads = [load("order", 1, queued=7), load('odd "name"\\', 0, queued=2, waiting=3)]
     text = as_text([*workflow_metrics({"shop": 1}, loads)])
-    assert reported_unserved(text) == [UnservedFunction("shop", 'odd "name"\\', 2, 5)]
-    assert reported_unserved('quorumlog_workflows_function_workers{other="x"} 0\n<html>') == []
+    assert parse_unserved(text) == [UnservedFunction("shop", 'odd "name"\\', 2, 5)]
+    assert parse_unserved('quorumlog_workflows_function_workers{other="x"} 0\n<html>') == []
 
 
 def test_a_service_gets_one_finding_which_is_urgent_if_workflows_could_go_on() -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from quorumlog_cli.console.exits import UsageError
 from quorumlog_cli.console.login import Credentials, credentials
-from quorumlog_cli.main import build_parser, command_in
+from quorumlog_cli.main import build_parser, find_command
 from tests.cli.helpers import assert_one_line, ok, quorumlog
 from tests.support.etcd import running_etcd
 from tests.support.users import APP, APP_PASSWORD, ROOT, require_login
@@ -33,7 +33,7 @@ def found(line: str, monkeypatch: pytest.MonkeyPatch) -> Credentials:
     words = line.split()
     monkeypatch.setattr(os, "environ", dict(word.split("=") for word in words if word.startswith("QUORUM")))
     words = [word for word in words if not word.startswith("QUORUM")]
-    return credentials(build_parser(command_in(words)).parse_args(words))
+    return credentials(build_parser(find_command(words)).parse_args(words))
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ import os, sys, threading
 from quorumlog_cli.commands import snapshot_archive
 from quorumlog_cli.main import main
 
-def save_moment(args, part):
+def save_point_in_time(args, part):
     open(os.path.join(part.scratch_directory(), "state"), "w").close()
     (lock := threading.Lock()).acquire()
     try:
@@ -25,7 +25,7 @@ def save_moment(args, part):
     finally:
         lock.acquire()  # as a store does that is closed after a KeyboardInterrupt
 
-snapshot_archive.save_moment = save_moment
+snapshot_archive.save_point_in_time = save_point_in_time
 main(["snapshot", "save", sys.argv[1], "--from", "archive"])
 """
 

@@ -18,8 +18,8 @@ from quorumlog_cli.testing.search.cases import (
     KINDS,
     Case,
     Event,
-    cases_at,
-    keys_of,
+    generate_cases,
+    identifying_keys,
 )
 from quorumlog_cli.testing.search.events import Hidden
 from quorumlog_cli.testing.search.search import Options, Run, Search
@@ -30,7 +30,7 @@ EVENTS = [Event(PUT, {b"": 1}), Event(PUT, {b"": 2}, lease_ttl_s=2)]
 
 
 def searched(
-    errors=None, *, events=EVENTS, size=3, is_injected=True, keeps_going=False, fields=None, **options
+    errors=None, *, events=EVENTS, size=3, is_injected=True, keep_going=False, fields=None, **options
 ):
     """Return the search, its result and its cases. `errors` has what each run raises: 1 is the first case.
 
@@ -45,7 +45,7 @@ def searched(
 
     with patch.object(module, "time", Mock(monotonic=lambda: len(cases))):
         search = Search(Options(**options), run)
-        return search, search.everywhere(keeps_going=keeps_going), cases
+        return search, search.everywhere(keep_going=keep_going), cases
 
 
 def test_each_fault_at_each_request_and_the_kinds_in_turn():
@@ -55,8 +55,8 @@ def test_each_fault_at_each_request_and_the_kinds_in_turn():
         *("put:1:lost-response", "put:1:lost-request", "put:2:late-request", "put:1:isolated-leader"),
         *("put:2:lost-response", "put:2:lost-request", "put:2:isolated-leader"),
     ]
-    assert result.case is None and not search.shortfall()
-    count, left_out, not_tried, partitions = search.summary(names_cases=True)
+    assert result.case is None and not search.coverage_warning()
+    count, left_out, not_tried, partitions = search.summary(verbose=True)
     assert count.startswith("7 cases ran") and count.endswith("1 left out")
     assert left_out == "left out because there was no lease to expire: put:1:late-request"
     assert not_tried.startswith('not tried because the marker lacks faults="all": broken watch, lost renewal')
@@ -70,8 +70,8 @@ def test_all_faults_each_where_it_suits_and_the_summary_names_the_others():
     assert cases[4:] == [
         *("watch:1:broken-watch", "watch:1:compacted-watch", "put:1:slow-request", "put:1:abandoned-write")
     ]
-    assert search.summary(names_cases=False)[-2].endswith("no lease was renewed: lost renewal, expired lease")
-    assert not Case.parse("watch:1:lost-response").is_at(watch)
+    assert search.summary(verbose=False)[-2].endswith("no lease was renewed: lost renewal, expired lease")
+    assert not Case.parse("watch:1:lost-response").matches(watch)
     assert searched(events=[write], faults=["slow-request"])[2][2:] == ["put:1:slow-request"]
 
 
@@ -83,7 +83,7 @@ def test_a_failure_ends_the_search_and_is_compared_with_a_run_without_faults(is_
 
 
 def test_a_search_that_keeps_going_lists_all_failures_until_the_test_cannot_be_repeated():
-    search, result, cases = searched(dict.fromkeys([1, 4, 6, 7], KeyError()), keeps_going=True)
+    search, result, cases = searched(dict.fromkeys([1, 4, 6, 7], KeyError()), keep_going=True)
     assert [str(run.case) for run in search.failures] == ["put:1:lost-response", "put:2:late-request"]
     assert result is search.failures[0] and search.unrepeatable
     assert cases[-2:] == ["put:1:isolated-leader", None]
@@ -94,7 +94,7 @@ def test_a_fault_is_not_blamed_for_a_blocked_event_loop(is_stall_enough):
     errors = {1: KeyError(), 3: KeyError() if is_stall_enough else None}
     search, result, cases = searched(errors, fields={"stalls_s": [0, 2]})
     assert cases[3:5] == [None, [0, 3]]
-    assert (result.error is None) == ("async with" in (search.shortfall() or "")) == is_stall_enough
+    assert (result.error is None) == ("async with" in (search.coverage_warning() or "")) == is_stall_enough
 
 
 CALLS = [
@@ -103,39 +103,39 @@ CALLS = [
 
 
 @pytest.mark.parametrize(
-    ("delay_s", "errors", "omission"),
+    ("delay_s", "errors", "skip_reason"),
     [(0, [1], "before a retry"), (2, [1, 2], "the delay alone fails"), (2, [1], "")],
 )
-def test_a_slow_call_is_blamed_only_if_the_test_withstands_its_delay(delay_s, errors, omission):
+def test_a_slow_call_is_blamed_only_if_the_test_withstands_its_delay(delay_s, errors, skip_reason):
     arguments = {"events": CALLS, "faults": ["slow-call"], "fields": {"delay_s": delay_s}}
     search, result, _ = searched(dict.fromkeys(errors, KeyError()), **arguments)
-    assert bool(result.error) != bool(omission) and omission in search.summary(names_cases=False)[1]
+    assert bool(result.error) != bool(skip_reason) and skip_reason in search.summary(verbose=False)[1]
 
 
 def test_slow_calls_neither_use_up_the_budget_of_the_other_kinds_nor_run_without_one():
     search, _, cases = searched(events=CALLS, budget_s=3, fields={"delay_s": 1})
-    assert len(cases[2:]) == 4 and not search.shortfall()
+    assert len(cases[2:]) == 4 and not search.coverage_warning()
     assert len(searched(events=CALLS, budget_s=0.5, faults=["slow-call"])[2][2:]) == 1
 
 
 def test_a_check_that_needs_the_compacted_history_fails_no_case():
     events = [Event(PUT, {b"": 1}, source="watch event")]
     search, result, _ = searched({2: Inconclusive()}, events=events, faults="all")
-    assert result.error is None and "assert_linearizable" in search.summary(names_cases=False)[1]
+    assert result.error is None and "assert_linearizable" in search.summary(verbose=False)[1]
     assert searched({1: Inconclusive()}, events=events, faults="all")[1].error
 
 
 @pytest.mark.parametrize("faults", [None, "all"])
 def test_hidden_writes_are_always_counted_but_fail_no_test_with_the_default_faults(faults):
     search, _, _ = searched(fields={"hidden": [Hidden(PUT, True)]}, faults=faults)
-    assert search.summary(names_cases=False)[-1].endswith("because of without_faults(): put (1)")
-    assert ("hid writes" in (search.shortfall() or "")) == bool(faults)
+    assert search.summary(verbose=False)[-1].endswith("because of without_faults(): put (1)")
+    assert ("hid writes" in (search.coverage_warning() or "")) == bool(faults)
 
 
 def test_raises_allows_an_error_only_after_a_fault_and_never_an_assertion():
     search, result, _ = searched({1: OSError(), 2: AssertionError()}, raises=Exception)
     assert result.case.kind == "lost request"
-    assert "1 ended early with OSError, which `raises` allows" in search.summary(names_cases=False)
+    assert "1 ended early with OSError, which `raises` allows" in search.summary(verbose=False)
     assert searched({-1: OSError()}, raises=OSError)[2] == [None]
     assert searched({1: OSError()}, raises=OSError, is_injected=False)[1].error
 
@@ -143,7 +143,10 @@ def test_raises_allows_an_error_only_after_a_fault_and_never_an_assertion():
 @pytest.mark.parametrize(("budget_s", "count"), [(1, 5), (8.5, 7)])
 def test_the_budget_bounds_the_runs_once_each_kind_was_tried(budget_s, count):
     search, _, cases = searched(budget_s=budget_s, partitions=True)
-    assert len(cases[2:]) == count and f"left out {13 - count} cases: raise budget_s" in search.shortfall()
+    assert (
+        len(cases[2:]) == count
+        and f"left out {13 - count} cases: raise budget_s" in search.coverage_warning()
+    )
     assert {Case.parse(case).kind for case in cases[2:]} == {*DEFAULT_KINDS, "partition"}
 
 
@@ -152,7 +155,7 @@ def test_the_budget_bounds_the_runs_once_each_kind_was_tried(budget_s, count):
     [
         ({"events": []}, "sent no request"),
         ({"is_injected": False}, "did not make the requests"),
-        ({"fields": {"omission": ENDED_TOO_SOON}}, "wait until the transaction has finished"),
+        ({"fields": {"skip_reason": ENDED_TOO_SOON}}, "wait until the transaction has finished"),
         ({"size": 1, "faults": [], "partitions": True}, "a partition needs two nodes"),
         ({"timeout_s": 3}, "leases of a few seconds"),
         ({"events": [Event(PUT, {b"": 1}, lease_ttl_s=None)]}, "user and password"),
@@ -160,7 +163,7 @@ def test_the_budget_bounds_the_runs_once_each_kind_was_tried(budget_s, count):
     ],
 )
 def test_a_search_that_proves_little_says_so(arguments, text):
-    assert text in searched(**arguments)[0].shortfall()
+    assert text in searched(**arguments)[0].coverage_warning()
 
 
 @pytest.mark.parametrize(
@@ -182,9 +185,9 @@ def test_each_node_and_each_zone_is_cut_off_once(size, zones, sides):
 def test_unseen_services_and_untried_partitions_are_named_but_fail_no_strict_test():
     fields = {"has_transactions": True, "unseen_services": {"wallet:80"}}
     search, _, cases = searched(fields=fields, faults="all")
-    summary = "\n".join(search.summary(names_cases=False))
+    summary = "\n".join(search.summary(verbose=False))
     assert "participant_url(): wallet:80" in summary and "partitions=True" in summary
-    assert not search.shortfall() and "partition" not in str(cases)
+    assert not search.coverage_warning() and "partition" not in str(cases)
 
 
 @pytest.mark.parametrize("error", [TimeoutError(), LockTimeout(b"a", 1), KeyError()], ids=repr)
@@ -194,7 +197,7 @@ def test_no_hint_advises_hiding_a_deadlock(error):
 
 
 def test_one_node_has_no_election():
-    assert "three nodes: isolated leader (2)" in searched(size=1)[0].summary(names_cases=False)[-3]
+    assert "three nodes: isolated leader (2)" in searched(size=1)[0].summary(verbose=False)[-3]
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -207,15 +210,15 @@ def test_a_case_is_parsed_as_it_is_printed(kind, key):
 def test_a_case_names_a_key_only_if_it_recurs():
     first = [Event(PUT, {b"": 1, b"random": 1}), Event(PUT, {b"": 2, b"random": 2, b"fixed": 1})]
     again = [Event(PUT, {b"": 1, b"other": 1, b"fixed": 1})]
-    (by_count, _), (by_key, _), *_ = cases_at(first, again, size=3, timeout_s=60)
+    (by_count, _), (by_key, _), *_ = generate_cases(first, again, size=3, timeout_s=60)
     assert (str(by_count), str(by_key)) == ("put:1:lost-response", "put:fixed:1:lost-response")
-    assert by_key.is_at(first[1]) and by_key.is_at(again[0]) and not by_key.is_at(first[0])
+    assert by_key.matches(first[1]) and by_key.matches(again[0]) and not by_key.matches(first[0])
 
 
 def test_a_request_to_the_coordinator_is_named_by_its_path_since_workers_poll_meanwhile():
     request = Request("POST", "/v1/workflows/start", b"{}")
-    events = [Event(request, dict(zip(keys_of(request), [7, 1], strict=True)))]
-    case, _ = next(cases_at(events, events, size=3, timeout_s=60))
+    events = [Event(request, dict(zip(identifying_keys(request), [7, 1], strict=True)))]
+    case, _ = next(generate_cases(events, events, size=3, timeout_s=60))
     assert str(case) == "other:/v1/workflows/start:1:lost-response"
 
 

@@ -15,7 +15,7 @@ from quorumlog_cli.testing.exchanges import Interceptor
 from quorumlog_cli.testing.participant_links import ParticipantLinks
 from quorumlog_cli.testing.requests import Call, Reply, json_fields
 from quorumlog_cli.testing.search import call_faults
-from quorumlog_cli.testing.search.cases import ACTION_KINDS, ENDED_TOO_SOON, Case, cases_at
+from quorumlog_cli.testing.search.cases import ACTION_KINDS, ENDED_TOO_SOON, Case, generate_cases
 from quorumlog_cli.testing.search.injector import Injector
 from quorumlog_cli.testing.search.search import Options
 from quorumlog_cli.testing.search.transactions import Transactions
@@ -58,10 +58,10 @@ async def test_the_checks_wait_until_a_call_whose_response_was_lost_is_repeated(
     assert await service.call("action", gid="other") == await service.call("action", branch="02") == 200
     checks = asyncio.create_task(service.injector.pause(blocks_loop=False))
     await asyncio.wait([checks], timeout=0.05)
-    assert not checks.done() and service.injector.fault.omission == ENDED_TOO_SOON
+    assert not checks.done() and service.injector.fault.skip_reason == ENDED_TOO_SOON
     assert await service.call("action") == 200
     await checks
-    assert not service.injector.fault.omission and not service.injector.fault.remark
+    assert not service.injector.fault.skip_reason and not service.injector.fault.remark
 
 
 @pytest.mark.parametrize("kind", ["lost-response", "late-action"])
@@ -69,7 +69,7 @@ async def test_the_checks_do_not_wait_forever_and_the_summary_says_so(kind):
     service = Service(f"call:1:{kind}", timeout_s=0.01)
     await service.call("action")
     await service.injector.pause(blocks_loop=False)
-    assert service.injector.fault.remark and not service.injector.fault.omission
+    assert service.injector.fault.remark and not service.injector.fault.skip_reason
 
 
 @pytest.mark.parametrize("kind", ["late", "lost"])
@@ -118,8 +118,8 @@ async def test_only_a_call_that_its_caller_repeats_unasked_is_slow():
     for kind, op in ("tcc", "try"), ("tcc", "cancel"), ("xa", "action"), ("xa", "commit"), ("msg", "action"):
         await service.call(op, gid=kind, kind=kind)
     await service.injector.end()
-    events = service.injector.events.noted
-    found = cases_at(events, events, size=1, timeout_s=60, kinds=["slow call"])
+    events = service.injector.events.recorded
+    found = generate_cases(events, events, size=1, timeout_s=60, kinds=["slow call"])
     assert [not reason for _, reason in found] == [False, True, False, True, False, True, True]
 
 
@@ -157,8 +157,10 @@ async def test_an_action_is_held_only_if_a_compensation_can_follow(transaction, 
         await service.call(op)
     await service.call("action", gid="message", kind="msg")
     await service.injector.end()
-    events = service.injector.events.noted
-    found = cases_at(events, events, size=3, timeout_s=60, kinds=Options(faults="all", partitions=True).kinds)
+    events = service.injector.events.recorded
+    found = generate_cases(
+        events, events, size=3, timeout_s=60, kinds=Options(faults="all", partitions=True).kinds
+    )
     cases = [case for case, reason in found if not reason and case.kind != "slow call"]
     assert [case.kind for case in cases] == [*["lost response"] * len(events), *kinds]
     assert all(Case.parse(str(case)) == case for case in cases)
@@ -174,8 +176,8 @@ async def test_xa_and_a_post_without_an_undo_are_not_held(kind, undos, reason):
     entries = [{"id": "01", "type": "post", "undo": undo} for undo in undos]
     service.injector.transactions.note({"commands": [{"gid": "g", "entries": entries}]})
     await service.injector.end()
-    events = service.injector.events.noted
-    [found] = {why for _, why in cases_at(events, events, size=1, timeout_s=60, kinds=ACTION_KINDS)}
+    events = service.injector.events.recorded
+    [found] = {why for _, why in generate_cases(events, events, size=1, timeout_s=60, kinds=ACTION_KINDS)}
     assert found.endswith(reason) if reason else not found
 
 
@@ -183,12 +185,12 @@ async def test_a_block_hides_only_the_calls_of_its_own_transactions():
     service = Service()
     events = service.injector.events
     await service.call("", gid="")
-    events.at_transaction("earlier")
+    events.on_transaction("earlier")
     events.pauses += 1
     for gid in "earlier", "own", "":
         await service.call("action", gid=gid)
-    assert [each.request.gid for each in (*events.noted, *events.hidden)] == ["earlier", "own"]
-    assert len(events.noted) == service.injector.plain_requests == 1
+    assert [each.request.gid for each in (*events.recorded, *events.hidden)] == ["earlier", "own"]
+    assert len(events.recorded) == service.injector.plain_requests == 1
 
 
 def test_the_services_of_each_kind_of_transaction_are_noted_without_secrets():

@@ -12,7 +12,7 @@ from quorumlog_cli.testing.connections import Sent
 from quorumlog_cli.testing.requests import Request
 from quorumlog_cli.testing.responses import Response
 from quorumlog_cli.testing.search import partitions, slow
-from quorumlog_cli.testing.search.cases import Case, cases_at
+from quorumlog_cli.testing.search.cases import Case, generate_cases
 from quorumlog_cli.testing.search.events import Events
 from quorumlog_cli.testing.search.injector import Injector
 from quorumlog_cli.testing.search.search import Options
@@ -29,7 +29,7 @@ def sent(request):
 
 
 def exchange(request, port=1):
-    conversation = Mock(node_port=port, splice=Mock(is_torn=False))
+    conversation = Mock(node_port=port, splice=Mock(is_aborted=False))
     return Mock(
         request=request, sent=sent(request), conversation=conversation, is_awaited=True, deliver=AsyncMock()
     )
@@ -45,7 +45,9 @@ WATCH = request("Watch", create_request={"key": b"a"})
 
 def test_only_the_first_renewal_of_each_lease_gets_cases():
     events = Events()
-    found = [events.at_request(sent(request("LeaseKeepAlive", ID=n)), is_own=False) for n in (7, 7, 3, 7)]
+    found = [
+        events.on_request(sent(request("LeaseKeepAlive", ID=n)), is_from_block=False) for n in (7, 7, 3, 7)
+    ]
     assert [event and event.numbers[b""] for event in found] == [1, None, 2, None]
 
 
@@ -56,7 +58,7 @@ async def test_a_holders_check_of_its_lock_gets_no_cases():
     lock.token = 7
     await lock._is_first()
     check = Request("", "/s/Range", client._calls.read.call_args.args[1].SerializeToString())
-    assert Events().at_request(sent(check), is_own=False) is None
+    assert Events().on_request(sent(check), is_from_block=False) is None
 
 
 @pytest.mark.parametrize("order", [(7, 3, 5), (5, 3, 7)])
@@ -65,9 +67,11 @@ async def test_the_holder_of_a_lock_loses_its_lease_first_whoever_renews_first(o
     for lease, revision in (3, 11), (7, 10), (7, 12):
         await injector.after_message(Mock(), response(request("Put", key=b"a", lease=lease), revision))
     renewals = [sent(request("LeaseKeepAlive", ID=lease)) for lease in order]
-    events = [injector.events.at_request(each, is_own=False) for each in renewals]
-    cases = [case for case, _ in cases_at(events, events, size=1, timeout_s=60, kinds=["expired lease"])]
-    assert [each.request.leases for case in cases for each in events if case.is_at(each)] == [{7}, {3}, {5}]
+    events = [injector.events.on_request(each, is_from_block=False) for each in renewals]
+    cases = [
+        case for case, _ in generate_cases(events, events, size=1, timeout_s=60, kinds=["expired lease"])
+    ]
+    assert [each.request.leases for case in cases for each in events if case.matches(each)] == [{7}, {3}, {5}]
     assert str(cases[0]) == "lease_keep_alive:attached:1:expired-lease"
 
 
@@ -98,19 +102,19 @@ async def test_a_block_waits_for_the_lookup_of_leases_unless_it_blocks_a_loop(ca
 
 def test_a_block_hides_only_the_events_of_its_own_watches_and_only_while_it_lasts():
     events, older, own = Events(), sent(WATCH), sent(WATCH)
-    events.at_request(older, is_own=False)
+    events.on_request(older, is_from_block=False)
     events.pauses += 1
-    assert not events.at_request(own, is_own=False) and not events.at_watch_event(own)
-    assert events.at_watch_event(older).numbers[b"a"] == 1
+    assert not events.on_request(own, is_from_block=False) and not events.on_watch_event(own)
+    assert events.on_watch_event(older).numbers[b"a"] == 1
     events.resume()
-    assert events.at_watch_event(own).numbers[b"a"] == 2
+    assert events.on_watch_event(own).numbers[b"a"] == 2
 
 
 def test_a_hidden_write_may_be_the_applications_unless_it_is_setup_or_the_blocks_own():
     events = Events()
-    for events.pauses, each, is_own in (1, PUT, 0), (0, GET, 0), (1, GET, 0), (1, PUT, 1), (1, PUT, 0):
-        events.at_request(sent(each), is_own=is_own)
-    assert [each.may_be_application for each in events.hidden] == [False, False, False, True]
+    for events.pauses, each, is_from_block in (1, PUT, 0), (0, GET, 0), (1, GET, 0), (1, PUT, 1), (1, PUT, 0):
+        events.on_request(sent(each), is_from_block=is_from_block)
+    assert [each.may_be_app_write for each in events.hidden] == [False, False, False, True]
 
 
 @pytest.mark.parametrize("held", [PUT, GET, WATCH], ids=str)
@@ -204,7 +208,7 @@ def test_the_timeline_has_requests_the_fault_responses_and_changes_but_no_values
     timeline, first, retry = Timeline({1: "n1"}), exchange(PUT), exchange(PUT)
     timeline.request(first)
     timeline.note("lost response")
-    first.conversation.splice.is_torn = True
+    first.conversation.splice.is_aborted = True
     timeline.response(first, response(PUT, 2))
     timeline.request(retry)
     timeline.response(retry, response(PUT, 3))

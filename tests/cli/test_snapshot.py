@@ -49,7 +49,7 @@ async def test_a_backup_starts_over_if_its_member_fails_midway(tmp_path: Path) -
         async def hold(self, splice, data, *, is_outward):
             self.passed_bytes += len(data)
             if self.passed_bytes > 4_000_000:
-                splice.tear()
+                splice.abort()
 
     server = LocalServer(str(tmp_path / "state"))
     try:

@@ -11,8 +11,8 @@ import pytest
 
 CHILD = """
 import os, sys
-from quorumlog_cli.console.process import occupy_standard_streams
-occupy_standard_streams()
+from quorumlog_cli.console.process import ensure_standard_streams
+ensure_standard_streams()
 found = os.open(os.devnull, os.O_RDONLY)
 null = os.stat(os.devnull)
 taken = [os.fstat(n) for n in range(3)]

@@ -76,12 +76,12 @@ async def test_a_purge_needs_a_selection_and_a_confirmation(run, monkeypatch) ->
     assert ok(await run("purge", "--service", "shop", "--dry-run", "--yes")) == preview
     unasked = await run("purge", "--service", "shop")
     assert (unasked.status, unasked.text) == (Exit.USAGE, preview)
-    monkeypatch.setattr(purge, "can_ask", lambda: True)
-    monkeypatch.setattr(purge, "confirms", lambda _: False)
+    monkeypatch.setattr(purge, "can_prompt", lambda: True)
+    monkeypatch.setattr(purge, "confirm", lambda _: False)
     assert (await run("purge", "--service", "shop")).status == Exit.INTERRUPTED
     assert len(await listed(run)) == 28
 
-    monkeypatch.setattr(purge, "confirms", lambda _: True)
+    monkeypatch.setattr(purge, "confirm", lambda _: True)
     done = json.loads(ok(await run("purge", "--service", "shop", "-o", "json")))
     assert done == {"purged": 4, "kept": 0, "dry_run": False}
     assert len(await listed(run)) == 24

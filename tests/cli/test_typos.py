@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quorumlog_cli.console.typos import did_you_mean
-from quorumlog_cli.main import as_options, build_parser, main
+from quorumlog_cli.main import build_parser, main, normalize_help_arguments
 
 COMMANDS = ("put", "get", "del", "txn", "compact", "status", "members", "member", "snapshot")
 
@@ -69,14 +69,26 @@ def test_a_typo_sends_nothing_and_gets_a_hint(
 
 
 def test_help_and_version_are_commands_too() -> None:
-    assert as_options(["version"]) == ["--version"]
-    assert as_options(["help"]) == ["--help"]
-    assert as_options(["-o", "json", "help", "member", "add"]) == ["-o", "json", "member", "add", "--help"]
-    assert as_options(["get", "help"]) == ["get", "help"]
-    assert as_options(["-h"]) == as_options(["--help", "help"]) == ["--help"]
-    assert as_options(["-h", "snapshot", "save"]) == ["snapshot", "save", "--help"]
-    assert as_options(["-o", "json", "-h", "lock", "a", "--", "b"]) == ["-o", "json", "lock", "a", "--help"]
-    assert as_options(["put", "-h"]) == ["put", "-h"]
+    assert normalize_help_arguments(["version"]) == ["--version"]
+    assert normalize_help_arguments(["help"]) == ["--help"]
+    assert normalize_help_arguments(["-o", "json", "help", "member", "add"]) == [
+        "-o",
+        "json",
+        "member",
+        "add",
+        "--help",
+    ]
+    assert normalize_help_arguments(["get", "help"]) == ["get", "help"]
+    assert normalize_help_arguments(["-h"]) == normalize_help_arguments(["--help", "help"]) == ["--help"]
+    assert normalize_help_arguments(["-h", "snapshot", "save"]) == ["snapshot", "save", "--help"]
+    assert normalize_help_arguments(["-o", "json", "-h", "lock", "a", "--", "b"]) == [
+        "-o",
+        "json",
+        "lock",
+        "a",
+        "--help",
+    ]
+    assert normalize_help_arguments(["put", "-h"]) == ["put", "-h"]
 
 
 def test_the_options_of_etcdctl() -> None:

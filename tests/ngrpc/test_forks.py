@@ -60,7 +60,8 @@ async def main():
         ends = await accepted.get()
         await ends[0].read(1)
         [splice] = relay.splices
-        own = [*relay._server.sockets, *(end.get_extra_info("socket") for end in (splice.near, splice.far))]
+        writers = splice.downstream, splice.upstream
+        own = [*relay._server.sockets, *(end.get_extra_info("socket") for end in writers)]
         in_child(lambda: not any(is_socket(each.fileno()) for each in own))
 
 asyncio.run(main())

@@ -13,7 +13,7 @@ import pytest
 
 from kvstore.client import Client
 from ngrpc.sockets.addresses import parse_target
-from quorumlog_cli.commands.members import _move, find_member
+from quorumlog_cli.commands.members import _transfer_leadership, find_member
 from quorumlog_server.backup.restore import check_is_new
 from quorumlog_server.files import set_aside
 from quorumlog_server.member.rejoin import SET_ASIDE_MAX
@@ -213,7 +213,7 @@ async def test_a_rebooted_voter_gets_its_vote_and_its_labels_back(pods: Pods, le
             await wait_for_voters(pods, "n1", "n2", spare)
             if spare == "n4":
                 members = (await client.member_list()).members
-                await _move(client, members, await find_member(client, leader))
+                await _transfer_leadership(client, members, await find_member(client, leader))
             pods.events.clear()
             pods.start(rebooted)
             await pods.logs("n4 was removed from the cluster, and returns once")
@@ -235,7 +235,9 @@ async def test_an_evicted_machine_is_retired(pods: Pods, leader: str) -> None:
     pods.start("n3")
     await pods.logs("returns once that needs a voter")
     async with pods.client("n1") as client:
-        await _move(client, (await client.member_list()).members, await find_member(client, leader))
+        await _transfer_leadership(
+            client, (await client.member_list()).members, await find_member(client, leader)
+        )
         await client.member_remove(0, evicted_name="n3")
     with pytest.raises(MemberRemoved):
         await pods.exits("n3")

@@ -11,7 +11,7 @@ from contextlib import closing
 from typing import Final
 
 from quorumlog._protocol.holds import OTHER_END, OTHER_STEP
-from quorumlog_cli.commands.tx.interventions import Intervention, InterventionRun, concurrently
+from quorumlog_cli.commands.tx.interventions import Intervention, InterventionRun, run_concurrently
 from quorumlog_cli.console.exits import Exit, UsageError
 from quorumlog_cli.console.format import short
 from quorumlog_cli.console.output import Output
@@ -30,8 +30,9 @@ def _warning(workflow: Json) -> Iterator[str]:
     yield from (f"  {sentence}" for sentence in workflow["effects"])
 
 
-def _unless_restored(workflow: Json) -> Json:
-    """Reject a workflow held after a restore, so that a filter meant for a deploy cannot repeat its work."""
+def _reject_if_restored(workflow: Json) -> Json:
+    """Reject a workflow that is held after a restore. Accepting it could repeat its work, so it must not be
+    selected by a filter that was meant for workflows halted by a code change."""
     if not (workflow["attention"] or "").startswith((OTHER_STEP, OTHER_END)):
         return workflow
     return {**workflow, "refusal": "it could repeat or undo work from before a restore. Accept it by its id"}
@@ -40,8 +41,8 @@ def _unless_restored(workflow: Json) -> Json:
 _ACTIONS: Final = {
     each.name: each
     for each in (
-        Intervention("send", ("submitted",), _effect, _warning, "sent", asks=False),
-        Intervention("done", ("submitted", "aborting"), _effect, _warning, "being completed", asks=False),
+        Intervention("send", ("submitted",), _effect, _warning, "sent", prompts=False),
+        Intervention("done", ("submitted", "aborting"), _effect, _warning, "being completed", prompts=False),
         Intervention("rerun", ("submitted",), _effect, _warning, "going back to the step"),
         Intervention("release", ("submitted", "aborting"), _effect, _warning, "released"),
         Intervention("accept", ("submitted", "aborting"), _effect, _warning, "accepted"),
@@ -63,23 +64,23 @@ class WorkflowInterventionRun(InterventionRun):
         return self._client.act(gid, self._intervention.name, self._parameters | extra, self._value)
 
     def _search(self, query: dict[str, str]) -> list[Json]:
-        workflows = self._with_effects(super()._search(query | {"type": "workflow"}))
-        return [*map(_unless_restored, workflows)] if self._intervention.name == "accept" else workflows
+        workflows = self._add_effects(super()._search(query | {"type": "workflow"}))
+        return [*map(_reject_if_restored, workflows)] if self._intervention.name == "accept" else workflows
 
-    def _named(self, gids: Sequence[str]) -> list[Json]:
-        return self._with_effects(super()._named(gids))
+    def _fetch_by_id(self, gids: Sequence[str]) -> list[Json]:
+        return self._add_effects(super()._fetch_by_id(gids))
 
-    def _with_effects(self, workflows: list[Json]) -> list[Json]:
+    def _add_effects(self, workflows: list[Json]) -> list[Json]:
         """Add each workflow's effects, or the coordinator's reason to reject it. Raises RequestError."""
         existing = {each["gid"]: dict(each) for each in workflows if each["status"]}
-        dry_runs = concurrently(lambda gid: self._request(gid, dry_run="true"), [*existing])
+        dry_runs = run_concurrently(lambda gid: self._request(gid, dry_run="true"), [*existing])
         with Progress() as progress, closing(dry_runs):
             for number, (gid, response) in enumerate(dry_runs, 1):
                 progress.update(f"{number} of {len(existing)} checked")
                 if not isinstance(response, RequestError):
                     existing[gid]["effects"] = response["effects"]
                 elif response.exit_status is Exit.REFUSED:
-                    existing[gid]["refusal"] = self._without_id(response, gid).removeprefix("refused: ")
+                    existing[gid]["refusal"] = self._strip_id(response, gid).removeprefix("refused: ")
                 else:
                     raise RequestError(
                         f"a dry run has failed, so nothing was done: {response}", Exit.UNAVAILABLE
@@ -89,8 +90,8 @@ class WorkflowInterventionRun(InterventionRun):
     def _skip_reason(self, transaction: Json) -> str | None:
         return transaction.get("refusal") or super()._skip_reason(transaction)
 
-    def _announcement(self, workflows: Sequence[Json]) -> Iterator[str]:
-        return self._intervention.warning(workflows[0]) if len(workflows) == 1 else self._in_groups(workflows)
+    def _describe_plan(self, workflows: Sequence[Json]) -> Iterator[str]:
+        return self._intervention.warning(workflows[0]) if len(workflows) == 1 else self._summarize(workflows)
 
     def _describe(self, transaction: Json) -> str:
         return self._intervention.result

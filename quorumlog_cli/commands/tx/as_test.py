@@ -37,20 +37,20 @@ def as_test(transaction: Json) -> Iterator[str]:
 
 
 def _workflow_test(workflow: Json) -> Iterator[str]:
-    service, function, positional = _call(workflow)
+    service, function, positional = _parse_invocation(workflow)
     name = "workflow" if function in _RESERVED_NAMES else function
     imported = function if name == function else f"{function} as {name}"
     yield from _header(workflow, "testing")
-    yield f"from {service if _is_name(service) else 'service'} import {imported}  # or wherever it is"
+    yield f"from {service if _is_identifier(service) else 'service'} import {imported}  # or wherever it is"
     yield from ("", *_boilerplate())
     arguments = [name, *map(repr, positional), "fresh=fresh", "check=check", "services=SERVICES"]
-    for option, value in _received(workflow).items():
+    for option, value in _received_placeholders(workflow).items():
         yield f"    {option} = {value}  # replace each ... with the value that it received"
         arguments.append(f"{option}={option}")
     yield f"    testing.everywhere({', '.join(arguments)})"
 
 
-def _received(workflow: Json) -> dict[str, str]:
+def _received_placeholders(workflow: Json) -> dict[str, str]:
     """Return code for the `events` and `messages` that a workflow received. The export omits their values, so
     the test fails until they are filled in, rather than taking a different path."""
     names = {call["branch"]: call["url"] for call in workflow["calls"] if call["op"] == "action"}
@@ -102,7 +102,7 @@ def _untestable_feature(saga: Json) -> str | None:
 
 def _header(transaction: Json, names: str) -> Iterator[str]:
     """Yield the timeline as comments, and the import. User data is quoted, so it can never become code."""
-    # This line comes first: a comment here could declare a source encoding that defeats the quoting.
+    # The docstring comes first: user data in a leading comment could declare a source encoding (PEP 263).
     yield '"""Runs an exported transaction under injected faults."""'
     yield f"# {transaction['gid']!r}: {transaction['status']} {transaction['rollback_reason']!r}"
     urls = {f"{call['branch']}/{call['op']}": call["url"] for call in transaction["calls"]}
@@ -132,7 +132,7 @@ def _branches(transaction: Json) -> dict[str, dict[str, Json]]:
     return dict(sorted(branches.items()))
 
 
-def _call(workflow: Json) -> tuple[str, str, list[Any]]:
+def _parse_invocation(workflow: Json) -> tuple[str, str, list[Any]]:
     """Return the service, the function and the arguments of a workflow. Raises NotTestable."""
     try:
         data = json.loads(workflow["custom_data"])
@@ -143,7 +143,7 @@ def _call(workflow: Json) -> tuple[str, str, list[Any]]:
         raise NotTestable(f"{workflow['gid']} {reason}") from None
     if keywords:
         raise NotTestable(f"{workflow['gid']} was started with keyword arguments")
-    if not _is_name(function):
+    if not _is_identifier(function):
         raise NotTestable(f"the function of {workflow['gid']} has a name that is not valid in Python")
     return service, function, positional
 
@@ -170,6 +170,6 @@ def _parse_exact(text: str, description: str) -> Any:
     return json.loads(text, parse_float=number, parse_constant=number)
 
 
-def _is_name(text: object) -> bool:
+def _is_identifier(text: object) -> bool:
     """Return whether `text` may appear in the test without quotes."""
     return isinstance(text, str) and text.isidentifier() and not iskeyword(text)

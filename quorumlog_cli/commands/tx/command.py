@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from quorumlog_cli.commands.tx import options
 from quorumlog_cli.console.arguments import add_command, add_group, count, duration_s, tls_files
-from quorumlog_cli.console.confirmation import check_confirmation, confirms, not_confirmed
+from quorumlog_cli.console.confirmation import check_confirmation, confirm, report_declined
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.format import columns
 from quorumlog_cli.console.output import Output, OutputError
@@ -446,7 +446,7 @@ def _add_census(commands: Any) -> None:
 def _command(
     commands: Any, name: str, run: Any, summary: str, description: str, examples: str
 ) -> argparse.ArgumentParser:
-    parser = add_command(commands, f"tx {name}", run, summary, description, examples, asks_endpoints=False)
+    parser = add_command(commands, f"tx {name}", run, summary, description, examples, uses_endpoints=False)
     options.add_coordinator_options(parser)
     return parser
 
@@ -597,8 +597,8 @@ def run_resume(args: argparse.Namespace) -> Exit:
             warning = rendering.resume_warning(
                 cluster, may_have_workflows=_may_have_workflows(client, cluster)
             )
-            if not confirms(warning):
-                return not_confirmed(args)
+            if not confirm(warning):
+                return report_declined(args)
         cluster = client.resume()
         output.result(
             f"the coordinator has resumed; unfinished transactions: {cluster['unfinished']}", json=cluster

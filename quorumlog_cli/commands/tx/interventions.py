@@ -15,7 +15,7 @@ from typing import Final
 
 from quorumlog._text.printable import printable
 from quorumlog_cli.commands.tx.options import FINAL_STATUSES, filters
-from quorumlog_cli.console.confirmation import can_ask, confirms, not_confirmed, print_warning
+from quorumlog_cli.console.confirmation import can_prompt, confirm, print_warning, report_declined
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.format import columns, short
 from quorumlog_cli.console.output import Output
@@ -28,11 +28,11 @@ CONCURRENT_REQUESTS: Final = 8
 UNAVAILABLE_MAX: Final = 2 * CONCURRENT_REQUESTS
 """Give up after this many consecutive requests that no node could serve: the rest would fail as well."""
 
-_PAGE: Final = 1_000
-_IDS_IN_URL: Final = 50
+_PAGE_SIZE: Final = 1_000
+_IDS_MAX: Final = 50
 _FIELDS: Final = ("gid", "type", "status", "irreversible", "attention")
 """The fields to keep of each transaction. There may be 100,000 transactions."""
-_EXAMPLES: Final = 3
+_EXAMPLE_IDS_MAX: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,13 +49,13 @@ class Intervention:
     warning: Callable[[Json], Iterator[str]]
     """Describes what happens to each step of a transaction."""
     result: str
-    asks: bool = True
+    prompts: bool = True
     """Whether the command asks for confirmation even for transactions selected by id."""
 
 
 _UNFINISHED: Final = ("prepared", "submitted", "aborting")
 RETRY: Final = Intervention(
-    "retry", _UNFINISHED, rendering.retry_effect, rendering.retry_warning, "retried", asks=False
+    "retry", _UNFINISHED, rendering.retry_effect, rendering.retry_warning, "retried", prompts=False
 )
 ROLLBACK: Final = Intervention(
     "rollback", _UNFINISHED[:2], rendering.rollback_effect, rendering.rollback_warning, "being rolled back"
@@ -68,13 +68,13 @@ class InterventionRun:
     """One invocation of retry, rollback or stop."""
 
     def __init__(
-        self, args: argparse.Namespace, client: CoordinatorClient, output: Output, what: Intervention
+        self, args: argparse.Namespace, client: CoordinatorClient, output: Output, intervention: Intervention
     ) -> None:
         self._args = args
         self._command = f"quorumlog {args.command}"
         self._client = client
         self._output = output
-        self._intervention = what
+        self._intervention = intervention
 
     def run(self) -> Exit:
         """Select the transactions, confirm, and act. Raises RequestError, UsageError."""
@@ -83,20 +83,20 @@ class InterventionRun:
             raise UsageError("name transactions, or select them, e.g. with --attention or --stuck 5m")
         if gids and len(query) > len(args.gids):
             raise UsageError("give ids or filters, not both")
-        is_confirmed = args.yes or bool(gids and not self._intervention.asks)
-        if gids and is_confirmed and not args.dry_run and not can_ask():
-            return self._act_on_named(gids)
-        selected = self._named(gids) if gids else self._search(dict(query))
+        is_confirmed = args.yes or bool(gids and not self._intervention.prompts)
+        if gids and is_confirmed and not args.dry_run and not can_prompt():
+            return self._act_on_ids(gids)
+        selected = self._fetch_by_id(gids) if gids else self._search(dict(query))
         affected = [transaction for transaction in selected if not self._skip_reason(transaction)]
         if not affected:
             return self._report_nothing_to_do(selected)
-        if args.dry_run or not (is_confirmed or can_ask()):
+        if args.dry_run or not (is_confirmed or can_prompt()):
             return self._preview(selected, affected)
         if is_confirmed:
-            print_warning(self._announcement(selected))
-        elif not confirms(self._announcement(selected)):
-            return not_confirmed(args)
-        return self._act_on_named(gids) if gids else self._act_on_all([each["gid"] for each in affected])
+            print_warning(self._describe_plan(selected))
+        elif not confirm(self._describe_plan(selected)):
+            return report_declined(args)
+        return self._act_on_ids(gids) if gids else self._act_on_matches([each["gid"] for each in affected])
 
     # --- selection ------------------------------------------------------------------------------------------
 
@@ -110,7 +110,7 @@ class InterventionRun:
             for status in self._intervention.statuses if wanted is None else [wanted]:
                 cursor, is_last = "", False
                 while not is_last:
-                    page = {**query, "status": status, "limit": str(_PAGE), "cursor": cursor}
+                    page = {**query, "status": status, "limit": str(_PAGE_SIZE), "cursor": cursor}
                     response = self._client.transactions(page.items())
                     selected.update((each["gid"], _summary(each)) for each in response["transactions"])
                     cursor = response["next_cursor"]
@@ -118,11 +118,11 @@ class InterventionRun:
                     progress.update(f"{len(selected)} found")
         return [*selected.values()]
 
-    def _named(self, gids: Sequence[str]) -> list[Json]:
+    def _fetch_by_id(self, gids: Sequence[str]) -> list[Json]:
         """Return the transactions with these ids, in any status. An unknown id gets an empty status."""
         selected: dict[str, Json] = {gid: {"gid": gid, "status": ""} for gid in gids}
-        for start in range(0, len(gids), _IDS_IN_URL):
-            response = self._client.transactions([("id", gid) for gid in gids[start : start + _IDS_IN_URL]])
+        for start in range(0, len(gids), _IDS_MAX):
+            response = self._client.transactions([("id", gid) for gid in gids[start : start + _IDS_MAX]])
             selected.update((each["gid"], _summary(each)) for each in response["transactions"])
         return [*selected.values()]
 
@@ -135,13 +135,13 @@ class InterventionRun:
             return "it is being rolled back already" if status == "aborting" else "it has ended already"
         return (printable(transaction["no_rollback"]) or None) if self._intervention is ROLLBACK else None
 
-    def _announcement(self, selected: Sequence[Json]) -> Iterator[str]:
+    def _describe_plan(self, selected: Sequence[Json]) -> Iterator[str]:
         """Describe what would happen: step by step for a single transaction, in groups for several."""
         if len(selected) == 1:
             return self._intervention.warning(self._client.transaction(selected[0]["gid"]))
-        return self._in_groups(selected)
+        return self._summarize(selected)
 
-    def _in_groups(self, selected: Sequence[Json]) -> Iterator[str]:
+    def _summarize(self, selected: Sequence[Json]) -> Iterator[str]:
         groups = _Groups("WHAT HAPPENS")
         for transaction in selected:
             reason = self._skip_reason(transaction)
@@ -150,11 +150,10 @@ class InterventionRun:
         return groups.lines()
 
     def _report_nothing_to_do(self, selected: Sequence[Json]) -> Exit:
-        """Report why there is nothing to do."""
         if not selected:
             complain(self._command, "no unfinished transaction matches")
         elif not self._args.gids:
-            print_warning(self._in_groups(selected))
+            print_warning(self._summarize(selected))
         for transaction in selected if self._args.gids else ():
             complain(self._command, f"{short(transaction['gid'])}: {self._skip_reason(transaction)}")
         is_done = self._intervention is ROLLBACK and all(each["status"] == "aborting" for each in selected)
@@ -166,7 +165,7 @@ class InterventionRun:
             for transaction in affected:
                 self._output.json(transaction)
         else:
-            self._output.text_lines(self._announcement(selected))
+            self._output.text_lines(self._describe_plan(selected))
         if self._args.dry_run:
             return Exit.OK
         self._output.flush()
@@ -186,14 +185,14 @@ class InterventionRun:
         return rendering.describe_state(transaction)
 
     @staticmethod
-    def _without_id(error: RequestError, gid: str) -> str:
+    def _strip_id(error: RequestError, gid: str) -> str:
         """Return the error message without the transaction id, so that errors can be grouped."""
         return str(error).replace(f"transaction {short(gid)}", "it").replace(f"workflow {short(gid)} ", "it ")
 
-    def _act_on_named(self, gids: Sequence[str]) -> Exit:
+    def _act_on_ids(self, gids: Sequence[str]) -> Exit:
         """Act on the transactions selected by id, and print a line for each."""
         status = Exit.OK
-        for gid, result in concurrently(self._request, gids):
+        for gid, result in run_concurrently(self._request, gids):
             if isinstance(result, RequestError):
                 complain(self._command, str(result))  # the others may succeed
                 status = max(status, result.exit_status)
@@ -203,19 +202,19 @@ class InterventionRun:
                 self._output.line(f"{printable(gid)}: {self._describe(result)}")
         return status
 
-    def _act_on_all(self, gids: Sequence[str]) -> Exit:
+    def _act_on_matches(self, gids: Sequence[str]) -> Exit:
         """Act on the transactions that a filter selected, and print how many had each result."""
         groups = _Groups("RESULT")
         status, done, unavailable, stop_reason = Exit.OK, 0, 0, ""
         try:
-            with Progress() as progress, closing(concurrently(self._request, gids)) as attempts:
+            with Progress() as progress, closing(run_concurrently(self._request, gids)) as attempts:
                 for gid, result in attempts:
                     done += 1
                     progress.update(f"{done} of {len(gids)}")
                     if isinstance(result, RequestError):
                         status = max(status, result.exit_status)
                         unavailable = unavailable + 1 if result.exit_status is Exit.UNAVAILABLE else 0
-                        groups.add(gid, self._without_id(result, gid))
+                        groups.add(gid, self._strip_id(result, gid))
                         result = {"gid": gid, "error": str(result)}
                     else:
                         unavailable = 0
@@ -236,7 +235,7 @@ class InterventionRun:
         return status
 
 
-def concurrently(
+def run_concurrently(
     request: Callable[[str], Json], gids: Sequence[str]
 ) -> Generator[tuple[str, Json | RequestError]]:
     """Run `request` concurrently for the ids. Yield each id, in order, with its response or error."""
@@ -270,9 +269,9 @@ class _Groups:
 
     def add(self, gid: str, text: str) -> None:
         self._counts[text] += 1
-        if self._counts[text] <= _EXAMPLES:
+        if self._counts[text] <= _EXAMPLE_IDS_MAX:
             self._examples[text].append(short(gid))
-        elif self._counts[text] == _EXAMPLES + 1:
+        elif self._counts[text] == _EXAMPLE_IDS_MAX + 1:
             self._examples[text].append("...")
 
     def lines(self) -> Iterator[str]:

@@ -23,14 +23,14 @@ def find(source: Source, client: CoordinatorClient) -> list[Json]:
     database reveals every branch that is still in progress. Querying the database a second time filters out
     the branches that finished in between.
     """
-    reasons = {branch.name: _reason(branch.name, client) for branch in _prepared(source)}
+    reasons = {branch.name: _orphan_reason(branch.name, client) for branch in _query_prepared(source)}
     if not any(reasons.values()):
         return []
-    remaining = [branch for branch in _prepared(source) if reasons.get(branch.name)]
+    remaining = [branch for branch in _query_prepared(source) if reasons.get(branch.name)]
     return [branch._asdict() | {"why": reasons[branch.name]} for branch in remaining]
 
 
-def _prepared(source: Source) -> list[InDoubt]:
+def _query_prepared(source: Source) -> list[InDoubt]:
     """List the database's prepared transactions. Raises RequestError."""
 
     async def query() -> Any:
@@ -45,7 +45,7 @@ def _prepared(source: Source) -> list[InDoubt]:
     return branches
 
 
-def _reason(name: str, client: CoordinatorClient) -> str | None:
+def _orphan_reason(name: str, client: CoordinatorClient) -> str | None:
     """Return why a prepared transaction is orphaned; None if the coordinator will finish it."""
     gid, _, _ = name.rpartition("-")
     if not gid:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from quorumlog_cli.commands.tx.options import filters
-from quorumlog_cli.console.confirmation import can_ask, confirms, not_confirmed
+from quorumlog_cli.console.confirmation import can_prompt, confirm, report_declined
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.format import short
 from quorumlog_cli.console.output import Output
@@ -18,8 +18,8 @@ from quorumlog_cli.console.progress import Progress
 from quorumlog_cli.tx.client import CoordinatorClient, RequestError
 
 _COMMAND: Final = "quorumlog tx purge"
-_IDS_IN_URL: Final = 50
-_EXAMPLES: Final = 3
+_IDS_MAX: Final = 50
+_EXAMPLE_IDS_MAX: Final = 3
 _WARNING: Final = "Their steps, payloads and timelines are deleted for good. Their ids and outcomes stay."
 
 
@@ -33,7 +33,7 @@ class _Tally:
     kept: int = 0
     examples: list[str] = field(default_factory=list)
 
-    def sentence(self) -> str:
+    def describe(self) -> str:
         examples = ", ".join(map(short, self.examples))
         more = ", ..." if self.purged > len(self.examples) else ""
         subject = f"{self.purged} finished transaction{'s' if self.purged != 1 else ''}"
@@ -48,19 +48,19 @@ def run(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> 
         raise UsageError("name transactions, or select them, e.g. with --until 1h or --service shop")
     if args.gids and len(query) > len(args.gids):
         raise UsageError("give ids or filters, not both")
-    count = _Tally(is_dry_run=True)
+    preview = _Tally(is_dry_run=True)
     if args.dry_run or not args.yes:
-        _sweep(args, client, count)
-        if args.dry_run or not count.purged:
-            return _report(args, count, output)
-        if not can_ask():
-            _report(args, count, output)
+        _sweep(args, client, preview)
+        if args.dry_run or not preview.purged:
+            return _report(args, preview, output)
+        if not can_prompt():
+            _report(args, preview, output)
             reason = "this needs a confirmation, but there is no terminal; --yes confirms it"
             complain(_COMMAND, f"nothing was changed: {reason}")
             return Exit.USAGE
-        if not confirms([f"This {count.sentence()}", _WARNING]):
-            return not_confirmed(args)
-    done = _Tally(is_dry_run=False, finished_before=count.finished_before)
+        if not confirm([f"This {preview.describe()}", _WARNING]):
+            return report_declined(args)
+    done = _Tally(is_dry_run=False, finished_before=preview.finished_before)
     try:
         _sweep(args, client, done)
     except KeyboardInterrupt:
@@ -77,7 +77,7 @@ def run(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> 
 def _sweep(args: argparse.Namespace, client: CoordinatorClient, tally: _Tally) -> None:
     """Request all pages, and add the results to `tally`."""
     ids = [("id", gid) for gid in dict.fromkeys(args.gids)]
-    queries = [ids[start : start + _IDS_IN_URL] for start in range(0, len(ids), _IDS_IN_URL)]
+    queries = [ids[start : start + _IDS_MAX] for start in range(0, len(ids), _IDS_MAX)]
     with Progress() as progress:
         for query in queries or [filters(args)]:
             cursor, is_last = "", False
@@ -86,7 +86,7 @@ def _sweep(args: argparse.Namespace, client: CoordinatorClient, tally: _Tally) -
                 page = client.purge([*query, *position], is_dry_run=tally.is_dry_run)
                 tally.purged += len(page["purged"])
                 tally.kept += len(page["kept"])
-                tally.examples = [*tally.examples, *page["purged"]][:_EXAMPLES]
+                tally.examples = [*tally.examples, *page["purged"]][:_EXAMPLE_IDS_MAX]
                 tally.finished_before, cursor = page["finished_before"], page["next_cursor"]
                 is_last = not cursor
                 progress.update(f"{tally.purged} {'found' if tally.is_dry_run else 'purged'}")
@@ -94,7 +94,7 @@ def _sweep(args: argparse.Namespace, client: CoordinatorClient, tally: _Tally) -
 
 def _report(args: argparse.Namespace, tally: _Tally, output: Output) -> Exit:
     output.result(
-        tally.sentence(), json={"purged": tally.purged, "kept": tally.kept, "dry_run": tally.is_dry_run}
+        tally.describe(), json={"purged": tally.purged, "kept": tally.kept, "dry_run": tally.is_dry_run}
     )
     output.flush()
     if tally.kept:

@@ -16,12 +16,12 @@ _FUNCTIONS_HEADER: Final = ("SERVICE", "FUNCTION", "WORKERS", *map(str.upper, ST
 SCHEDULES_HEADER: Final = ("SCHEDULE", "SERVICE", "WORKFLOW", "WHEN", "NEXT")
 
 
-def census_lines(what: str, found: Sequence[Json], *, is_table: bool) -> Iterable[str]:
+def census_lines(kind: str, items: Sequence[Json], *, is_table: bool) -> Iterable[str]:
     """Format a listing of "workers" or "functions"."""
-    header, row = (_WORKERS_HEADER, _worker_row) if what == "workers" else (_FUNCTIONS_HEADER, _function_row)
+    header, row = (_WORKERS_HEADER, _worker_row) if kind == "workers" else (_FUNCTIONS_HEADER, _function_row)
     if not is_table:
-        return (", ".join(row(each)) for each in found)
-    return columns([header, *map(row, found)]) if found else [f"No {what.removesuffix('s')} matches."]
+        return (", ".join(row(each)) for each in items)
+    return columns([header, *map(row, items)]) if items else [f"No {kind.removesuffix('s')} matches."]
 
 
 def _worker_row(worker: Json) -> tuple[str, ...]:

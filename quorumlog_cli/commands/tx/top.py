@@ -12,7 +12,7 @@ from typing import Final
 from quorumlog._text.printable import printable
 from quorumlog_cli.console.format import clock, columns, parse_time
 from quorumlog_cli.console.output import Output
-from quorumlog_cli.console.screen import whole_screen
+from quorumlog_cli.console.screen import full_screen
 from quorumlog_cli.tx.client import CoordinatorClient, Json, RequestError
 from quorumlog_cli.tx.rendering import (
     LIST_HEADER,
@@ -45,7 +45,7 @@ def snapshot(client: CoordinatorClient) -> Json:
 def watch(client: CoordinatorClient, output: Output, interval_s: float) -> None:
     """Update the screen until Ctrl-C. Raises RequestError if the first request fails."""
     lines = list(frame(snapshot(client), client.address, client.now))
-    with whole_screen(output) as show, suppress(KeyboardInterrupt):
+    with full_screen(output) as show, suppress(KeyboardInterrupt):
         while True:
             show(lines)
             time.sleep(interval_s)

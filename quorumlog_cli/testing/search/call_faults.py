@@ -24,7 +24,7 @@ _INJECTED: Final = b"injected by the search for faults"
 
 
 class CallFault(Fault):
-    """Makes the test's checks wait for the consequences of a failed call, but not beyond `limit_s`.
+    """Fails one call, and delays the test's checks until the transaction has reacted, at most for `limit_s`.
 
     The wait ends once the service has answered another call for that branch, and the transaction has then
     made no calls for `GRACE_S`.
@@ -36,10 +36,10 @@ class CallFault(Fault):
         self._end_s = time.monotonic() + limit_s
         self._is_checking = asyncio.Event()
         self._has_ended = False
-        self._is_followed_up = False
+        self._has_follow_up = False
         self._in_flight = 0
         self._last_reply_s = 0.0
-        self.omission = ENDED_TOO_SOON
+        self.skip_reason = ENDED_TOO_SOON
 
     def begin_checks(self) -> None:
         self._is_checking.set()
@@ -48,10 +48,10 @@ class CallFault(Fault):
         try:
             await self._is_checking.wait()
             while (now_s := time.monotonic()) < self._end_s:
-                if self._is_followed_up and not self._in_flight and now_s >= self._last_reply_s + GRACE_S:
+                if self._has_follow_up and not self._in_flight and now_s >= self._last_reply_s + GRACE_S:
                     break
                 await asyncio.sleep(POLL_S)
-            self.omission = None
+            self.skip_reason = None
         finally:
             self._has_ended = True
 
@@ -73,7 +73,7 @@ class CallFault(Fault):
 
     async def _follow_up(self, call: Call, forward: Forward) -> Reply:
         """Handle a later call of its branch: a retry, a check-back or a compensation."""
-        self._is_followed_up, self.omission = True, None
+        self._has_follow_up, self.skip_reason = True, None
         return await forward()
 
     def _error(self, description: str, status: HTTPStatus) -> Reply:
@@ -101,13 +101,13 @@ class LostAction(CallFault):
     def __init__(self, call: Call, timeline: Timeline, limit_s: float, hold_s: float) -> None:
         """Lose the call, and its retries for `hold_s`, so that the caller gives up."""
         super().__init__(call, timeline, limit_s)
-        self._retries_pass_s = time.monotonic() + hold_s
+        self._drop_retries_until_s = time.monotonic() + hold_s
 
     async def _fail(self, forward: Forward) -> Reply:
         return self._error(f"the {self._call} is lost", HTTPStatus.GATEWAY_TIMEOUT)
 
     async def _follow_up(self, call: Call, forward: Forward) -> Reply:
-        if call.op == self._call.op and time.monotonic() < self._retries_pass_s:
+        if call.op == self._call.op and time.monotonic() < self._drop_retries_until_s:
             return self._error("its retry is lost", HTTPStatus.GATEWAY_TIMEOUT)
         if call.compensates(self._call):
             self.remark = None
@@ -115,7 +115,8 @@ class LostAction(CallFault):
 
 
 class LateAction(LostAction):
-    """Delivers the action just before its compensation's reply is sent, before the transaction can end."""
+    """Holds an action, and delivers it after its compensation has run but before the caller gets that
+    reply, so the transaction cannot have ended yet."""
 
     _held: Forward | None = None
 
@@ -133,7 +134,7 @@ class LateAction(LostAction):
 
 
 class SlowCall(CallFault):
-    """Delivers the call together with its retry, so that the two overlap after other calls overtook them."""
+    """Holds a call while other calls overtake it, then delivers it concurrently with its retry."""
 
     _held: Forward | None = None
 
@@ -151,7 +152,7 @@ class SlowCall(CallFault):
         *_, reply = await asyncio.gather(*(attempt() for attempt in attempts))
         # A service may reject a duplicate while it is handling the original. Another retry then follows.
         if verdict(reply.status, reply.body.decode(errors="replace")) in ("SUCCESS", "FAILURE"):
-            self._is_followed_up, self.omission = True, None
+            self._has_follow_up, self.skip_reason = True, None
             self.delay_s = time.monotonic() - self._held_at_s
         return reply
 
@@ -171,13 +172,13 @@ class CallsInOrder(CallFault):
 
     async def call(self, call: Call, forward: Forward) -> Reply:
         return await (
-            forward() if self._has_ended else super().call(call, partial(self._wait, call, forward))
+            forward() if self._has_ended else super().call(call, partial(self._enqueue, call, forward))
         )
 
     async def _fail(self, forward: Forward) -> Reply:
         return self._error(f"the {self._call} is lost", HTTPStatus.GATEWAY_TIMEOUT)
 
-    async def _wait(self, call: Call, forward: Forward) -> Reply:
+    async def _enqueue(self, call: Call, forward: Forward) -> Reply:
         if call.branch != self._call.branch:
             await self._is_queue_open.wait()
         async with self._queue:

@@ -78,7 +78,7 @@ class Event(NamedTuple):
     step: Step = Step()
     """A call's step, filled in when the run ends, since a workflow may record a step only after its call."""
 
-    def suits(self, kind: Kind) -> bool:
+    def supports(self, kind: Kind) -> bool:
         if kind == "abandoned write" and not self.request.written_keys:
             return False
         if kind in ACTION_KINDS and isinstance(self.request, Call) and not self.request.is_action:
@@ -102,9 +102,9 @@ class Case(NamedTuple):
     def fault(self) -> str:
         return f"{self.kind} of {' '.join(self.side)}" if self.side else self.kind
 
-    def is_at(self, event: Event) -> bool:
+    def matches(self, event: Event) -> bool:
         is_named = event.request.operation == self.operation and event.numbers.get(self.key) == self.number
-        return is_named and event.suits(self.kind)
+        return is_named and event.supports(self.kind)
 
     def __str__(self) -> str:
         parts = self.operation, quote(self.key), str(self.number), self.fault.replace(" ", "-")
@@ -132,7 +132,7 @@ def is_searched(request: Request) -> bool:
     return not (request.is_probe or request.controls_watch or request.operation == "lease_keep_alive")
 
 
-def why_no_case(kind: Kind) -> str:
+def explain_no_cases(kind: Kind) -> str:
     """Return the reason why no event of a run suits this kind."""
     match _SOURCES.get(kind):
         case ("watch event",):
@@ -144,7 +144,7 @@ def why_no_case(kind: Kind) -> str:
     return "there was no write" if kind == "abandoned write" else "there was no request"
 
 
-def keys_of(request: Request) -> list[bytes]:
+def identifying_keys(request: Request) -> list[bytes]:
     """Return the keys by which a case can identify a request. For `OTHER`, the path serves as the key."""
     if isinstance(request, Call):
         step = f"{request.branch_id}/{request.op}"
@@ -153,9 +153,9 @@ def keys_of(request: Request) -> list[bytes]:
     return list(dict.fromkeys([b"", *keys]))
 
 
-def cases_at(
+def generate_cases(
     events: Sequence[Event],
-    again: Sequence[Event],
+    second_events: Sequence[Event],
     *,
     size: int,
     timeout_s: float,
@@ -164,31 +164,31 @@ def cases_at(
 ) -> Iterator[tuple[Case, str | None]]:
     """Yield each fault at each event, with the reason for skipping it, or None.
 
-    `again` holds another run's events. Cases use only keys that occur in both runs, never random ones.
+    `second_events` holds another run's events. Cases use only keys common to both runs, never random ones.
     """
-    recurring = {(event.request.operation, key) for event in again for key in event.numbers}
+    recurring = {(event.request.operation, key) for event in second_events for key in event.numbers}
     for kind in kinds:
-        suited = [event for event in events if event.suits(kind)]
+        supported = [event for event in events if event.supports(kind)]
         if kind == "expired lease":
-            suited.sort(key=lambda event: event.numbers.get(ATTACHED, math.inf))
-        for event in suited:
+            supported.sort(key=lambda event: event.numbers.get(ATTACHED, math.inf))
+        for event in supported:
             operation, reason = event.request.operation, None
             key = next((key for key in event.numbers if key and (operation, key) in recurring), b"")
             if kind == "isolated leader" and size < 3:
                 reason = "an election needs three nodes"
             elif kind in ("late request", "expired lease"):
-                reason = _why_not_late(event.lease_ttl_s, timeout_s)
+                reason = _expiry_skip_reason(event.lease_ttl_s, timeout_s)
             elif kind in ACTION_KINDS:
-                reason = _why_not_held(kind, event, events)
+                reason = _action_skip_reason(kind, event, events)
             elif kind == "slow call":
-                reason = _why_not_repeated(event)
+                reason = _slow_call_skip_reason(event)
             elif kind == "partition" and size < 2:
                 reason = "a partition needs two nodes"
-            for side in _sides(size, zones) if kind == "partition" else [()]:
+            for side in _partition_sides(size, zones) if kind == "partition" else [()]:
                 yield Case(operation, key, event.numbers[key], kind, side), reason
 
 
-def _sides(size: int, zones: Sequence[str]) -> list[tuple[str, ...]]:
+def _partition_sides(size: int, zones: Sequence[str]) -> list[tuple[str, ...]]:
     """Return each node and each zone as a side, omitting sides that split the cluster identically."""
     names = [f"n{number + 1}" for number in range(size)]
     groups: list[tuple[str, ...]] = [(name,) for name in names]
@@ -201,7 +201,7 @@ def _sides(size: int, zones: Sequence[str]) -> list[tuple[str, ...]]:
     return sides
 
 
-def _why_not_held(kind: Kind, event: Event, events: Sequence[Event]) -> str | None:
+def _action_skip_reason(kind: Kind, event: Event, events: Sequence[Event]) -> str | None:
     action, step = event.request, event.step
     assert isinstance(action, Call)
     if action.trans_type == "xa":
@@ -216,7 +216,7 @@ def _why_not_held(kind: Kind, event: Event, events: Sequence[Event]) -> str | No
     return "a saga without timeout_to_fail_s or retry_limit never gives up"
 
 
-def _why_not_repeated(event: Event) -> str | None:
+def _slow_call_skip_reason(event: Event) -> str | None:
     call = event.request
     assert isinstance(call, Call)
     if call.op == "try" or (call.trans_type, call.op) == ("xa", "action"):
@@ -224,7 +224,7 @@ def _why_not_repeated(event: Event) -> str | None:
     return "the step has a check-back" if call.op == "action" and event.step.has_check_back else None
 
 
-def _why_not_late(lease_ttl_s: int | None, timeout_s: float) -> str | None:
+def _expiry_skip_reason(lease_ttl_s: int | None, timeout_s: float) -> str | None:
     if lease_ttl_s is None:
         return LEASES_HIDDEN
     if not lease_ttl_s:

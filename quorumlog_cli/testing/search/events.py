@@ -3,9 +3,9 @@
 How often a client renews a lease or probes a node depends on timing, not on the test, so only the first
 renewal of each lease is counted, and probes never are.
 
-`without_faults` hides all requests, but only the events of watches that were opened within it. An event
-follows its write at an unknown time, so whether it gets a case would otherwise be random.
-For the same reason, it hides no call of a transaction that began outside it.
+A `without_faults` block hides all requests sent while it is open. Watch events and calls to participants
+arrive at unpredictable times, so hiding them by arrival time would make the cases random. They are hidden
+only if their watch or transaction began inside the block.
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ from weakref import WeakSet
 from quorumlog_cli.testing.connections import Sent
 from quorumlog_cli.testing.requests import Call, Request
 from quorumlog_cli.testing.responses import Response
-from quorumlog_cli.testing.search.cases import ATTACHED, Event, Source, is_searched, keys_of
+from quorumlog_cli.testing.search.cases import ATTACHED, Event, Source, identifying_keys, is_searched
 
 EVENTS_MAX: Final = 10_000
-"""No budget allows more events, and each event keeps its request in memory."""
+"""A memory limit, since each event keeps its request. No time budget could cover more events anyway."""
 
 
 class Hidden(NamedTuple):
     """A request that got no case because of `without_faults`."""
 
     request: Request
-    may_be_application: bool
+    may_be_app_write: bool
     """Whether this is a write after the test's setup that is not known to come from the block itself."""
 
 
 class Events:
     def __init__(self) -> None:
-        self.noted: list[Event] = []
+        self.recorded: list[Event] = []
         self.pauses = 0
         """The number of open `without_faults` blocks."""
         self._hidden: list[Hidden] = []
@@ -55,11 +55,11 @@ class Events:
         if not self.pauses:
             self._hidden_watches.clear()
 
-    def at_request(self, sent: Sent, *, is_own: bool) -> Event | None:
-        """Count a request if it gets cases. `is_own` is true if a `without_faults` block itself sent it."""
+    def on_request(self, sent: Sent, *, is_from_block: bool) -> Event | None:
+        """Count a request if it gets cases. `is_from_block` means that a `without_faults` block sent it."""
         request = sent.request
         if request.operation == "lease_keep_alive":
-            return self._at_renewal(request)
+            return self._on_renewal(request)
         if not is_searched(request):
             return None
         if not self.pauses:
@@ -68,41 +68,43 @@ class Events:
             self._hidden_watches.add(sent)
         if len(self._hidden) < EVENTS_MAX:
             is_after_setup = any(source == "request" for source, _, _ in self._counts)
-            self._hidden.append(Hidden(request, is_after_setup and bool(request.written_keys) and not is_own))
+            self._hidden.append(
+                Hidden(request, is_after_setup and bool(request.written_keys) and not is_from_block)
+            )
         return None
 
-    def at_response(self, response: Response) -> None:
+    def on_response(self, response: Response) -> None:
         """Record the leases to which the response's request attached keys."""
         request = response.request
         if response.revision and (response.written_keys or request.operation in ("lock", "campaign")):
             for lease in request.leases:
                 self._attached_at.setdefault(lease, response.revision)
 
-    def at_watch_event(self, watch: Sent) -> Event | None:
+    def on_watch_event(self, watch: Sent) -> Event | None:
         """Count a response with events, if it gets cases."""
         return None if watch in self._hidden_watches else self._count(watch.request, "watch event")
 
-    def at_transaction(self, gid: str) -> None:
+    def on_transaction(self, gid: str) -> None:
         """Record that a request or a call names a transaction."""
         if not self.pauses:
             self._searched_gids.add(gid)
 
-    def at_call(self, call: Call) -> Event | None:
+    def on_call(self, call: Call) -> Event | None:
         """Count a call to a participant, if it gets cases."""
-        self.at_transaction(call.gid)
+        self.on_transaction(call.gid)
         if call.gid in self._searched_gids:
             return self._count(call, "call")
         if len(self._hidden) < EVENTS_MAX:
-            self._hidden.append(Hidden(call, may_be_application=False))
+            self._hidden.append(Hidden(call, may_be_app_write=False))
         return None
 
     def note(self, event: Event) -> None:
-        if len(self.noted) < EVENTS_MAX:
-            self.noted.append(event)
+        if len(self.recorded) < EVENTS_MAX:
+            self.recorded.append(event)
 
-    def _at_renewal(self, request: Request) -> Event | None:
+    def _on_renewal(self, request: Request) -> Event | None:
         if self.pauses:
-            self._hidden_renewals[frozenset(request.leases)] = Hidden(request, may_be_application=False)
+            self._hidden_renewals[frozenset(request.leases)] = Hidden(request, may_be_app_write=False)
         elif not request.leases <= self._renewed:
             self._renewed |= request.leases
             event = self._count(request, "renewal")
@@ -113,6 +115,6 @@ class Events:
         return None
 
     def _count(self, request: Request, source: Source) -> Event:
-        names = {key: (source, request.operation, key) for key in keys_of(request)}
+        names = {key: (source, request.operation, key) for key in identifying_keys(request)}
         self._counts.update(names.values())
         return Event(request, {key: self._counts[name] for key, name in names.items()}, source=source)

@@ -14,7 +14,7 @@ class Fault(ABC):
 
     remark: str | None = None
     """A note for the summary, if the fault had less effect than its name suggests."""
-    omission: str | None = None
+    skip_reason: str | None = None
     """The reason, if any, why a passing run does not show that the test withstands the fault."""
     delay_s = 0.0
     """For a slow call, the delay until its caller got a result, or 0 if it got none."""

@@ -31,7 +31,7 @@ from quorumlog_cli.testing.search.transactions import Transactions
 SCRATCH_KEY: Final = "~quorumlog-search"
 """A key that is put and deleted to advance the revision: only events before the latest can be compacted."""
 
-_READS: Final = ("/Status", "/status", "/MemberList", "/member/list")
+_DISCOVERY_PATHS: Final = ("/Status", "/status", "/MemberList", "/member/list")
 """The path suffixes of the requests that etcd clients use for discovery."""
 
 
@@ -59,7 +59,7 @@ class Injector(Interceptor):
         self.plain_requests = 0
         """The number of requests to services that got no case because they belong to no transaction."""
         self.injected_at: Event | None = None
-        self.omission: str | None = None
+        self.skip_reason: str | None = None
         """The reason why the fault could not be injected."""
         self.fault: Fault | None = None
         self.has_lasting_effects = False
@@ -73,11 +73,11 @@ class Injector(Interceptor):
         )
         self._first_revision = max(cluster._recorder.start_revision, 1) + 1
         """The first uncompacted revision of this run."""
-        self._named_leases: WeakKeyDictionary[Conversation, set[int]] = WeakKeyDictionary()
+        self._connection_leases: WeakKeyDictionary[Conversation, set[int]] = WeakKeyDictionary()
         self._has_granted_lease = False
         self._renewed_s: dict[int, float] = {}
-        self._unanswerable: dict[Exchange, Event] = {}
-        self._lasting: asyncio.Task[None] | None = None
+        self._responses_to_drop: dict[Exchange, Event] = {}
+        self._fault_task: asyncio.Task[None] | None = None
         """The task that runs a long-lasting fault."""
         self._lease_lookup = asyncio.Lock()
         """Held while a late request or an expired lease looks up the leases that it will let expire."""
@@ -85,15 +85,15 @@ class Injector(Interceptor):
     async def end(self) -> None:
         """End the fault early, and attach each call's step to its event."""
         self.is_armed = False
-        for index, event in enumerate(self.events.noted):
+        for index, event in enumerate(self.events.recorded):
             if isinstance(event.request, Call):
-                self.events.noted[index] = event._replace(step=self.transactions.step_of(event.request))
-        self._unanswerable.clear()
-        if self._lasting is not None:
-            self._lasting.cancel()
-            await asyncio.wait([self._lasting])
-            if not self._lasting.cancelled():
-                self._lasting.result()
+                self.events.recorded[index] = event._replace(step=self.transactions.get_step(event.request))
+        self._responses_to_drop.clear()
+        if self._fault_task is not None:
+            self._fault_task.cancel()
+            await asyncio.wait([self._fault_task])
+            if not self._fault_task.cancelled():
+                self._fault_task.result()
             elif isinstance(self.fault, NetworkFault):  # the test's teardown needs a leader
                 await control.wait_until_caught_up(self.cluster._members())
 
@@ -109,15 +109,15 @@ class Injector(Interceptor):
         if blocks_loop:
             await asyncio.sleep(next(self._planned_stalls_s, 0))
         else:
-            # A fault is skipped if `without_faults` is open when its lookup ends, so let it start first.
-            # A blocked event loop does not wait for that, since its healthy clients would lose their leases.
+            # A lease fault is skipped if this block opens during its lease lookup, so wait for the lookup.
+            # A caller that blocks its event loop must not wait: its healthy clients would lose their leases.
             async with self._lease_lookup:
                 pass
         start_s, waited_s = time.monotonic(), 0.0
         if self.fault is not None:
             self.fault.begin_checks()
-        if self._lasting is not None and not self._lasting.done():
-            await asyncio.wait([self._lasting])
+        if self._fault_task is not None and not self._fault_task.done():
+            await asyncio.wait([self._fault_task])
             waited_s = round(time.monotonic() - start_s, 1)
         if blocks_loop:
             self.stalls_s.append(waited_s)
@@ -128,42 +128,42 @@ class Injector(Interceptor):
 
     async def before_request(self, exchange: Exchange) -> None:
         request = exchange.request
-        self.has_lasting_effects |= _outlasts_keys(request)
+        self.has_lasting_effects |= _has_lasting_effects(request)
         if exchange.conversation.node_port in self._coordinator_ports:
             for gid in self.transactions.note(json_fields(request.body)):
                 if self.is_armed:
-                    self.events.at_transaction(gid)
-        named = self._named_leases.setdefault(exchange.conversation, set())
+                    self.events.on_transaction(gid)
+        named = self._connection_leases.setdefault(exchange.conversation, set())
         if request.is_grpc:
             named |= request.leases
         if self.fault is not None:
             await self.fault.before_request(exchange)
         if not self.is_armed:
             return
-        is_own = request.message in list(self.cluster._recorder.exempt.values())
-        event = self.events.at_request(exchange.sent, is_own=is_own)
+        is_from_block = request.message in list(self.cluster._recorder.exempt.values())
+        event = self.events.on_request(exchange.sent, is_from_block=is_from_block)
         if event is not None or is_searched(request):
             self._timeline.request(exchange)
         if event is not None and self._case is None:
-            leases = await self._leases(event, exchange)
+            leases = await self._affected_leases(event, exchange)
             if leases is not None:
                 event = event._replace(lease_ttl_s=sum(lease.ttl_s for lease in leases))
             elif self._has_granted_lease:
                 event = event._replace(lease_ttl_s=None)
-        await self._reach(event, exchange)
+        await self._handle_event(event, exchange)
 
     async def before_response(self, exchange: Exchange) -> None:
-        if event := self._unanswerable.pop(exchange, None):
+        if event := self._responses_to_drop.pop(exchange, None):
             self.injected_at = event
             exchange.conversation.reset()
         self._has_granted_lease |= exchange.request.operation == "lease_grant"
 
     async def before_message(self, exchange: Exchange, response: Response) -> None:
         if self.is_armed and response.has_events:
-            await self._reach(self.events.at_watch_event(exchange.sent), exchange)
+            await self._handle_event(self.events.on_watch_event(exchange.sent), exchange)
 
     async def after_message(self, exchange: Exchange, response: Response) -> None:
-        self.events.at_response(response)
+        self.events.on_response(response)
         if response.message is not None and response.request.operation in ("lease_grant", "lease_keep_alive"):
             self._renewed_s[response.message.ID] = time.monotonic()
         if self.is_armed and self._case is not None:
@@ -176,24 +176,24 @@ class Injector(Interceptor):
             return await forward()
         if not call.gid:
             self.plain_requests += not self.events.pauses
-        elif event := self.events.at_call(call):
+        elif event := self.events.on_call(call):
             self.events.note(event)
-            if self._case is not None and self._case.is_at(event):
+            if self._case is not None and self._case.matches(event):
                 self._inject_at_call(self._case, event, call)
         forward = partial(self._timeline.call, call, forward)
         return await (forward() if self.fault is None else self.fault.call(call, forward))
 
-    async def _leases(self, event: Event, exchange: Exchange) -> list[LeaseStatus] | None:
+    async def _affected_leases(self, event: Event, exchange: Exchange) -> list[LeaseStatus] | None:
         """Return the leases that would expire if this request were held. None if access is denied."""
         if event.source == "request":
-            return await leases_of_client(self._store, self._named_leases[exchange.conversation])
+            return await leases_of_client(self._store, self._connection_leases[exchange.conversation])
         leases = await leases_of_client(self._store, event.request.leases)
         return leases and [lease for lease in leases if lease.id in event.request.leases]
 
-    async def _reach(self, event: Event | None, exchange: Exchange) -> None:
+    async def _handle_event(self, event: Event | None, exchange: Exchange) -> None:
         if event is not None:
             self.events.note(event)
-            if self._case is not None and self._case.is_at(event):
+            if self._case is not None and self._case.matches(event):
                 await self._inject(self._case, event, exchange)
 
     def _announce(self, case: Case, event: Event) -> None:
@@ -211,7 +211,7 @@ class Injector(Interceptor):
             self.fault = SlowCall(call, self._timeline, self._limit_s)
         else:
             kind = LateAction if case.kind == "late action" else LostAction
-            hold_s = self._hold_s if self.transactions.step_of(call).can_give_up else 0
+            hold_s = self._hold_s if self.transactions.get_step(call).can_give_up else 0
             self.fault = kind(call, self._timeline, self._limit_s, hold_s)
         self._start(event, self.fault.run())
 
@@ -219,7 +219,7 @@ class Injector(Interceptor):
         self._announce(case, event)
         match case.kind:
             case "lost response":
-                self._unanswerable[exchange] = event
+                self._responses_to_drop[exchange] = event
             case "lost request" | "lost renewal":
                 self._timeline.note("the connection is closed, and the node does not get the request")
                 self.injected_at = event
@@ -229,7 +229,7 @@ class Injector(Interceptor):
                 exchange.conversation.reset()
             case "compacted watch":
                 await asyncio.wait([self._start(event, self._compact())])
-                if self.is_armed and not self.omission:
+                if self.is_armed and not self.skip_reason:
                     exchange.conversation.reset()
             case "late request" | "expired lease":
                 async with self._lease_lookup:
@@ -243,10 +243,10 @@ class Injector(Interceptor):
             case "partition" if set(case.side) < {node.name for node in self.cluster.nodes}:
                 await self._cut(event, Partition(self.cluster, self._timeline, case.side, self._partition_s))
             case "partition":
-                self.omission = "the cluster has too few nodes for this partition"
+                self.skip_reason = "the cluster has too few nodes for this partition"
 
     async def _hold_until_expiry(self, case: Case, event: Event, exchange: Exchange) -> None:
-        leases = await self._leases(event, exchange)
+        leases = await self._affected_leases(event, exchange)
         if leases and self.is_armed and not self.events.pauses:
             self.fault = (
                 LateRequest(self._store, exchange, leases, self._timeline)
@@ -262,8 +262,8 @@ class Injector(Interceptor):
 
     def _start(self, event: Event, fault: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         self.injected_at = event
-        self._lasting = asyncio.create_task(fault)
-        return self._lasting
+        self._fault_task = asyncio.create_task(fault)
+        return self._fault_task
 
     async def _compact(self) -> None:
         """Compact all events so far on every node, since the watch may resume at any of them."""
@@ -273,7 +273,7 @@ class Injector(Interceptor):
             revision = (await self._store.delete(SCRATCH_KEY)).header.revision
             await self._store.compact(revision)
         except ClientError:
-            self.injected_at, self.omission = None, NO_COMPACTION
+            self.injected_at, self.skip_reason = None, NO_COMPACTION
             return
         self._first_revision = revision + 1
         self._timeline.note(f"the store is compacted up to revision {revision}")
@@ -281,10 +281,10 @@ class Injector(Interceptor):
             await asyncio.wait_for(control.wait_until_caught_up(self.cluster._members()), GRACE_S)
 
 
-def _outlasts_keys(request: Request) -> bool:
+def _has_lasting_effects(request: Request) -> bool:
     """Return whether a request may change more than keys and leases, or reads the history from its start."""
     if request.operation == OTHER:
-        return not (request.is_probe or request.method == "GET" or request.path.endswith(_READS))
+        return not (request.is_probe or request.method == "GET" or request.path.endswith(_DISCOVERY_PATHS))
     if request.operation == "watch":
         return bool(request.message.create_request.start_revision == 1)
     return request.operation == "compact"

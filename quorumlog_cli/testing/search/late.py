@@ -30,9 +30,9 @@ from quorumlog_cli.testing.search.fault import Fault
 from quorumlog_cli.testing.search.timeline import Timeline
 
 GRACE_STEPS = 10
-"""`GRACE_S` is split into this many sleeps. A write after each one waits out any stall of the cluster."""
+"""`GRACE_S` is split into this many sleeps. A no-op write follows each, and blocks if the cluster stalls."""
 
-_NO_CHANGE = Txn().when(Compare("VERSION", "any", "=", 0)).then(Delete("any"))
+_NO_OP = Txn().when(Compare("VERSION", "any", "=", 0)).then(Delete("any"))
 """A no-op that goes through the log like any write: it deletes its key only if the key does not exist."""
 
 
@@ -76,13 +76,13 @@ class LateRequest(Fault):
                 self._expiring = lease_id
                 await wait_until(self._has_expired, "the lease has expired", math.inf)
                 self._release_renewals()
-            await self._let_others_write()
+            await self._wait_for_other_writes()
             await self._deliver()
         finally:
             self._release_renewals()
             if self._is_held:
                 self._is_held = False
-                self._exchange.conversation.splice.tear()
+                self._exchange.conversation.splice.abort()
 
     async def before_request(self, exchange: Exchange) -> None:
         request = exchange.request
@@ -93,22 +93,22 @@ class LateRequest(Fault):
     async def after_message(self, response: Response) -> None:
         held_keys, other_keys = self._exchange.request.written_keys, response.request.written_keys
         is_overtaken = self._is_held and any(a.overlaps(b) for a in held_keys for b in other_keys)
-        if is_overtaken and not await self._exists(self._leases[0]):
+        if is_overtaken and not await self._lease_exists(self._leases[0]):
             await self._deliver()
 
-    async def _let_others_write(self) -> None:
+    async def _wait_for_other_writes(self) -> None:
         """Wait for at most `GRACE_S`, not counting time during which the cluster's writes stall."""
         for _ in range(GRACE_STEPS):
             if not self._is_held:
                 return
             await asyncio.sleep(GRACE_S / GRACE_STEPS)
             with suppress(ClientError):  # the test may have stopped the cluster, or denied access
-                await self._store.txn(_NO_CHANGE)
+                await self._store.txn(_NO_OP)
 
     async def _has_expired(self) -> bool:
-        return not self._is_held or not await self._exists(self._expiring)
+        return not self._is_held or not await self._lease_exists(self._expiring)
 
-    async def _exists(self, lease_id: int) -> bool:
+    async def _lease_exists(self, lease_id: int) -> bool:
         with suppress(ClientError):
             if await self._store.lease_status(lease_id) is None and lease_id not in self._expired:
                 self._expired.add(lease_id)

@@ -14,8 +14,8 @@ from quorumlog_cli.testing.search.timeline import Timeline
 
 
 class NetworkFault(Fault):
-    """A fault that cuts links. Cutting and healing briefly block the loop, since a thread could outlive the
-    test."""
+    """A fault that cuts links. Cutting and healing briefly block the event loop: in a worker thread, they
+    could still be running after the test has ended."""
 
     def __init__(self, cluster: LocalCluster, timeline: Timeline) -> None:
         self._cluster = cluster

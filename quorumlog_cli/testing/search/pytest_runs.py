@@ -90,7 +90,7 @@ class SharedCluster:
 
 
 @dataclass
-class _Progress:
+class _RunState:
     """The state of the current run."""
 
     case: Case | None = None
@@ -111,7 +111,7 @@ class PytestRuns:
         self._options = options
         self._nodes = SharedCluster(options.user, options.password)
         self._is_first = True
-        self._current = _Progress()
+        self._current = _RunState()
 
     @property
     def has_time_limit(self) -> bool:
@@ -122,15 +122,15 @@ class PytestRuns:
         """Perform all runs, and return one set of reports that represents them."""
         start_s = time.monotonic()
         search = Search(self._options, self._run)
-        keeps_going = self._item.config.getoption("quorumlog_keep_going")
+        keep_going = self._item.config.getoption("quorumlog_keep_going")
         with closing(self._nodes):
-            run = search.everywhere(keeps_going=keeps_going) if only is None else search.only(only)
-        reports, lines = run.report, search.summary(names_cases=self._item.config.getoption("verbose") > 0)
+            run = search.everywhere(keep_going=keep_going) if only is None else search.only(only)
+        reports, lines = run.report, search.summary(verbose=self._item.config.getoption("verbose") > 0)
         if search.allows(run):
             reports[1] = self._report("call", lambda: None)
         if run.error is None or search.allows(run):
-            if shortfall := search.shortfall():
-                reports[1] = self._warned(shortfall) or reports[1]
+            if coverage_warning := search.coverage_warning():
+                reports[1] = self._warn(coverage_warning) or reports[1]
         elif search.failures or search.unrepeatable:
             lines[:0] = self._explain(run, search)
         else:
@@ -177,7 +177,7 @@ class PytestRuns:
 
     def _run(self, case: Case | None, stalls_s: Sequence[float]) -> Run[Reports]:
         item = self._item
-        self._current = current = _Progress(case, stalls_s)
+        self._current = current = _RunState(case, stalls_s)
         item._report_sections.clear()
         if not self._is_first and isinstance(item.parent, pytest.Class):  # a method gets a new instance
             vars(item).pop("_instance", None)  # older versions of pytest keep it only in the bound method
@@ -199,7 +199,7 @@ class PytestRuns:
         return Run(
             reports,
             case,
-            injector.events.noted,
+            injector.events.recorded,
             injector.injected_at,
             current.error,
             size=len(injector.cluster.nodes),
@@ -207,7 +207,7 @@ class PytestRuns:
             timeline=current.timeline,
             hidden=injector.events.hidden,
             stalls_s=injector.stalls_s,
-            omission=injector.fault.omission if injector.fault else injector.omission,
+            skip_reason=injector.fault.skip_reason if injector.fault else injector.skip_reason,
             remark=injector.fault.remark if injector.fault else None,
             delay_s=injector.fault.delay_s if injector.fault else 0,
             zones=injector.cluster._zones or (),
@@ -280,7 +280,7 @@ class PytestRuns:
         with restarted_timer(item, self._timer), capturing:
             return self._report("teardown", partial(item.session._setupstate.teardown_exact, nextitem))
 
-    def _warned(self, text: str) -> pytest.TestReport | None:
+    def _warn(self, text: str) -> pytest.TestReport | None:
         """Issue a warning. Return a failure report if warnings are treated as errors."""
         path, line, _ = self._item.reportinfo()
         try:

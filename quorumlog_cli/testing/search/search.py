@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from kvstore.checking.describe import shown
-from quorumlog_cli.testing.requests import CALL, listed
+from quorumlog_cli.testing.requests import CALL, join_truncated
 from quorumlog_cli.testing.search.cases import (
     CALL_KINDS,
     DEFAULT_KINDS,
@@ -22,8 +22,8 @@ from quorumlog_cli.testing.search.cases import (
     Case,
     Event,
     Kind,
-    cases_at,
-    why_no_case,
+    explain_no_cases,
+    generate_cases,
 )
 from quorumlog_cli.testing.search.events import Hidden
 from quorumlog_cli.testing.verdict import Inconclusive
@@ -38,7 +38,7 @@ _AFTER_FAILURE: Final = "an earlier case had failed"
 _STALLED: Final = "`with without_faults()` blocked the event loop, which fails the test even without a fault"
 _UNCHECKABLE: Final = "assert_linearizable needed the history that the fault had compacted"
 _NOT_REPEATED: Final = "the test ended before a retry of the call had a result"
-_SHORT_WAITS: Final = "the delay alone fails the test, with the calls in order and one at a time"
+_DELAY_ALONE_FAILS: Final = "the delay alone fails the test, with the calls in order and one at a time"
 _REMEDIES: Final = {
     _NO_BUDGET: "raise budget_s, or shorten the test",
     TTL_TOO_LONG: "use leases of a few seconds, or raise timeout_s",
@@ -113,7 +113,7 @@ class Run[Report]:
     hidden: Sequence[Hidden] = ()
     stalls_s: Sequence[float] = ()
     """The time that each `with without_faults()` on an event loop waited for the fault."""
-    omission: str | None = None
+    skip_reason: str | None = None
     """The reason why the fault could not be injected, or could not take effect."""
     remark: str | None = None
     """The reason why the fault had less effect than its name suggests."""
@@ -137,7 +137,7 @@ class Search[Report]:
         self._cases_run = 0
         self._raised: Counter[str] = Counter()
         self._remarks: Counter[str] = Counter()
-        self._left_out: dict[str, list[Case]] = {}
+        self._skipped: dict[str, list[Case]] = {}
         self._unused_kinds: dict[str, list[Kind]] = {}
         self._hidden: Sequence[Hidden] = ()
         self._service_gaps: list[str] = []
@@ -146,43 +146,43 @@ class Search[Report]:
         self.unrepeatable: Run[Report] | None = None
         """A run showing that the test passes at first, but fails when simply repeated."""
 
-    def everywhere(self, *, keeps_going: bool = False) -> Run[Report]:
+    def everywhere(self, *, keep_going: bool = False) -> Run[Report]:
         """Run the whole search. Return the first failed run, or else the initial run."""
         first, options = self._run(None, ()), self._options
         if first.error is not None:
             return first
-        again = self._run(None, ())
-        if again.error is not None:
-            self.unrepeatable = again
-            return again
-        self._note_gaps(first)
-        cases = cases_at(
+        second = self._run(None, ())
+        if second.error is not None:
+            self.unrepeatable = second
+            return second
+        self._record_gaps(first)
+        cases = generate_cases(
             first.events,
-            again.events,
+            second.events,
             size=first.size,
             timeout_s=options.timeout_s,
             kinds=options.kinds,
             zones=first.zones,
         )
-        # Slow calls get a separate budget: a strict test whose budget covers the other cases must still pass.
+        # Slow calls have their own budget, so that they cannot starve other cases and fail a strict test.
         slow_calls_s = 0.0
         for turn, case, reason in _round_robin(cases):
             now_s = time.monotonic()
             spent_s = slow_calls_s if case.kind == "slow call" else now_s - self._start_s - slow_calls_s
-            if not reason and (self.unrepeatable or (self.failures and not keeps_going)):
+            if not reason and (self.unrepeatable or (self.failures and not keep_going)):
                 reason = _AFTER_FAILURE
             elif not reason and turn > 1 and spent_s > options.budget_s:
                 reason = _NO_BUDGET
-            if reason := reason or self._try(case):
-                self._left_out.setdefault(reason, []).append(case)
+            if reason := reason or self._run_case(case):
+                self._skipped.setdefault(reason, []).append(case)
             if case.kind == "slow call":
                 slow_calls_s += time.monotonic() - now_s
         return self.failures[0] if self.failures else self.unrepeatable or first
 
     def only(self, case: Case) -> Run[Report]:
         run = self._run(case, ())
-        if run.error is None and (run.injected_at is None or run.omission):
-            self._left_out[run.omission or _NOT_REACHED] = [case]
+        if run.error is None and (run.injected_at is None or run.skip_reason):
+            self._skipped[run.skip_reason or _NOT_REACHED] = [case]
         else:
             self._count(run)
         if run.injected_at is not None and run.error is not None and not self.allows(run):
@@ -196,7 +196,7 @@ class Search[Report]:
             run.injected_at is not None and not is_assertion and isinstance(run.error, self._options.raises)
         )
 
-    def _note_gaps(self, first: Run[Report]) -> None:
+    def _record_gaps(self, first: Run[Report]) -> None:
         """Record the kinds of faults and the requests that get no cases."""
         self._hidden = first.hidden
         for kind in KINDS:
@@ -205,29 +205,29 @@ class Search[Report]:
             if kind not in self._options.kinds:
                 option = "partitions=True" if kind == "partition" else 'faults="all"'
                 self._unused_kinds.setdefault(f"the marker lacks {option}", []).append(kind)
-            elif not any(event.suits(kind) for event in first.events):
-                self._unused_kinds.setdefault(why_no_case(kind), []).append(kind)
+            elif not any(event.supports(kind) for event in first.events):
+                self._unused_kinds.setdefault(explain_no_cases(kind), []).append(kind)
         if services := [shown(address) for address in sorted(first.unseen_services)]:
             self._service_gaps.append(
                 "calls left out because their URLs are not from quorumlog_cluster.participant_url(): "
-                + listed(services)
+                + join_truncated(services)
             )
         if first.plain_requests:
             self._service_gaps.append(
                 f"requests to services left out because they belong to no transaction: {first.plain_requests}"
             )
 
-    def _try(self, case: Case) -> str | None:
+    def _run_case(self, case: Case) -> str | None:
         """Run a case, and verify that any failure is due to its fault. Return a skip reason, or None."""
         run = self._run(case, ())
-        if case.kind == "slow call" and run.injected_at and (reason := self._slow_call_omission(case, run)):
+        if case.kind == "slow call" and run.injected_at and (reason := self._check_slow_call(case, run)):
             return reason
-        if run.error is None and (run.injected_at is None or run.omission):
-            return run.omission or _NOT_REACHED
+        if run.error is None and (run.injected_at is None or run.skip_reason):
+            return run.skip_reason or _NOT_REACHED
         if case.kind == "compacted watch" and run.injected_at and isinstance(run.error, Inconclusive):
             return _UNCHECKABLE
         if run.error is not None and not self.allows(run):
-            if run.delay_s:  # its control run passed
+            if run.delay_s:  # a slow call whose control run passed
                 self.failures.append(run)
             # After a timeout, the run's threads may still be running, and fail a repetition.
             elif run.injected_at is None or (not run.has_timed_out and self._fails_without_fault(())):
@@ -239,16 +239,16 @@ class Search[Report]:
         self._count(run)
         return None
 
-    def _slow_call_omission(self, case: Case, run: Run[Report]) -> str | None:
-        """Return why a slow call does not count, or None. Its retry follows a backoff, which a test is not
-        required to wait for."""
+    def _check_slow_call(self, case: Case, run: Run[Report]) -> str | None:
+        """Return why a slow call's run does not count, or None. The call is retried only after a backoff,
+        and a test that does not wait that long is not at fault."""
         if not run.delay_s:
             return _NOT_REPEATED
         if run.error is None or self.allows(run):
             return None
         control = self._run(case._replace(delay_s=run.delay_s), ())
         if control.error is not None:
-            return _SHORT_WAITS
+            return _DELAY_ALONE_FAILS
         return None if control.injected_at else _NOT_REACHED
 
     def _fails_without_fault(self, stalls_s: Sequence[float]) -> bool:
@@ -261,49 +261,49 @@ class Search[Report]:
         elif run.remark and run.error is None:
             self._remarks[run.remark] += 1
 
-    def summary(self, *, names_cases: bool) -> list[str]:
+    def summary(self, *, verbose: bool) -> list[str]:
         """Return how many cases ran, and which were left out and why."""
-        left_out = sum(map(len, self._left_out.values()))
+        skipped = sum(map(len, self._skipped.values()))
         took_s = time.monotonic() - self._start_s
-        lines = [f"{_cases(self._cases_run)} ran in {took_s:.1f} s, {left_out} left out"]
+        lines = [f"{_cases(self._cases_run)} ran in {took_s:.1f} s, {skipped} left out"]
         for name, count in self._raised.items():
             lines.append(f"{count} ended early with {shown(name)}, which `raises` allows")
         lines += [f"{count} {remark}" for remark, count in self._remarks.items()]
-        for reason, cases in self._left_out.items():
+        for reason, cases in self._skipped.items():
             kinds = Counter(case.kind for case in cases)
-            labels = map(str, cases) if names_cases else (f"{kind} ({n})" for kind, n in kinds.items())
+            labels = map(str, cases) if verbose else (f"{kind} ({n})" for kind, n in kinds.items())
             lines.append(f"left out because {reason}: {', '.join(labels)}")
         for reason, unused in self._unused_kinds.items():
             lines.append(f"not tried because {reason}: {', '.join(unused)}")
         lines += self._service_gaps
         if self._hidden:
             requests = Counter(
-                str(each.request) if names_cases else each.request.operation for each in self._hidden
+                str(each.request) if verbose else each.request.operation for each in self._hidden
             )
             hidden = ", ".join(f"{request} ({count})" for request, count in requests.items())
             lines.append(f"requests left out because of without_faults(): {hidden}")
         return lines
 
-    def shortfall(self) -> str | None:
+    def coverage_warning(self) -> str | None:
         """Return why a search without a failure proves less than it seems to; None if it does not."""
         for reason, remedy in _REMEDIES.items():
-            if cases := self._left_out.get(reason):
+            if cases := self._skipped.get(reason):
                 return f"the search left out {_cases(len(cases))}: {remedy}"
-        if not self._cases_run and self._left_out.get(_NOT_REACHED):
+        if not self._cases_run and self._skipped.get(_NOT_REACHED):
             return "the search injected no fault: the test did not make the requests that its cases name"
-        if not self._cases_run and self._left_out:
-            return f"the search injected no fault: {next(iter(self._left_out))}"
+        if not self._cases_run and self._skipped:
+            return f"the search injected no fault: {next(iter(self._skipped))}"
         if not self._cases_run:
             return (
                 "the search injected no fault: the test function sent no request to the cluster's addresses"
             )
         if self._cases_run == self._raised.total():
             return "every case ended early with an error that `raises` allows: catch it, and assert something"
-        writes = dict.fromkeys(str(each.request) for each in self._hidden if each.may_be_application)
-        # A warning can fail a test, and one that relies on the default faults must keep passing.
+        writes = dict.fromkeys(str(each.request) for each in self._hidden if each.may_be_app_write)
+        # Warn only if the test chose its faults: warnings can be errors, and default searches must pass.
         if writes and self._options.faults is not None:
             return (
-                f"without_faults() hid writes from the search: {listed(list(writes))}. Wait for the "
+                f"without_faults() hid writes from the search: {join_truncated(list(writes))}. Wait for the "
                 "application before the block, and make the test's own writes with quorumlog_cluster.client()"
             )
         return None

@@ -37,7 +37,7 @@ class SlowRequest(Fault):
     async def run(self) -> None:
         end_s = time.monotonic() + self._hold_s
         try:
-            while self._is_held and not self._is_given_up():
+            while self._is_held and not self._check_given_up():
                 if time.monotonic() <= end_s:
                     await asyncio.sleep(POLL_S)
                 else:
@@ -57,11 +57,11 @@ class SlowRequest(Fault):
     async def before_request(self, exchange: Exchange) -> None:
         held = self._exchange
         if held.request.written_keys:
-            if self._is_given_up():  # the write must arrive before the client reacts to its timeout
+            if self._check_given_up():  # the write must arrive before the client reacts to its timeout
                 await self._deliver()
-        elif self._is_held and not self._is_given_up() and exchange.request == held.request:
+        elif self._is_held and not self._check_given_up() and exchange.request == held.request:
             if exchange.conversation.node_port != held.conversation.node_port:
-                exchange.hold()  # otherwise a client that hedges its reads would never time out
+                exchange.hold()  # hold hedged reads too, or the client would never time out
                 self._hedges.append(exchange)
 
     async def after_message(self, response: Response) -> None:
@@ -69,7 +69,7 @@ class SlowRequest(Fault):
         if self._is_held and any(held.overlaps(other) for other in response.written_keys for held in keys):
             await self._deliver()
 
-    def _is_given_up(self) -> bool:
+    def _check_given_up(self) -> bool:
         if self._is_held and not self._has_given_up and not self._exchange.is_awaited:
             self._has_given_up = True
             self._timeline.note(f"the held {self._exchange.request} times out, or its client leaves")
@@ -94,10 +94,10 @@ class SlowRequest(Fault):
 
 class AbandonedWrite(SlowRequest):
     async def before_request(self, exchange: Exchange) -> None:
-        self._is_given_up()
+        self._check_given_up()
 
     async def after_message(self, response: Response) -> None:
-        if self._is_given_up():
+        if self._check_given_up():
             await super().after_message(response)
 
     async def _finish(self) -> None:

@@ -16,7 +16,7 @@ from kvstore.checking.describe import data_text, shown
 from kvstore.key_ranges import RESERVED_PREFIX
 from quorumlog_cli.testing.connections import Sent
 from quorumlog_cli.testing.exchanges import Conversation, Exchange
-from quorumlog_cli.testing.requests import Call, Forward, Reply, listed
+from quorumlog_cli.testing.requests import Call, Forward, Reply, join_truncated
 from quorumlog_cli.testing.responses import Response
 from quorumlog_cli.testing.verdict import Changes
 
@@ -34,7 +34,7 @@ _FAULT: Final = "FAULT"
 @dataclass
 class Line:
     at_s: float | None
-    who: str
+    source: str
     text: str
     revision: int = 0
     """Store changes up to this revision happened before this line."""
@@ -43,7 +43,7 @@ class Line:
 
     def __str__(self) -> str:
         when = "" if self.at_s is None else f"{self.at_s:.2f} s"
-        return f"{when:>9}  {self.who:<19}  {self.text}"
+        return f"{when:>9}  {self.source:<19}  {self.text}"
 
 
 class Timeline:
@@ -73,7 +73,7 @@ class Timeline:
             line = self._add(self._name(exchange), f"({exchange.request})")
         line.text += f" -> {response}"
         line.revision = response.revision
-        if exchange.conversation.splice.is_torn:
+        if exchange.conversation.splice.is_aborted:
             line.text += ": NOT RECEIVED, the connection is closed"
 
     def arrival(self, exchange: Exchange, response: Response | None) -> None:
@@ -100,17 +100,17 @@ class Timeline:
 
     def render(self, changes: Changes) -> list[str]:
         """Return the lines around the fault and the final lines, interleaved with the store's `changes`."""
-        lines = list(_without_repeats(list(self._with_changes(changes))))
+        lines = list(_collapse_repeats(list(self._interleave_changes(changes))))
         kept = set(range(len(lines) - LAST_LINES, len(lines)))
         for index, line in enumerate(lines):
-            if line.who == _FAULT:
+            if line.source == _FAULT:
                 kept.update(range(index - CONTEXT_LINES, index + CONTEXT_LINES + 1))
         excerpt: list[Line] = []
         for is_kept, indices in itertools.groupby(range(len(lines)), kept.__contains__):
             excerpt += [lines[index] for index in indices] if is_kept else [Line(None, "", "...")]
         return list(map(str, excerpt))
 
-    def _with_changes(self, changes: Changes) -> Iterator[Line]:
+    def _interleave_changes(self, changes: Changes) -> Iterator[Line]:
         # The coordinator's own writes would crowd out the calls.
         revisions = [
             revision
@@ -118,16 +118,16 @@ class Timeline:
             if not all(each.kv.key.startswith(RESERVED_PREFIX) for each in changes[revision])
         ]
 
-        def up_to(revision: int) -> Iterator[Line]:
+        def changes_up_to(revision: int) -> Iterator[Line]:
             while revisions and revisions[-1] <= revision:
                 events = [f"{each.kind.lower()} {data_text(each.kv.key)}" for each in changes[revisions[-1]]]
-                yield Line(None, "store", f"revision {revisions.pop()}: {listed(events)}")
+                yield Line(None, "store", f"revision {revisions.pop()}: {join_truncated(events)}")
 
         for line in self._lines:
-            yield from up_to(line.revision - line.is_write)
+            yield from changes_up_to(line.revision - line.is_write)
             yield line
-            yield from up_to(line.revision)
-        yield from up_to(max(changes, default=0))
+            yield from changes_up_to(line.revision)
+        yield from changes_up_to(max(changes, default=0))
 
     def _name(self, exchange: Exchange) -> str:
         conversation = exchange.conversation
@@ -136,9 +136,9 @@ class Timeline:
             self._names[conversation] = f"connection {next(self._numbers)} to {node}"
         return self._names[conversation]
 
-    def _add(self, who: str, text: str) -> Line:
+    def _add(self, source: str, text: str) -> Line:
         self._start_s = self._start_s or time.monotonic()
-        line = Line(time.monotonic() - self._start_s, who, text)
+        line = Line(time.monotonic() - self._start_s, source, text)
         if len(self._lines) < LINES_MAX:
             self._lines.append(line)
         return line
@@ -153,7 +153,7 @@ def _is_notable(response: Response) -> bool:
     return False
 
 
-def _without_repeats(lines: Sequence[Line]) -> Iterator[Line]:
+def _collapse_repeats(lines: Sequence[Line]) -> Iterator[Line]:
     for _, group in itertools.groupby(lines, lambda line: line.text):
         equal = list(group)
         yield from equal[:REPEATS_SHOWN]

@@ -31,7 +31,7 @@ class Transactions:
 
     def note(self, fields: Mapping[str, Any]) -> list[str]:
         """Process the body of a coordinator request, which may be invalid. Return its transaction ids."""
-        parts = [each for each in (fields, *_objects(fields.get("commands"))) if "gid" in each]
+        parts = [each for each in (fields, *_dict_items(fields.get("commands"))) if "gid" in each]
         for part in parts:
             self._note_steps(str(part["gid"]), part)
         self.has_any |= bool(parts)
@@ -39,14 +39,14 @@ class Transactions:
 
     def _note_steps(self, gid: str, fields: Mapping[str, Any]) -> None:
         urls = [fields.get(name) for name in _URL_FIELDS]
-        for number, step in enumerate(_objects(fields.get("steps")), 1):
+        for number, step in enumerate(_dict_items(fields.get("steps")), 1):
             urls += step.values()
             self._steps[gid, f"{number:02}"] = Step(
                 has_compensation=bool(step.get("compensate")),
                 has_check_back=bool(step.get("check_back")),
                 can_give_up=bool(fields.get("timeout_to_fail") or fields.get("retry_limit")),
             )
-        for entry in _objects(fields.get("entries")):  # from a workflow's journal
+        for entry in _dict_items(fields.get("entries")):  # from a workflow's journal
             if entry.get("type") == "post":
                 urls += entry.get("name"), entry.get("undo")
                 branch = gid, str(entry.get("id"))
@@ -56,9 +56,9 @@ class Transactions:
                 if (parts := urlsplit(str(url))).scheme in ("http", "https"):
                     self.services.add(parts.netloc.rpartition("@")[2])
 
-    def step_of(self, call: Call) -> Step:
+    def get_step(self, call: Call) -> Step:
         return self._steps.get(call.branch, Step())
 
 
-def _objects(items: object) -> list[dict[str, Any]]:
+def _dict_items(items: object) -> list[dict[str, Any]]:
     return [item for item in items if isinstance(item, dict)] if isinstance(items, list) else []

@@ -281,7 +281,7 @@ def test_the_data_goes_to_a_disk_if_there_is_one(tmp_path: Path, monkeypatch: py
     memory, disk, missing = (tmp_path / name for name in ("tmpfs", "ext4", "xfs"))
     memory.mkdir()
     disk.mkdir()
-    monkeypatch.setattr(run, "mount_of", lambda directory: (directory.name, "rw"))
+    monkeypatch.setattr(run, "mount_info", lambda directory: (directory.name, "rw"))
     assert run.first_on_disk([memory, disk]) == run.first_on_disk([disk, memory]) == disk
     assert run.first_on_disk([memory, missing]) == memory
 

@@ -239,10 +239,10 @@ def test_a_closed_loop_pauses_after_a_failure() -> None:
 
 def test_operations_are_counted_apart_and_add_up_over_processes() -> None:
     one, other = Tally(end_ns=1000), Tally(end_ns=1000)
-    one.succeeded(PUT.op, 0, 10)
-    one.succeeded(GET.op, 0, 20)
-    other.succeeded(GET.op, 0, 30)
-    other.failed(RequestFailed("x", may_have_applied=False), 40)
+    one.record_success(PUT.op, 0, 10)
+    one.record_success(GET.op, 0, 20)
+    other.record_success(GET.op, 0, 30)
+    other.record_failure(RequestFailed("x", may_have_applied=False), 40)
     one.add(other)
     assert one.ok == {"put": 1, "get": 2}
     assert one.latency["get"].count == 2

@@ -14,7 +14,7 @@ from quorumlog_cli.cluster.node import ClusterError
 async def endpoints_of(target, leaders: list[int], monkeypatch) -> tuple[str, ...]:
     """Measure puts on mock nodes with this succession of leaders. Return where the puts went."""
     load = AsyncMock(return_value=(1.0, 0, Histogram(), Counter()))
-    monkeypatch.setattr(run.Suite, "_puts_or_gets", load)
+    monkeypatch.setattr(run.Suite, "_run_puts_or_gets", load)
     monkeypatch.setattr(run, "Client", lambda *_, **__: AsyncMock())
     monkeypatch.setattr(run.Suite, "_cpu_times", lambda _: [0.0])
     nodes = AsyncMock(members=[Mock(endpoint=name) for name in "abc"], leader=AsyncMock(side_effect=leaders))

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from quorumlog_cli.demo.commit_protocols import Fault
-from quorumlog_cli.demo.outcomes import BREAKABLE, PATTERNS, STEPS
+from quorumlog_cli.demo.outcomes import FAULT_TARGETS, PATTERNS, STEPS
 from quorumlog_cli.demo.patterns import run
 from quorumlog_cli.demo.patterns_page import as_html
 from quorumlog_cli.main import main
@@ -50,7 +50,7 @@ def test_the_simulated_nodes_log_no_warnings(caplog: pytest.LogCaptureFixture) -
 
 def test_what_can_be_chosen_is_there(capsys: pytest.CaptureFixture[str]) -> None:
     for option, kind in (("--kill", "crash"), ("--cut", "cut")):
-        for node in BREAKABLE:
+        for node in FAULT_TARGETS:
             assert main(["demo", "patterns", "-o", "json", option, node, "--step", "4"]) == 0
             told = json.loads(capsys.readouterr().out)
             assert told["fault"] == {"kind": kind, "node": node, "after": 4}

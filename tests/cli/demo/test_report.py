@@ -28,12 +28,12 @@ from quorumlog_cli.demo.record import (
     Span,
     Table,
     acknowledged_s,
-    by_hand,
     count,
+    format_duration,
+    group_errors,
     leaderships,
     longest_gap,
-    refusals,
-    shown_duration,
+    manual_steps_section,
 )
 from quorumlog_cli.demo.report import as_html
 from quorumlog_cli.demo.run import SCENARIOS
@@ -113,7 +113,7 @@ def test_identical_errors_share_a_row() -> None:
         Answer("n1", "write", 6.0, 6.5, "acknowledged"),
     ]
     assert [
-        (line.nodes, line.kind, line.outcome, line.times, line.longest_s) for line in refusals(answers)
+        (line.nodes, line.kind, line.outcome, line.times, line.longest_s) for line in group_errors(answers)
     ] == [
         (("n1", "n2"), "write", "refused", 2, 3.0),
         (("n1",), "write", "unknown", 1, 1.0),
@@ -134,7 +134,7 @@ def test_a_degraded_write_is_not_an_error() -> None:
         Answer("n1", "write", 0.0, 0.5, "degraded"),
         Answer("n1", "write", 1.0, 1.5, "unmet", "committed, ack policy unmet"),
     ]
-    assert [(line.outcome, line.times) for line in refusals(answers)] == [("unmet", 1)]
+    assert [(line.outcome, line.times) for line in group_errors(answers)] == [("unmet", 1)]
     recording = Recording("semisync", "two of three", ("n1",), answers=answers, end_s=2.0)
     recording.policy = [Span(0.0, 1.0, "sync"), Span(1.0, 2.0, "degraded")]
     picture = as_svg(recording)
@@ -145,7 +145,7 @@ def test_a_degraded_write_is_not_an_error() -> None:
 
 
 def test_what_took_some_time_is_not_shown_as_none() -> None:
-    assert [shown_duration(one) for one in (0.0, 0.004, 0.0994, 0.1, 1.26)] == [
+    assert [format_duration(one) for one in (0.0, 0.004, 0.0994, 0.1, 1.26)] == [
         "0 ms",
         "4 ms",
         "99 ms",
@@ -164,14 +164,16 @@ def test_the_return_after_a_heal_is_that_of_the_last_and_counts_from_its_end() -
         Answer("n2", "write", 5.1, 5.45, "acknowledged"),
     ]
     seen = partition.Observations(cut_s=2.0, heal_begun_s=5.0, healed_s=5.1)
-    assert partition.shown_return(answers, ["n1", "n2"], seen) == "0.4 s"
-    assert partition.shown_return(answers, ["n1"], seen) == "0 ms", "before the others had lifted their cuts"
-    assert partition.shown_return(answers, ["n1", "n3"], seen) == "not seen"
+    assert partition.format_recovery_time(answers, ["n1", "n2"], seen) == "0.4 s"
+    assert partition.format_recovery_time(answers, ["n1"], seen) == "0 ms", (
+        "before the others had lifted their cuts"
+    )
+    assert partition.format_recovery_time(answers, ["n1", "n3"], seen) == "not seen"
 
 
 def test_the_old_leaders_entries_are_described_only_as_far_as_they_were_observed() -> None:
     tail = [(7, 2), (8, 2), (9, 2), (10, 2)]
-    seen = partition.Observations(tail=tail, afterwards={7: 2, 8: 2, 9: 3})
+    seen = partition.Observations(tail=tail, final_terms={7: 2, 8: 2, 9: 3})
     text = " ".join(partition.tail_section(seen).paragraphs)
     assert "had 4 entries" in text and "kept 2 of these entries" in text
     assert "were told" not in text and "acknowledged none" not in text
@@ -183,7 +185,7 @@ def test_what_is_done_by_hand_has_a_cluster_of_its_own() -> None:
     """Of another size than one that may be there; and none of two demonstrations is in the other's way."""
     exports = set()
     for demo in SCENARIOS:
-        section = by_hand(demo, ("./cluster.sh start 5", "five"))
+        section = manual_steps_section(demo, ("./cluster.sh start 5", "five"))
         assert section.table is not None
         commands = [command for command, _ in section.table.rows]
         assert commands[1:] == [
@@ -345,13 +347,13 @@ def semisync_summary() -> Recording:
     ]
     recording = Recording("semisync", "two of three", ("n1",), answers=answers, end_s=10.0)
     phases = semisync.Phases(set_s=1.0, lost_s=2.0, degrade_s=4.0, back_s=6.0, sync_s=8.0)
-    assert semisync.summarize(recording, Screen(StringIO()), phases, is_right=True)
+    assert semisync.summarize(recording, Screen(StringIO()), phases, is_correct=True)
     return recording
 
 
 def test_the_summary_of_semisync_counts_the_same_writes_as_its_table() -> None:
     recording = semisync_summary()
-    assert [line.times for line in refusals(recording.answers)] == [2]
+    assert [line.times for line in group_errors(recording.answers)] == [2]
     assert "With `fail`, 2 writes" in recording.headline and "acknowledged 2 writes" in recording.headline
     assert [figure.value for figure in recording.figures[:3]] == ["0", "2", "2"]
 

@@ -6,7 +6,7 @@ import pytest
 
 from quorumlog_cli.demo.commit_protocols import (
     THREE_PHASE,
-    TIMEOUTS_ALONE,
+    TIMEOUTS_ONLY,
     TWO_PHASE,
     Fault,
     Protocol,
@@ -25,7 +25,7 @@ def diverged(protocol: Protocol, kind: str) -> list[Fault]:
     return [fault for fault, run in found(protocol).items() if run.has_diverged and fault.kind == kind]
 
 
-@pytest.mark.parametrize("protocol", [TWO_PHASE, THREE_PHASE, TIMEOUTS_ALONE])
+@pytest.mark.parametrize("protocol", [TWO_PHASE, THREE_PHASE, TIMEOUTS_ONLY])
 def test_all_have_decided_when_the_fault_is_over(protocol: Protocol) -> None:
     runs = found(protocol)
     assert {state for run in runs.values() for state in run.steps[-1].states} == {"commit", "abort"}
@@ -60,7 +60,7 @@ def test_three_phase_commit_never_blocks_but_diverges_when_the_network_is_cut() 
 
 
 def test_without_the_termination_protocol_a_crash_is_enough() -> None:
-    assert Fault("crash", "C", 5) in diverged(TIMEOUTS_ALONE, "crash")
+    assert Fault("crash", "C", 5) in diverged(TIMEOUTS_ONLY, "crash")
 
 
 def test_the_demonstration_says_first_that_it_is_a_model(capsys: pytest.CaptureFixture[str]) -> None:

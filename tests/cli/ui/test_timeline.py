@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from quorumlog_cli.ui.logs import OWN_ROWS_MAX, ROWS_MAX, SPANS_MAX
+from quorumlog_cli.ui.logs import NODE_ROWS_MAX, ROWS_MAX, SPANS_MAX
 from quorumlog_cli.ui.states import Entry, LinkFault, NodeState, Report, RoleChange
 from quorumlog_cli.ui.timeline import EVENTS_MAX, Timeline, sides
 
@@ -61,7 +61,7 @@ def test_an_election_between_two_samples_has_a_frame_for_each_step() -> None:
     changes = [RoleChange(1.1, "n1", "candidate", 2), RoleChange(1.2, "n1", "leader", 2)]
     for now_s in (2, 3):  # a node repeats its changes
         add(timeline, replace(report("n1", 0), role_changes=changes), now_s=now_s)
-    frames = [timeline.frame_of(event["id"]) for event in timeline.events if event["kind"] == "role"]
+    frames = [timeline.get_frame(event["id"]) for event in timeline.events if event["kind"] == "role"]
     assert [frame and frame["nodes"][0]["role"] for frame in frames] == ["candidate", "leader"]
 
 
@@ -108,9 +108,9 @@ def test_memory_is_bounded() -> None:
         one = report("n1", index, Entry(index, 1, "put a"))
         add(timeline, replace(one, state=replace(one.state, process="paused" if index % 2 else "running")))
     assert len(timeline.tails["n1"].spans()) == SPANS_MAX
-    assert len(timeline.present()["rows"]) <= ROWS_MAX + OWN_ROWS_MAX
+    assert len(timeline.present()["rows"]) <= ROWS_MAX + NODE_ROWS_MAX
     assert len(timeline.events) == EVENTS_MAX
-    assert timeline.frame_of(1) is None
+    assert timeline.get_frame(1) is None
 
 
 def test_a_stopped_node_does_not_join_two_sides() -> None:

@@ -98,7 +98,7 @@ async def test_a_lease_is_renewed_and_is_lost_without_a_server(endpoint: str, ke
                     await asyncio.sleep(ttl_s + 1)
                     has_outlived_its_ttl = True
                     relay.close()
-                    relay.tear()
+                    relay.abort()
                     await asyncio.Event().wait()
             if has_outlived_its_ttl:
                 return
@@ -363,7 +363,7 @@ async def test_a_lost_lease_is_revoked_when_a_server_answers_again(endpoint: str
         with pytest.raises(LeaseLost):
             async with client.lock(key, ttl_s=3600) as lost:
                 relay.close()
-                relay.tear()
+                relay.abort()
                 lose(lost)
                 await asyncio.Event().wait()
         assert await other.get(lost.key)

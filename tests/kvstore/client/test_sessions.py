@@ -51,7 +51,7 @@ class Lossy(Relay):
         if not is_outward and self._index is not None and self._store.applied_index > self._index:
             self._index = None
             self._then()
-            splice.tear()
+            splice.abort()
 
 
 CREATE = Txn().when(Compare("CREATE", "new", "=", 0)).then(Put("new", "x"))

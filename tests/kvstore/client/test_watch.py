@@ -28,8 +28,8 @@ async def test_every_change_comes_once_while_connections_break(etcd: str, key: s
                     if len(seen) == len(numbers):
                         break
                     if len(seen) % 3 == 0:
-                        first.tear()
-                        second.tear()
+                        first.abort()
+                        second.abort()
                     await writer.put(key, str(len(seen)))
     assert seen == [b"%d" % number for number in numbers]
 
@@ -45,7 +45,7 @@ async def test_changes_without_a_connection_come_later(etcd: str, key: str) -> N
         while not first.done():  # until the watch has begun
             revision = (await writer.put(key, "first")).header.revision
         relay.close()
-        relay.tear()
+        relay.abort()
         await writer.put(key, "second")
         await relay.listen()
         seen = [first.result(), await anext(events)]
@@ -70,7 +70,7 @@ async def test_a_watch_from_now_misses_nothing_if_it_breaks_before_its_first_eve
         first = asyncio.create_task(anext(events))
         await has_begun.wait()
         relay.close()
-        relay.tear()
+        relay.abort()
         has_begun.clear()
         await writer.put(key, "while it is down")
         await relay.listen()
@@ -133,14 +133,14 @@ async def test_a_watch_tells_when_changes_may_be_missing(endpoint: str, key: str
             events = client.watch(key, start_revision=start, tell_stale=True)
             assert (await anext(events)).kv.value == b"first"
             relay.close()
-            relay.tear()
+            relay.abort()
             stale = await anext(events)
             assert (stale.kind, stale.revision) == ("STALE", start)
             await writer.put(key, "second")
             await relay.listen()
             told = {(await anext(events)).kind for _ in range(2)}  # etcd 3.5.1 does not keep their order
             assert told == {"PUT", "CURRENT"}
-            relay.tear()
+            relay.abort()
             assert [(await anext(events)).kind for _ in range(2)] == ["STALE", "CURRENT"]
 
 
@@ -151,7 +151,7 @@ async def test_a_watch_is_current_when_it_has_told_what_was_missing(ours: str, k
             events = client.watch(key, start_revision=start, tell_stale=True)
             await anext(events)
             relay.close()
-            relay.tear()
+            relay.abort()
             assert (await anext(events)).kind == "STALE"
             for number in range(300):
                 last = (await writer.put(key, str(number))).header.revision
@@ -173,7 +173,7 @@ async def test_a_watch_that_missed_nothing_is_current_without_a_progress_notific
         async with Client(f"127.0.0.1:{relay.port}") as client:
             events = client.watch(key, start_revision=start, tell_stale=True)
             await anext(events)
-            relay.tear()
+            relay.abort()
             assert [(await anext(events)).kind for _ in range(2)] == ["STALE", "CURRENT"]
             for value in (b"second", b"third"):
                 await writer.put(key, value)
@@ -215,7 +215,7 @@ async def test_following_a_prefix_through_an_outage_and_a_compaction(ours: str, 
             await writer.put(key + "/a", "2")
             assert [kv.value for kv in await anext(states)] == [b"2", b"1"]
             relay.close()
-            relay.tear()
+            relay.abort()
             stale = await anext(states)
             assert stale.is_stale and len(stale) == 2
             await writer.delete(key + "/a")

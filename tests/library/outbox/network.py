@@ -65,7 +65,7 @@ class Proxy(Relay):
 
     def send_to_clients(self, data: bytes) -> None:
         for splice in self.splices:
-            splice.near.write(data)
+            splice.downstream.write(data)
 
     def black_hole(self) -> None:
         """Forward no more data on the present connections, and leave them open."""

@@ -81,7 +81,7 @@ async def test_a_coordinator_that_is_down_cut_off_or_silent(
         async with producer.relay(coordinator=f"http://127.0.0.1:{proxy.port}", timeout_s=1):
             await until(lambda: producer.status().stuck)
             proxy.is_down = False
-            for number, fault in enumerate((proxy.tear, proxy.black_hole), 2):
+            for number, fault in enumerate((proxy.abort, proxy.black_hole), 2):
                 await until(producer.is_done)
                 fault()
                 producer.add("topic://orders", [number])

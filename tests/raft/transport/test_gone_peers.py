@@ -106,12 +106,12 @@ async def test_a_reset_connection_is_dialled_without_a_pause(
             return next_s(backoff)
 
         monkeypatch.setattr(Backoff, "next_s", remember)
-        cable.tear()
+        cable.abort()
         await until(lambda: a.transport.stats.connects == 2, "a second stream")
         assert looks == [Verdict.CONNECTED] and a.handler.gone == []
         assert a.grpc._senders[2]._backoff not in pauses
         # A stream that ends at once is dialled after a pause, so that this cannot go on for ever.
-        cable.tear()
+        cable.abort()
         await until(lambda: a.transport.stats.connects == 3, "a third stream")
         assert a.grpc._senders[2]._backoff in pauses and a.handler.gone == []
 
@@ -125,7 +125,7 @@ async def test_a_peer_that_is_still_heard_is_not_gone(
         a = await start(1, dialled={2: [cable.port]})
         await joined(a, b)
         cable.close()
-        cable.tear()
+        cable.abort()
         await until(lambda: len(looks) >= len(a.grpc._options.probe_pauses_s), "all looks")
         await until(lambda: not a.grpc._senders[2]._probe_delays, "no more looks")
         assert set(looks) == {Verdict.REFUSED} and a.handler.gone == []
@@ -141,7 +141,7 @@ async def test_the_end_of_the_other_stream_is_waited_for(
         a = await start(1, dialled={2: [cable.port]}, options={"probe_pauses_s": (0.0, 1000.0)})
         await joined(a, b)
         cable.close()
-        cable.tear()
+        cable.abort()
         await until(lambda: looks and not a.grpc._senders[2]._probe_delays, "the pause before the last look")
         assert a.handler.gone == []
         await b.transport.stop()

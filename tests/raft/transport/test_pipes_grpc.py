@@ -217,7 +217,7 @@ async def test_a_lost_connection_breaks_the_pipe(start: Start, ports: dict[NodeI
                 async with a.transport.open_pipe(2) as pipe:
                     await pipe.send(b"x")
                     await until(lambda: len(b.handler.senders) > i, "it is served")  # noqa: B023
-                    cable.tear()
+                    cable.abort()
                     assert await send_until_broken(pipe, bytes(1000))
                     with pytest.raises(PipeBroken):
                         await pipe.receive()

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from kvstore.client import Client
 from ngrpc.tls.credentials import channel_credentials
 from ngrpc.tls.expiry import from_pem
-from quorumlog_cli.doctor.certificates import diagnose_certificates, presented, time_left
+from quorumlog_cli.doctor.certificates import diagnose_certificates, presented_chain, time_left
 from quorumlog_cli.doctor.examination import _metric_totals, examine
 from quorumlog_cli.doctor.observations import Observation
 from quorumlog_server.monitoring.certificates import PEER_METRIC, SERVER_METRIC, Certificates, Port
@@ -175,7 +175,7 @@ def test_doctor_does_without_a_verified_chain(files):
         getpeercert=lambda binary_form: leaf.certificate.public_bytes(Encoding.DER),
         context=channel_credentials(files([leaf], [OLD]).authorities),
     )
-    assert [days(each.expires_s) for each in presented(connection)] == [365, 5]
+    assert [days(each.expires_s) for each in presented_chain(connection)] == [365, 5]
 
 
 @pytest.mark.slow

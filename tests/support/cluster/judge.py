@@ -19,7 +19,7 @@ from kvstore.checking.linearizability import check_linearizable
 from kvstore.checking.revision_checker import Undecided, check_revisions, missing_revisions
 from kvstore.checking.verdict import check_history
 from kvstore.pb import rpc_pb2
-from quorumlog_cli.history.rpc import ALL, Rpc, past, perform
+from quorumlog_cli.history.rpc import ALL, Rpc, perform, read_past_changes
 from tests.support.cluster.cluster import HANG_S, LocalCluster, Member, patiently, wait_until
 
 VIOLATIONS_SHOWN = 3
@@ -67,7 +67,7 @@ class Judge:
             last = await _read_all(rpc, len(history.operations))
             history.operations.append(last)
             missing = missing_revisions(history.operations, first_revision=history.first_revision)
-            records = await patiently(lambda: past(rpc, missing), "the past is told")
+            records = await patiently(lambda: read_past_changes(rpc, missing), "the past is told")
         self.unknown += history.count("info")
         history.operations[:0], self._pending = self._pending, _pending(history.operations, records)
         violations = check_revisions(

@@ -103,11 +103,11 @@ class PeerProxy(Relay):
         """Reset the connections that one member opened, or all connections. Return their number."""
         chosen = [x for x in self.splices if dialled_by is None or self._dialled_by.get(x) == dialled_by]
         for splice in chosen:
-            for writer in (splice.near, splice.far):
+            for writer in (splice.downstream, splice.upstream):
                 sock = writer.get_extra_info("socket")
                 with contextlib.suppress(OSError):
                     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
-            splice.tear()
+            splice.abort()
         return len(chosen)
 
     def carries(self) -> Collection[int | None]:

@@ -169,7 +169,7 @@ async def test_a_connection_that_is_down_cut_or_silent(
         ):
             await until(lambda: reasons(producer))
             proxy.is_down = False
-            for number, fault in enumerate((proxy.tear, proxy.black_hole), 2):
+            for number, fault in enumerate((proxy.abort, proxy.black_hole), 2):
                 await until(producer.is_done)
                 fault()
                 producer.add(f"rabbitmq://{name}", [number])
@@ -178,7 +178,7 @@ async def test_a_connection_that_is_down_cut_or_silent(
             discarded = proxy.discarded_bytes
             producer.add(f"rabbitmq://{name}", [4])
             await until(lambda: proxy.discarded_bytes > discarded)
-            proxy.tear()  # while a message is in flight
+            proxy.abort()  # while a message is in flight
             await until(producer.is_done)
             proxy.black_hole()
     assert set(await bodies(broker, name)) == {b"1", b"2", b"3", b"4"}
