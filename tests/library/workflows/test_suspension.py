@@ -324,7 +324,7 @@ async def test_the_status_of_a_service_counts_it_without_reading_it(world, monke
         read, gids = records.read, set()
         monkeypatch.setattr(records, "read", lambda kv, gid: gids.add(gid) or read(kv, gid))
         view = ServiceView(world.coordinator)
-        assert [(await view.state_of(Scope(name))).unfinished for name in ("shop", "other")] == [2, 0]
+        assert [(await view.scoped_state(Scope(name))).unfinished for name in ("shop", "other")] == [2, 0]
         assert gids == {"2"}
 
 
