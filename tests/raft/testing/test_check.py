@@ -121,6 +121,7 @@ def test_a_correct_machine_passes_with_the_default_seeds() -> None:
     assert check(ledger.Ledger, draw, digest=digest, in_second_process=False)["snapshots_installed"]
 
 
+@pytest.mark.slow
 def test_a_seed_is_always_the_same_run() -> None:
     first, second = io.StringIO(), io.StringIO()
     for trace in (first, second):
@@ -151,6 +152,7 @@ class Sliced(ledger.Ledger):
         raise AssertionError("a machine that can be sliced is not applied to whole")
 
 
+@pytest.mark.slow
 def test_a_machine_that_pauses() -> None:
     run_until_counted(partial(checked, Sliced), "entries_applied", times=100)
 
