@@ -494,7 +494,7 @@ class Barrier:
             return None
         prefix = step_rows.generation_prefix(self._branch_id)
         rows = await database.select(
-            "SELECT branch_id, op, reason, trans_type FROM dtm_barrier"  # noqa: S608 - a constant
+            "SELECT branch_id, op, reason, trans_type, created_unix_s FROM dtm_barrier"  # noqa: S608
             " WHERE gid = ? AND created_unix_s < ? ORDER BY (branch_id LIKE ?) DESC,"
             f" (branch_id {'' if prefix else 'NOT'} LIKE ?) DESC,"
             " created_unix_s DESC, branch_id DESC LIMIT ?",
@@ -503,14 +503,15 @@ class Barrier:
         )
         generation = step_rows.generation_of(self._branch_id)
         rows = [row for row in rows if step_rows.generation_of(row[0]) >= generation]
-        undone = {branch_id for branch_id, op, _, _ in rows if op == "compensate"}
+        undone = {branch_id for branch_id, op, *_ in rows if op == "compensate"}
         steps = {
             step_rows.StepRow(
                 "refused" if reason == REFUSED else "undone" if branch_id in undone else "done",
                 *step_rows.parse_label(kind),
+                str(created_unix_s),
                 branch_id,
             )
-            for branch_id, op, reason, kind in rows
+            for branch_id, op, reason, kind, created_unix_s in rows
             if op == "action" and self._identity.has_same_content(_parse_identity(kind))
         }
         return step_rows.listing(sorted(steps)) if steps or self._only_lists else None

@@ -272,6 +272,17 @@ async def test_a_row_without_a_tag_is_followed_only_with_consent(world: World, s
     assert shop.ledger == ["charge", "ship"]
 
 
+@virtually
+async def test_a_row_without_a_tag_from_before_the_backup_is_followed(world: World, shop: Shop) -> None:
+    await restore_after(approve, world, shop.checkout)
+    with closing(shop.connect()) as connection, connection:
+        untagged = "trans_type = 'workflow' || SUBSTR(trans_type, -9)"
+        connection.execute(f"UPDATE dtm_barrier SET {untagged}, created_unix_s = 1")  # noqa: S608
+    await approve(world)
+    assert await outcome(world, shop.checkout) is None
+    assert shop.ledger == ["charge", "ship"]
+
+
 @pytest.mark.parametrize("shop", ["post"], indirect=True)
 @virtually
 async def test_a_handler_that_drops_the_list_refuses_no_step(world: World, shop: Shop, monkeypatch) -> None:

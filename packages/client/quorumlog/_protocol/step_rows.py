@@ -18,6 +18,8 @@ STEP_PARAMETER: Final = "quorumlog_step"
 LIST_PARAMETER: Final = "quorumlog_list_before"
 LIST_FIELD: Final = "list_before_unix_s"
 """Requests a list of the rows older than this Unix time. If there are none, the call proceeds."""
+LOST_SINCE_FIELD: Final = "lost_since_unix_s"
+"""A Unix time at or before the backup. The restore lost nothing that is older."""
 ONLY_LIST_PARAMETER: Final = "quorumlog_only_list"
 """1 if the call must not proceed even when there are no such rows."""
 
@@ -38,6 +40,7 @@ class StepRow(NamedTuple):
     tag: str
     """Empty if the row has none."""
     name: str
+    created_unix_s: str
     branch_id: str
 
 
@@ -83,5 +86,7 @@ def listing(rows: Iterable[StepRow]) -> str:
 
 def parse_listing(message: str) -> list[StepRow]:
     """Return the rows that the message of a refusal lists."""
-    words = (word.split(",", 3) for word in message.partition(_LISTED)[2].split())
-    return [StepRow(*fields) for fields in words if len(fields) == len(StepRow._fields)]
+    words = (word.split(",", 4) for word in message.partition(_LISTED)[2].split())
+    return [
+        StepRow(*fields) for fields in words if len(fields) == len(StepRow._fields) and fields[3].isdecimal()
+    ]

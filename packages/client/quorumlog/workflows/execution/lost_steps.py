@@ -138,7 +138,7 @@ class LostSteps:
         try:
             return await call()
         except Refused as refusal:  # any other refusal will recur below
-            rows = step_rows.parse_listing(str(refusal))
+            rows = [*filter(self._may_be_lost, step_rows.parse_listing(str(refusal)))]
         finally:
             del self._list_parameters[step.id]
         self._rows |= {(row.branch_id, row.tag): row for row in rows}
@@ -149,6 +149,12 @@ class LostSteps:
         elif is_undo and self._execution.replay.rollback is not None:
             self.check_rollback()
         return await call()
+
+    def _may_be_lost(self, row: StepRow) -> bool:
+        """Return whether a listed row needs checking. An untagged row cannot be matched with its step. If it
+        predates the backup, the restore did not lose it, so the barrier's ordinary rules apply."""
+        since_s: int = self._execution.claimed.get(step_rows.LOST_SINCE_FIELD, 0)
+        return bool(row.tag) or int(row.created_unix_s) >= since_s
 
     def _find_own_row(self, step: Operation, rows: Iterable[StepRow]) -> StepRow | None:
         """Return the row from an earlier run of this step, unless an operator requested a rerun since."""
