@@ -129,7 +129,11 @@ class Faults:
         """Cut a node off from the other members. Workers still reach it."""
         node = self._node()
         node.is_cut_off = True
-        await self._lasts(f"{node.name} is cut off", 1.5 * self._seconds())
+        history, seconds = self._simulation.history, 1.5 * self._seconds()
+        if all(each.is_cut_off for each in self._simulation.cluster.nodes.values()):
+            # No node takes heartbeats, and afterwards a worker may first try one that is still cut off.
+            history.late_heartbeats_until = max(history.late_heartbeats_until, now() + seconds + PATIENCE_S)
+        await self._lasts(f"{node.name} is cut off", seconds)
         node.is_cut_off = False
         node.recover()
 
