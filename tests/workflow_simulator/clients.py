@@ -81,7 +81,9 @@ class Clients:
         records, parent = self._history.records, self._history.programs[gid].parent
         while not records[gid].status:
             if parent and (not await self._exists(parent) or records[parent].has_ended):
-                await asyncio.sleep(0.1)
+                entries = (entry for each in records[parent].generations for entry in each.journal)
+                may_come_late = any(entry.get("name") == gid for entry in entries)  # from a cut-off node
+                await asyncio.sleep(10 if may_come_late and not records[gid].status else 0.1)
                 if not records[gid].status:
                     return False
             await asyncio.sleep(0.1)
