@@ -16,7 +16,7 @@ from bench.reports import Report
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-type Draw = Callable[["Figure", Report], None]
+type Draw = Callable[[Figure, Report], None]
 
 INK, BLUE, ORANGE = "#767c85", "#2f7fd6", "#c9601c"
 STYLE = {

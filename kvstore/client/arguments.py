@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-type StrOrBytes = "str | bytes"
+type StrOrBytes = str | bytes
 """A key or a value. The store holds bytes; text is encoded as UTF-8."""
 
 

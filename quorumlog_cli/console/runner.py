@@ -15,7 +15,7 @@ from quorumlog_cli.console.output import Output, OutputError
 if TYPE_CHECKING:
     from kvstore.client import Client
 
-type Action = "Callable[[Client, Output], Awaitable[Exit | None]]"
+type Action = Callable[[Client, Output], Awaitable[Exit | None]]
 """A coroutine that sends requests, prints the results, and returns the exit status (None for OK)."""
 Command = Callable[[argparse.Namespace], Exit]
 

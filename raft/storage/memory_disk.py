@@ -49,7 +49,7 @@ class _Inode:
     """The name under which the file was last used. For faults and messages."""
 
 
-type _Node = "_Inode | _Directory"
+type _Node = _Inode | _Directory
 
 
 @dataclass(slots=True)

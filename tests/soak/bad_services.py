@@ -41,7 +41,7 @@ ROW_S = 0.05
 ROW_WAIT_S = 1.0
 
 
-type Fault = Callable[["Service", web.Request], Awaitable[web.StreamResponse]]
+type Fault = Callable[[Service, web.Request], Awaitable[web.StreamResponse]]
 """Answers in place of a service."""
 
 

@@ -16,7 +16,7 @@ from .parameters import Function
 if TYPE_CHECKING:
     import aiohttp.web
 
-type AiohttpView = Callable[["aiohttp.web.Request"], Awaitable["aiohttp.web.Response"]]
+type AiohttpView = Callable[[aiohttp.web.Request], Awaitable[aiohttp.web.Response]]
 
 
 def aiohttp_participant(

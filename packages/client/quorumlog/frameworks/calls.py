@@ -51,7 +51,7 @@ from ..responses import (
 from ..values import result_type
 from .parameters import Function, Roles
 
-type Answer = Callable[["Call", Source], Any]
+type Answer = Callable[[Call, Source], Any]
 """Returns the `Response` to a call, or an awaitable of it."""
 
 _ROUTE_LISTERS: Final[Mapping[tuple[str, str], Callable[[Any], Iterable[Any]]]] = {

@@ -16,7 +16,7 @@ from .parameters import Function
 if TYPE_CHECKING:
     import django.http
 
-type DjangoView = Callable[..., "django.http.HttpResponse"]
+type DjangoView = Callable[..., django.http.HttpResponse]
 
 
 def django_participant(

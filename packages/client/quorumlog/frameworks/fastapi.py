@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     import starlette.requests
     import starlette.responses
 
-type FastapiView = Callable[..., Awaitable["starlette.responses.Response"]]
+type FastapiView = Callable[..., Awaitable[starlette.responses.Response]]
 
 
 def fastapi_participant(

@@ -16,7 +16,7 @@ from .parameters import Function
 if TYPE_CHECKING:
     import flask
 
-type FlaskView = Callable[..., "flask.Response"]
+type FlaskView = Callable[..., flask.Response]
 
 
 def flask_participant(
