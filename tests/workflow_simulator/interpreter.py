@@ -241,7 +241,7 @@ class Interpreter:
         try:
             return await self._block(statement.body, seen, run)
         except Exception as error:
-            if not (_is_refusal(error) or (run._execution.is_over and isinstance(error, RuntimeError))):
+            if not (_is_refusal(error) or (run._execution.is_terminated and isinstance(error, RuntimeError))):
                 self._history.fail("stop", f"`except Exception` in {run.id} has caught {error!r}")
             if statement.handler is None:
                 raise

@@ -141,5 +141,6 @@ class World(logging.Handler):
             await asyncio.sleep(15)
             if len(self.loop.tasks) == 1:
                 break
+        await self.loop.shutdown_asyncgens()
         for process in self.processes:
             process.kill()
