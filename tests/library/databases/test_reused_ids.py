@@ -37,7 +37,9 @@ def test_the_steps_of_a_workflow_are_listed(way: Way) -> None:
     second = {"g1-01": "done"}
     for branch_id, expected in ("03", {"01": "done", "02": "undone", **second}), ("g1-02", second):
         rows = parse_listing(json.loads(call(branch_id, **later).body)["message"])
-        assert set(rows) == {(state, "0123abcd", "pay", each) for each, state in expected.items()}
+        listed = {(row.state, row.tag, row.name, row.branch_id) for row in rows}
+        assert listed == {(state, "0123abcd", "pay", each) for each, state in expected.items()}
+        assert all(abs(int(row.created_unix_s) - time.time()) < 600 for row in rows)
     assert call("03", **{LIST_PARAMETER: "1"}).status == 200
 
 
