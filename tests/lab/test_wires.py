@@ -5,10 +5,10 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -170,11 +170,10 @@ def test_members_and_networks_go_with_a_trial_that_is_killed(tmp_path: Path) -> 
         assert holder.stdout is not None
         pids = [int(word) for word in holder.stdout.readline().split()]
         networks = networks_of([*pids, holder.pid])
-        ends = [os.pidfd_open(pid) for pid in pids]
         holder.send_signal(signal.SIGKILL)
     assert len(networks) == 3, "each member has a network of its own, and so has the trial"
-    for pid, end in zip(pids, ends, strict=True):
-        assert select.select([end], [], [], 10.0)[0], f"process {pid} outlives the trial"
-        os.close(end)
-    assert not networks & networks_in_use()
+    deadline = time.monotonic() + 10
+    while networks & networks_in_use():
+        assert time.monotonic() < deadline, "a process outlives the trial"
+        time.sleep(0.05)
     assert str(tmp_path) not in Path("/proc/self/mountinfo").read_text()
