@@ -20,7 +20,7 @@ from tests.support.seeds import SEEDS_MAX, seeds_of_this_release
 
 
 @pytest.mark.parametrize(
-    "seed", [1, 2, 3, 4, *(pytest.param(seed, marks=pytest.mark.slow) for seed in seeds_of_this_release(60))]
+    "seed", [1, 2, *(pytest.param(n, marks=pytest.mark.slow) for n in (3, 4, *seeds_of_this_release(60)))]
 )
 def test_a_seed(seed: int) -> None:
     """`python -m tests.coordinator.bank --seed N` replays a seed."""

@@ -329,6 +329,7 @@ def test_a_planted_bug_in_a_machine_is_found(
     assert "seeds=[" in str(caught.value)
 
 
+@pytest.mark.slow
 def test_without_a_digest_only_results_are_compared() -> None:
     with pytest.raises(CheckFailed, match="results_follow_the_log"):
         check(DrawsLots, draw_command, seeds=range(SEEDS_MAX))
@@ -348,6 +349,7 @@ class Tally(Counter):
         return super().apply(commands, applied_index)
 
 
+@pytest.mark.slow
 def test_a_digest_may_be_the_state_itself() -> None:
     check(lambda _: Tally(), lambda _: b"1", seeds=[1], steps=500, digest=lambda machine: machine.seen)
 
@@ -381,6 +383,7 @@ def test_large_commands_pass_in_a_seed_that_draws_thin_links() -> None:
     briefly(lambda _: Counter(), lambda _: b"1".ljust(300_000), seeds=[seed])
 
 
+@pytest.mark.slow
 def test_data_and_index_must_be_committed_together() -> None:
     briefly(partial(InSqlite, is_atomic=True), lambda _: b"1")
     with pytest.raises(CheckFailed, match=r"writes_are_atomic: after a kill at .*test_check.py"):
