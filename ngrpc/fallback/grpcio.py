@@ -85,20 +85,20 @@ async def take_each(call: Any, take: Callable[[bytes], None]) -> None:
 
 
 def write_through(call: Any) -> None:
-    """Stub for ngrpc.rpc.call.write_through. With grpcio, each write takes an event loop iteration."""
+    """Replaces ngrpc.rpc.call.write_through. With grpcio, each write takes an event loop iteration."""
 
 
 def has_room_for(call: Any, size_bytes: int) -> bool:
-    """Stub for ngrpc.rpc.server_call.has_room_for. grpcio does not limit unsent responses."""
+    """Replaces ngrpc.rpc.server_call.has_room_for. grpcio does not limit unsent responses."""
     return True
 
 
 async def reserve_room(context: Any, size_bytes: int) -> None:
-    """Stub for ngrpc.rpc.server_call.reserve_room."""
+    """Replaces ngrpc.rpc.server_call.reserve_room."""
 
 
 def send_away(context: Any) -> None:
-    """Stub for ngrpc.rpc.server_call.send_away. grpcio cannot close a single connection."""
+    """Replaces ngrpc.rpc.server_call.send_away. grpcio cannot close a single connection."""
 
 
 _process_id = 0

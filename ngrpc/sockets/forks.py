@@ -80,8 +80,8 @@ def _after_fork() -> None:
 def _close(descriptor: int) -> None:
     """Close the underlying file, but keep the descriptor number in use, since its owner may still close
     it."""
-    with suppress(OSError), open(os.devnull, "rb") as placeholder:
-        os.dup2(placeholder.fileno(), descriptor, inheritable=False)
+    with suppress(OSError), open(os.devnull, "rb") as null:
+        os.dup2(null.fileno(), descriptor, inheritable=False)
 
 
 if hasattr(os, "register_at_fork"):  # not on Windows

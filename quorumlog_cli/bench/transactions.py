@@ -18,7 +18,7 @@ from quorumlog_cli.bench.histogram import Histogram
 from quorumlog_cli.bench.http1 import Connection, post, status
 
 GID = b"0" * 16
-"""A placeholder for the transaction id in the prebuilt requests. Real ids have the same length."""
+"""A stand-in for the transaction id in the prebuilt requests. Real ids have the same length."""
 SCATTER = 0x9E3779B97F4A7C15
 """A multiplier that spreads ids as evenly as UUIDs, since scattered ids cost a large store more than
 ascending ones. The multiplier is odd, so the ids stay unique."""

@@ -36,6 +36,8 @@ INPUT_BYTES_MAX: Final = 64 * 1024 * 1024
 
 
 class _NoColors:
+    """An argparse theme in which every style is the empty string."""
+
     def __getattr__(self, name: str) -> str:
         return ""
 
@@ -54,7 +56,7 @@ class _Formatter(argparse.RawDescriptionHelpFormatter):
     if sys.version_info < (3, 15):
 
         def _set_color(self, color: bool) -> None:
-            """Print plain text. Python 3.14 would import its themes, which takes a tenth of a `get`."""
+            """Print plain text. Python 3.14 would import its themes, which slows every command's start."""
             self._theme, self._decolor = _NoColors(), str
 
 

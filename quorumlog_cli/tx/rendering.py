@@ -180,9 +180,9 @@ def timeline(transaction: Json, now: datetime) -> Iterator[str]:
     """List every attempt, and which node took over."""
     rows = list(timeline_rows(transaction, now))
     is_workflow = transaction["type"] == "workflow"  # a worker reports a step only after it completes
-    placeholder = "No step has ended yet." if is_workflow else "Nothing has been called yet."
-    placeholder = _NO_RECORDS if has_ended(transaction) else placeholder
-    yield from columns([TIMELINE_HEADER, *rows]) if rows else [placeholder]
+    empty_text = "No step has ended yet." if is_workflow else "Nothing has been called yet."
+    empty_text = _NO_RECORDS if has_ended(transaction) else empty_text
+    yield from columns([TIMELINE_HEADER, *rows]) if rows else [empty_text]
 
 
 def timeline_rows(transaction: Json, now: datetime) -> Iterator[Row]:

@@ -308,7 +308,9 @@ def messages_name_what_is_installed(source: Source) -> Iterator[str]:
 # The patterns are written so that they do not match themselves: this file is checked too.
 
 _UNFINISHED = re.compile(r"\b(TO[D]O|FIX[M]E|XX[X]|HAC[K])\b")
-_UNFINISHED_CODE = re.compile(r"(NotImplemented[E]rror|\bfor no[w]\b|\bsimplified versio[n]\b)")
+_UNFINISHED_CODE = re.compile(
+    r"(NotImplemented[E]rror|\bplace[h]older\b|\bfor no[w]\b|\bsimplified versio[n]\b)"
+)
 _MACHINE_PATH = re.compile(r"(?<![\w.])/(wor[k]|roo[t]|far[m]|tm[p]|home/[a-z]\w*|Users/[a-z]\w*)(/|\b)")
 _REGISTRY = re.compile(r"(pypi\.or[g]|pythonhosted\.or[g]|npmjs\.or[g]|debian\.or[g]|index-ur[l]|/simpl[e]/)")
 

@@ -20,8 +20,10 @@ _running: Final[set[asyncio.Task[None]]] = set()
 
 
 def shield[Result](awaitable: Awaitable[Result]) -> asyncio.Future[Result]:
-    """Like `asyncio.shield`, which logs a failure that follows the cancellation, even if other code handles
-    it. This does not, since such an error may quote a user's data."""
+    """Return a future that mirrors `awaitable`, and can be cancelled without cancelling it.
+
+    Unlike `asyncio.shield`, this logs no later failure that other code handles, since it may quote user data.
+    """
     inner = asyncio.ensure_future(awaitable)
     if inner.done():
         return inner

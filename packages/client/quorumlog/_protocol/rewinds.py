@@ -51,7 +51,7 @@ def split_void(journal: Sequence[Entry]) -> tuple[list[Entry], list[list[Entry]]
 
 
 def without_void(journal: Sequence[Entry]) -> list[Entry]:
-    """Return a journal with a `void` placeholder for each entry voided by a rewind."""
+    """Return a journal with a `void` stand-in for each entry voided by a rewind."""
     return split_void(journal)[0]
 
 

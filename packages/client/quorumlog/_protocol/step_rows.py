@@ -87,6 +87,4 @@ def listing(rows: Iterable[StepRow]) -> str:
 def parse_listing(message: str) -> list[StepRow]:
     """Return the rows that the message of a refusal lists."""
     words = (word.split(",", 4) for word in message.partition(_LISTED)[2].split())
-    return [
-        StepRow(*fields) for fields in words if len(fields) == len(StepRow._fields) and fields[3].isdecimal()
-    ]
+    return [StepRow(*fields) for fields in words if len(fields) == len(StepRow._fields)]

@@ -46,7 +46,7 @@ _MARKERS: Final = {
     "pyformat": "%(p{})s",
     "numeric_dollar": "${}",
 }
-"""The parameter placeholder for each DB-API `paramstyle`, and for asyncpg."""
+"""The parameter marker for each DB-API `paramstyle`, and for asyncpg."""
 
 logger = logging.getLogger("quorumlog.client")
 

@@ -22,7 +22,7 @@ from .prepared import Unsupported
 
 
 class Django(Database):
-    """A Django database. The work receives a cursor, whose placeholder is %s on every backend."""
+    """A Django database. The work receives a cursor, whose parameter marker is %s on every backend."""
 
     is_thread_local = True
 

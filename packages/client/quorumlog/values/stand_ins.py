@@ -9,7 +9,7 @@ from .errors import NotStorable
 
 
 class Lost:
-    """A placeholder for data that was not stored, such as an attribute of a refusal. Any use raises."""
+    """A stand-in for data that was not stored, such as an attribute of a refusal. Any use raises."""
 
     def __init__(self, reason: str) -> None:
         self._reason = reason

@@ -154,7 +154,7 @@ class LostSteps:
         """Return whether a listed row needs checking. An untagged row cannot be matched with its step. If it
         predates the backup, the restore did not lose it, so the barrier's ordinary rules apply."""
         since_s: int = self._execution.claimed.get(step_rows.LOST_SINCE_FIELD, 0)
-        return bool(row.tag) or int(row.created_unix_s) >= since_s
+        return bool(row.tag) or not row.created_unix_s.isdecimal() or int(row.created_unix_s) >= since_s
 
     def _find_own_row(self, step: Operation, rows: Iterable[StepRow]) -> StepRow | None:
         """Return the row from an earlier run of this step, unless an operator requested a rerun since."""

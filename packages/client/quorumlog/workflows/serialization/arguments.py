@@ -114,7 +114,7 @@ def encode_progress(value: Any) -> str:
 
 
 def untyped(run: object, /, *args: Any, **kwargs: Any) -> Any:
-    """A placeholder for a workflow function that is known only by name."""
+    """A stand-in for a workflow function that is known only by name."""
 
 
 def encode_arguments(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
