@@ -6,14 +6,14 @@ import logging
 from collections.abc import Hashable
 from typing import Final
 
-PLACES_MAX: Final = 10_000
+LOCATIONS_MAX: Final = 10_000
 """A cap for programs that generate functions or classes. Locations beyond it get no warning."""
 
 _warned: Final[set[Hashable]] = set()
 
 
-def warn_once(logger: logging.Logger, place: Hashable, message: str, *arguments: object) -> None:
-    """Log a warning, unless this process has logged the same message for the same place."""
-    if (message, place) not in _warned and len(_warned) < PLACES_MAX:
-        _warned.add((message, place))
-        logger.warning(message, *arguments)
+def warn_once(logger: logging.Logger, location: Hashable, message: str, *args: object) -> None:
+    """Log a warning, unless this process has logged the same message for the same location."""
+    if (message, location) not in _warned and len(_warned) < LOCATIONS_MAX:
+        _warned.add((message, location))
+        logger.warning(message, *args)

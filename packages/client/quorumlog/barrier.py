@@ -6,7 +6,7 @@ compensation), or an action after its compensation. A *barrier*, DTM's "sub-tran
 three. It is a row in the participant's own database that records the call. The row is written in the same
 transaction as the work, so they commit atomically.
 
-    call                finds                       does                            records
+    call                existing state              behaviour                       recorded
     ------------------  --------------------------  ------------------------------  --------------------------
     action, try         nothing                     runs the work                   done, with its result
                         nothing; the work refuses   rolls the work back, refuses    refused, with the reason
@@ -22,22 +22,24 @@ transaction as the work, so they commit atomically.
     confirm, and the    not done                    runs the work                   done, with its result
     steps of a message  done                        returns the recorded result
                         the work refuses or fails   rolls back, fails               nothing: retry
-    confirm             no try, though one is known refuses: the branch is lost     try lost
-    confirm, cancel     the opposite done           refuses: a conflict             nothing
+    confirm             try known but missing       refuses: the branch is lost     try lost
+    confirm, cancel     opposite decision done      refuses: a conflict             nothing
     local transaction   as for an action            as for an action                as for an action
     of a message
-    check-back          transaction done            answers yes
-                        refused or blocked          answers no
-                        nothing                     answers no                      transaction blocked
+    check-back          transaction done            reports a commit
+                        refused or blocked          reports no commit
+                        nothing                     reports no commit               transaction blocked
     any                 rows with another digest    see below                       nothing
 
-The cluster forgets an id sooner than a barrier does, so each call carries a digest of its transaction's
-payloads, stored in its rows (ADR 0048). Rows with a different digest belong to an earlier use of the id. The
-call is refused, and the message says whether that work remains, so that the transaction is not reported as
-undone. A compensation is a no-op if no work remains, or in a workflow, which halts at the action.
+Barrier rows outlive the cluster's record of a transaction, so an id can be reused while its rows still exist.
+To detect this, each call carries a digest of its transaction's payloads, which is stored in the rows
+(ADR 0048). A call that finds a different digest is refused. The refusal states whether the earlier work is
+still committed, so that the transaction is not wrongly reported as undone. A compensation succeeds as a no-op
+instead if no earlier work remains, or if it belongs to a workflow, which halts at the refused action.
 
-Rows with the same fingerprint but a different digest belong to an earlier attempt. They answer duplicates,
-but no confirm, cancel or compensation runs on them. `_protocol/redeliveries.py` covers reporting them.
+Rows with the same fingerprint but a different digest belong to an earlier attempt at the same work. They are
+used to deduplicate calls, but no confirm, cancel or compensation runs against them. See
+`_protocol/redeliveries.py` for how they are reported to the caller.
 
 A branch gets both a confirm and a cancel only from a coordinator that was restored from a backup. A cancel
 also inserts the row of the confirm, as blocked, so only one of the two can commit even if they race.
@@ -48,8 +50,9 @@ out, the driver raises an error, nothing changes, and the call is retried. After
 failure, the work is retried immediately in a new transaction.
 
 A visible row may still be lost in a failover, because a cancellation or restart may have interrupted its
-commit's wait for a synchronous standby. A call that answers from a row therefore rewrites it first. That
-commit waits for the standby, which receives the log in order, and fails on a demoted server.
+commit's wait for a synchronous standby. A call that responds from an existing row therefore rewrites the row
+first. Committing the rewrite fails on a demoted server, and otherwise waits for the standby. Since the log is
+replicated in order, the standby then has the original commit too.
 """
 
 from __future__ import annotations
@@ -98,11 +101,11 @@ _EXCLUDES: Final = {"confirm": "cancel", "cancel": "confirm"}
 _LOST: Final = "lost"
 _REUSED: Final = "reused"
 """A pseudo-reason that is never stored. `call_on` raises IdReused for it after the commit."""
-_CREATE_TABLE: Final = (
+_MISSING_TABLE_HINT: Final = (
     "If the table is missing, call create_table(...) once, when the service starts, or create it in a"
     " migration: `python -m quorumlog tables` prints the DDL."
 )
-_OR_UPDATE: Final = " ON CONFLICT (gid, branch_id, op, barrier_id) DO UPDATE SET reason = excluded.reason"
+_UPSERT_CLAUSE: Final = " ON CONFLICT (gid, branch_id, op, barrier_id) DO UPDATE SET reason = excluded.reason"
 _FORGET_BATCH_ROWS: Final = 500
 """Rows to delete per transaction, so that calls do not wait long for its locks."""
 
@@ -119,9 +122,9 @@ class _Row(NamedTuple):
     """The recorded outcome of an operation."""
 
     reason: str
-    """The operation itself on success, or the operation that arrived first and blocks it. Otherwise
-    `refused`, `unfinished` while the work runs (visible only to its own transaction), or `lost` for a try
-    that the database lost."""
+    """The operation's own name if it succeeded, or the name of an operation that arrived first and blocks it.
+    The other values are `refused`, `unfinished` while the work runs (visible only to its own transaction),
+    and `lost` for a try that the database lost."""
     answer: str = "null"
     """The result in its stored form (`values/stored.py`), or the reason for a refusal as JSON."""
 
@@ -197,15 +200,15 @@ class Barrier:
         self._restored_unix_s = 0
         self._step_label = ""
         self._list_before_unix_s = 0
-        self._only_lists = False
+        self._is_list_only = False
         self.earlier_digest = ""
-        """Internal: the digest of an earlier attempt with different payloads, if its work remains here."""
+        """Internal: the digest of an earlier attempt with different payloads, if its work is not undone."""
         self._use_count = 0
-        """The number of successful uses. A failed one may be retried under the same number."""
+        """How many uses of this barrier have succeeded. A failed use may be retried under its number."""
         self.expects_first_call = False
         """Internal: whether to insert the row without reading first, which saves three round trips. An
         existing row causes a conflict, and the retry reads it. Only for branches with a single operation."""
-        self.has_worked = False
+        self.has_run_work = False
         """Internal: whether the last attempt ran the work successfully, as opposed to skipping it."""
         self.action_result = "null"
         """Internal: the action's stored result, available while its compensation runs."""
@@ -244,7 +247,7 @@ class Barrier:
         if trans_type == "workflow":
             barrier._step_label = step_rows.check_label(parameter(query, step_rows.STEP_PARAMETER))
             barrier._list_before_unix_s = _unix_time(query, step_rows.LIST_PARAMETER)
-            barrier._only_lists = parameter(query, step_rows.ONLY_LIST_PARAMETER) == "1"
+            barrier._is_list_only = parameter(query, step_rows.ONLY_LIST_PARAMETER) == "1"
         return barrier
 
     def call(self, connection: Source, work: Work) -> Any:
@@ -273,7 +276,7 @@ class Barrier:
         return use(connection, lambda database: self.call_on(database, work, result_type(work)))
 
     async def call_on(self, database: Database, work: Work, returns: Any = UNKNOWN) -> Any:
-        """Internal: `call` on an open `Database`. The result is JSON, unless `returns` annotates it."""
+        """Internal: `call` on an open `Database`. The result is plain JSON, or of type `returns`."""
         row = await transact(database, lambda database: self._apply(database, work, returns))
         if row.reason == _REUSED:
             raise IdReused(row.answer)
@@ -384,12 +387,13 @@ class Barrier:
 
     async def end_without_reading(self, database: Database) -> None:
         """Internal: record the success of this operation, in PostgreSQL."""
-        await self._insert(database, self._op, _Row(self._op), _OR_UPDATE)
+        await self._insert(database, self._op, _Row(self._op), _UPSERT_CLAUSE)
 
     async def outcome(self, database: Database) -> _Row | None:
         """Internal: return the row a duplicate would find, or None if the call would run. Raises Refused."""
         await database.limit_table_waits()
-        # No write follows if there is no row. The lock blocks no updates but keeps the read off a standby.
+        # If there is no row, no later write would reveal a stale read from a standby. The lock forces the
+        # read onto the primary without blocking updates.
         lock = " FOR KEY SHARE" if database.is_postgres else ""
         rows = await self._select_rows(database, lock)
         if refusal := self._other_attempt_refusal(rows):
@@ -426,7 +430,7 @@ class Barrier:
         return _Row(compensation) if compensation else rows[self._op]
 
     async def _apply(self, database: Database, work: Work, returns: Any) -> _Row:
-        self.has_worked = False
+        self.has_run_work = False
         if self.expects_first_call:
             self.expects_first_call = False
             await database.limit_lock_waits()
@@ -436,7 +440,7 @@ class Barrier:
             rows = await self._select_rows(database)
         except IdReused as error:
             if self._op in _COMPENSATES and (not error.refusal.work_stands or self._trans_type == "workflow"):
-                return _Row(self._op)  # its action was refused too
+                return _Row(self._op)  # a no-op: the action was refused for the same reason
             return self._id_reused_row(str(error))
         if refusal := self._other_attempt_refusal(rows) or await self._list_steps(database):
             return self._id_reused_row(refusal)
@@ -445,11 +449,12 @@ class Barrier:
             return row
         if self._op in ("action", "try", "then", "instead") and self._is_action_done:
             await database.limit_lock_waits()
-            await self.begin(database)  # gets rolled back, but fails if the read hit a lagging standby
+            # This insert is rolled back. It serves only to fail if the read hit a lagging standby.
+            await self.begin(database)
             raise Refused(NO_RECORD)
         if refusal := await self.refusal_after_restore(database):
             return self._id_reused_row(refusal)
-        await database.restart()  # if one of these rows appears meanwhile, it cannot be inserted
+        await database.restart()  # safe: a row inserted concurrently makes our own insert fail
         await database.limit_lock_waits()
         if self._op == "confirm" and await self._detect_lost_try(database, rows.get("try")):
             return _Row(_LOST)
@@ -471,14 +476,14 @@ class Barrier:
         await self.begin(database)
         row = await self._run(database, work, returns)
         await self.end(database, row)
-        self.has_worked = row.reason == self._op
+        self.has_run_work = row.reason == self._op
         return row
 
     def _id_reused_row(self, refusal: str) -> _Row:
         return _Row(_REUSED, f"{CONFLICT}: {refusal}" if self._op in ("cancel", "rollback") else refusal)
 
     def _other_attempt_refusal(self, rows: Mapping[str, _Row]) -> str | None:
-        """Return why this call cannot build on an attempt with different payloads, or None."""
+        """Return a refusal message if this call conflicts with an attempt that had different payloads."""
         if not self.earlier_digest:
             return None
         if self._op in redeliveries.LOOKED_UP_OPS and self._op in rows:
@@ -489,7 +494,7 @@ class Barrier:
         return reuse_refusal(self._digest, self._op, work_stands=True)
 
     async def _list_steps(self, database: Database) -> str | None:
-        """Return a workflow's steps from before a restore, if the call requests them and there are any."""
+        """Return a refusal message that lists a workflow's pre-restore steps, or None to run the call."""
         if not self._list_before_unix_s:
             return None
         prefix = step_rows.generation_prefix(self._branch_id)
@@ -514,10 +519,10 @@ class Barrier:
             for branch_id, op, reason, kind, created_unix_s in rows
             if op == "action" and self._identity.has_same_content(_parse_identity(kind))
         }
-        return step_rows.listing(sorted(steps)) if steps or self._only_lists else None
+        return step_rows.listing(sorted(steps)) if steps or self._is_list_only else None
 
     async def refusal_after_restore(self, database: Database) -> str | None:
-        """Internal: return why a first call could repeat or undo work from before a restore, or None."""
+        """Internal: return a refusal message if a first call could repeat or undo pre-restore work."""
         if not self._restored_unix_s or self._op == "confirm":
             return None
         if self._trans_type == "xa" and await database.is_serializable():
@@ -527,7 +532,11 @@ class Barrier:
             self._gid,
         )
         undone = {branch_id for branch_id, op, _, _ in rows if op in _COMPENSATES}
-        older = [kind for each, _, kind, at in rows if at < self._restored_unix_s and each not in undone]
+        older = [
+            kind
+            for branch_id, _, kind, created_unix_s in rows
+            if created_unix_s < self._restored_unix_s and branch_id not in undone
+        ]
         if self._op in _COMPENSATES or self._trans_type in ("tcc", "xa"):
             return BEFORE_RESTORE if older else None
         if all(self._identity.has_same_content(_parse_identity(kind)) for kind in older):
@@ -552,7 +561,7 @@ class Barrier:
             if not self._may_refuse or (self._trans_type == "msg" and isinstance(refusal, InvalidPayload)):
                 raise
             await database.roll_back_to_savepoint()
-            # Any refusal must be storable. In JSON, a character takes up to twelve bytes.
+            # Truncate the reason to fit the column. In JSON, a character takes up to twelve bytes.
             reason = str(refusal)[: ANSWER_BYTES_MAX // 12].encode(errors="replace").decode()
             return _Row(REFUSED, _encode(reason))
         try:
@@ -585,7 +594,7 @@ class Barrier:
             )
         except Exception as error:
             if may_be_missing(database, error):
-                error.add_note(_CREATE_TABLE)
+                error.add_note(_MISSING_TABLE_HINT)
             raise
         done = {op for op, reason, _, _ in selected if reason in (op, UNFINISHED)}
         work_remains, self.earlier_digest = bool(done) and done.isdisjoint(_COMPENSATES), ""
@@ -611,7 +620,7 @@ class Barrier:
 
     async def _insert(self, database: Database, op: str, row: _Row, suffix: str = "") -> None:
         kind = step_rows.labelled(self._trans_type, self._step_label, width=45 - len(self._hashes))
-        created_unix_s = max(int(time.time()), self._restored_unix_s)  # even if this clock is behind
+        created_unix_s = max(int(time.time()), self._restored_unix_s)  # in case the local clock is behind
         await database.execute(
             "INSERT INTO dtm_barrier"  # noqa: S608 - only a constant
             " (gid, branch_id, op, barrier_id, trans_type, reason, answer, created_unix_s)"
@@ -643,7 +652,7 @@ def conflict(op: str, earlier: str) -> Refused:
 
 def is_missing_table(error: Exception) -> bool:
     """Return whether the barrier could not read its table, which means the work did not run."""
-    return _CREATE_TABLE in getattr(error, "__notes__", ())
+    return _MISSING_TABLE_HINT in getattr(error, "__notes__", ())
 
 
 @overload
@@ -699,13 +708,13 @@ def forget(connection: Source, older_than_s: float = KEEP_S) -> int | Awaitable[
             )
         return len(keys)
 
-    async def remove(database: Database) -> int:
+    async def delete_all(database: Database) -> int:
         removed = 0
         while count := await transact(database, delete_batch):
             removed += count
         return removed
 
-    removed: int | Awaitable[int] = use(connection, remove)
+    removed: int | Awaitable[int] = use(connection, delete_all)
     return removed
 
 
@@ -741,7 +750,7 @@ def check_name(what: str, text: str, length_max: int) -> str:
 
 
 def _encode(answer: Any, annotation: Any = UNKNOWN) -> str:
-    """Encode a result: as plain JSON for another service, or in the stored form if it stays here."""
+    """Encode a result as plain JSON for another service, or in the stored form for a local caller."""
     text = (to_json if annotation is UNKNOWN else to_stored)(answer, "the answer", annotation)
     if len(text) > ANSWER_BYTES_MAX:
         raise NotStorable(f"the answer has {len(text)} bytes as JSON, over {ANSWER_BYTES_MAX}")

@@ -21,7 +21,7 @@ _KEY: Final = "gid = ? AND branch_id = ? AND op = ? AND barrier_id = ?"
 
 
 class Call(NamedTuple):
-    """The primary key of a row."""
+    """Identifies a call by the primary key of its barrier row."""
 
     gid: str
     branch_id: str
@@ -33,8 +33,8 @@ class SharedBarrier:
     """A barrier for calls that share a transaction. Their rows are inserted together at the end.
 
     If another transaction records one of the calls first, the insert fails and rolls back all the work. Until
-    the insert, a marker row stands in for the calls' rows. It survives a failure only if some work committed
-    by itself.
+    the insert, the transaction holds a placeholder row, the marker. If the marker exists after a failure, a
+    handler must have committed the transaction prematurely.
     """
 
     def __init__(self) -> None:
@@ -58,9 +58,9 @@ class SharedBarrier:
         await delete(database, [self._marker])
 
     async def end_if_committed(self, database: Database, culprit: Call) -> bool:
-        """After a failure, return whether the work of `culprit` had committed the transaction.
+        """After a failure, return whether the handler of `culprit` committed the transaction prematurely.
 
-        If so, the earlier calls get their rows, and the culprit's row is left unfinished for an operator.
+        If so, record the outcomes of the earlier calls, and mark `culprit` as unfinished for an operator.
         """
         if is_committed := bool(await _find_recorded(database, [self._marker])):
             await insert_rows(database, BARRIER.name, [_make_row(culprit, "msg", UNFINISHED)])
@@ -69,16 +69,16 @@ class SharedBarrier:
 
 
 async def check_barrier(database: Database) -> None:
-    """Raise the driver's error unless the table can be read."""
+    """Check that the barrier table is readable. Raises the driver's error if it is not."""
     await _find_recorded(database, [Call("", "", "")])
 
 
 async def record_received(database: Database, message_ids: Iterable[str], consumer: str) -> set[str]:
     """Insert a `process_once` row for each message that has none, and return those messages' ids."""
-    calls = [Call(each, consumer, "action") for each in message_ids]
+    calls = [Call(message_id, consumer, "action") for message_id in message_ids]
     recorded = await _find_recorded(database, calls)
     for call in sorted(recorded):
-        await Barrier(call.gid, STORED, consumer, call.op).rewrite(database)  # a standby may not have it
+        await Barrier(call.gid, STORED, consumer, call.op).rewrite(database)  # ensure it is replicated
     new = [call for call in calls if call not in recorded]
     await insert_rows(database, BARRIER.name, [_make_row(call, STORED, call.op) for call in new])
     return {call.gid for call in new}
@@ -114,8 +114,8 @@ async def find_old(database: Database, after: str, age_s: float, limit: int) -> 
         " WHERE gid > ? ORDER BY gid LIMIT ?",
         *(after, limit),
     )
-    before = time.time() - age_s - 1  # the column has whole seconds
-    old = [Call(*key) for *key, kind, created in rows if kind in ("msg", STORED) and created <= before]
+    cutoff = time.time() - age_s - 1  # the column has whole seconds
+    old = [Call(*key) for *key, kind, created in rows if kind in ("msg", STORED) and created <= cutoff]
     gids = list(dict.fromkeys(gid for gid, *_ in rows))
     complete = gids[:-1] or gids  # the last gid may have more rows
     return old, complete[-1] if len(rows) == limit else ""
@@ -123,9 +123,9 @@ async def find_old(database: Database, after: str, age_s: float, limit: int) -> 
 
 async def delete(database: Database, calls: Iterable[Call]) -> None:
     """Delete the calls' rows. On MySQL, use one statement per row to avoid scanning and locking the table."""
-    for rest_of_key, gids in _group_by_suffix(calls).items():
-        for some in [[gid] for gid in gids] if database.is_mysql else [gids]:
-            await database.execute(f"DELETE FROM dtm_barrier WHERE {_match_keys(some)}", *some, *rest_of_key)  # noqa: S608
+    for suffix, gids in _group_by_suffix(calls).items():
+        for batch in [[gid] for gid in gids] if database.is_mysql else [gids]:
+            await database.execute(f"DELETE FROM dtm_barrier WHERE {_match_keys(batch)}", *batch, *suffix)  # noqa: S608
 
 
 async def _find_recorded(database: Database, calls: Collection[Call]) -> set[Call]:
@@ -138,6 +138,7 @@ async def _find_recorded(database: Database, calls: Collection[Call]) -> set[Cal
 
 
 def _group_by_suffix(calls: Iterable[Call]) -> dict[tuple[str, ...], list[str]]:
+    """Group the calls' gids by the remaining key columns."""
     groups: dict[tuple[str, ...], list[str]] = {}
     for gid, *suffix in calls:
         groups.setdefault(tuple(suffix), []).append(gid)

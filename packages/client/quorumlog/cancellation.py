@@ -1,6 +1,7 @@
-"""Protection from cancellation: for a shared future, and for the last request of a block.
+"""Helpers that shield shared futures and cleanup requests from cancellation.
 
-asyncio can cancel a task as it exits the block. anyio (and thus FastAPI) also cancels every later `await`.
+A task may be cancelled during the request that ends an `async with` block, such as a commit or an abort.
+Under anyio (and thus FastAPI), every subsequent `await` in the cancelled scope is cancelled as well.
 """
 
 from __future__ import annotations
@@ -12,8 +13,8 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Final
 
 CANCELLED_WAIT_S_MAX: Final = 2.0
-"""How long a cancelled task waits for the request, since its client or event loop may close next. After that,
-the request continues in the background."""
+"""How long a cancelled task waits for its request before leaving it to finish in the background. The task
+waits because the client or the event loop may be closed as soon as it returns."""
 
 _running: Final[set[asyncio.Task[None]]] = set()
 """Strong references to the tasks, since the event loop keeps only weak ones."""
@@ -22,7 +23,8 @@ _running: Final[set[asyncio.Task[None]]] = set()
 def shield[Result](awaitable: Awaitable[Result]) -> asyncio.Future[Result]:
     """Return a future that mirrors `awaitable`, and can be cancelled without cancelling it.
 
-    Unlike `asyncio.shield`, this logs no later failure that other code handles, since it may quote user data.
+    Unlike `asyncio.shield`, this does not log an exception that `awaitable` raises after the cancellation.
+    Other code handles that exception, and its message may contain user data.
     """
     inner = asyncio.ensure_future(awaitable)
     if inner.done():
@@ -65,12 +67,12 @@ async def despite_cancellation[Result](request: Callable[[], Awaitable[Result]])
     task = asyncio.create_task(repeat())
     _running.add(task)
     task.add_done_callback(_running.discard)
-    now_s = task.get_loop().time
-    until_s = now_s() + CANCELLED_WAIT_S_MAX
+    now = task.get_loop().time
+    deadline = now() + CANCELLED_WAIT_S_MAX
     with shielded():
-        while not task.done() and now_s() < until_s:
+        while not task.done() and now() < deadline:
             try:
-                await asyncio.wait([task], timeout=until_s - now_s())
+                await asyncio.wait([task], timeout=deadline - now())
             except asyncio.CancelledError as error:
-                cancelled = error  # raise the latest, since anyio would swallow its own
+                cancelled = error  # keep the most recent, since anyio swallows its own cancellations
     raise cancelled

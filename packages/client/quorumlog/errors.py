@@ -35,11 +35,11 @@ class Refused(Exception):
 
 
 class InvalidPayload(Refused):
-    """Internal: the library's refusal of an invalid payload. A message is retried instead."""
+    """Internal: a payload failed validation. This counts as a refusal, except that messages are retried."""
 
 
 class UnclearAnswer(ConnectionError):
-    """Internal: a participant's response that could be a success or a refusal."""
+    """Internal: a participant's response is ambiguous, and could mean either success or refusal."""
 
 
 class NotVerified(Exception):

@@ -30,6 +30,8 @@ _WAIT_MARGIN_S: Final = 5.0
 
 
 class GrpcReply(NamedTuple):
+    """The status and serialized response of a unary call."""
+
     code: str
     """The name of the status code, such as OK."""
     details: str
@@ -74,11 +76,11 @@ class GrpcClient:
         metadata = to_metadata(match["method"], params, with_trace(headers, current_trace()), message, keys)
         method = self._channel(*server).unary_unary(match["method"])
         call = method.future(message, timeout=timeout_s, metadata=metadata)
-        ended: Future[None] = Future()
-        ended.set_running_or_notify_cancel()
-        call.add_done_callback(lambda _: ended.set_result(None))
+        done: Future[None] = Future()
+        done.set_running_or_notify_cancel()
+        call.add_done_callback(lambda _: done.set_result(None))
         try:
-            await self._io.result(ended, self._io.now() + timeout_s + _WAIT_MARGIN_S)
+            await self._io.result(done, self._io.now() + timeout_s + _WAIT_MARGIN_S)
         finally:
             call.cancel()
         code = call.code().name

@@ -24,10 +24,10 @@ CONNECT_TIMEOUT_S: Final = 2.0
 LATE_POLL_S: Final = 0.1
 """How often a request with an overdue response checks whether to give up."""
 ANSWER_BYTES_MAX: Final = 16 << 20
-"""Keeps a server from exhausting memory. The largest normal response, a transaction with its payloads, is
-about 1 MiB."""
+"""The response size limit, which keeps a server from exhausting our memory. The largest normal response, a
+transaction with its payloads, is about 1 MiB."""
 IDLE_MAX: Final = 64
-"""Idle connections per server. Each holds a file descriptor."""
+"""The maximum number of idle connections per server. Each holds a file descriptor."""
 
 NO_ANSWER_IN_TIME: Final = "no answer in time"
 
@@ -40,7 +40,7 @@ _PLAIN_HEAD: Final = re.compile(
 
 
 class Reply(NamedTuple):
-    """A server's response, or the reason for its absence."""
+    """An HTTP response, or a description of the network error that prevented one."""
 
     status: int
     """0 if there was no response, in which case `text` gives the reason."""
@@ -54,7 +54,7 @@ class Reply(NamedTuple):
     was_resent: bool = False
     """Whether the request was resent because a pooled connection broke."""
     has_barrier: bool = False
-    """Whether the participant sent `BARRIER_HEADERS`."""
+    """Whether the participant sent `BARRIER_HEADERS`, which indicate that it uses a barrier."""
     is_from_follower: bool = False
     """Whether the node reported that it is a follower, so the leader would respond faster."""
     is_compressed: bool = False
@@ -62,7 +62,7 @@ class Reply(NamedTuple):
 
     @property
     def verdict(self) -> str:
-        """The result, if this is a participant's response (`answers.verdict`)."""
+        """The outcome that this response reports, if it is from a participant. See `answers.verdict`."""
         return verdict(self.status, None if self.is_compressed else self.text)
 
 
@@ -119,16 +119,16 @@ class _Connection:
     def __init__(self, stream: Stream, owner: object) -> None:
         self.stream = stream
         self.owner = owner
-        self.has_answered = False
+        self.has_received_data = False
         """Whether any bytes have arrived since the last request was sent."""
         self.is_reusable = False
 
     async def exchange(self, request: _Request, body: bytes, deadline: _Deadline) -> Reply:
         """Send a request and return the response. Raises OSError or h11.RemoteProtocolError."""
-        self.has_answered = self.is_reusable = False
+        self.has_received_data = self.is_reusable = False
         self.stream.send(b"%bContent-Length: %d\r\n\r\n%b" % (request.head, len(body), body))
         received = await deadline.wait(self.stream.receive)
-        self.has_answered = bool(received)
+        self.has_received_data = bool(received)
         plain = _PLAIN_HEAD.match(received)
         if plain is None or not plain.end() + int(plain["length"]) == len(received) <= ANSWER_BYTES_MAX:
             return await self._parse(request.event, received, deadline)
@@ -137,7 +137,7 @@ class _Connection:
         return Reply(200, text, is_from_follower=b"\nquorumlog-role: follower\r" in plain[0])
 
     async def _parse(self, request: h11.Request, received: bytes, deadline: _Deadline) -> Reply:
-        """Read any response, given its first bytes."""
+        """Read and parse a response with h11, starting with the bytes already `received`."""
         protocol = h11.Connection(h11.CLIENT)
         protocol.send(request)
         protocol.send(h11.EndOfMessage())
@@ -235,7 +235,7 @@ class HttpClient:
                 except (OSError, h11.RemoteProtocolError) as error:
                     await connection.stream.close()
                     # Retry only if the server had closed an idle connection without reading the request.
-                    if is_new or connection.has_answered or _is_own_timeout(error):
+                    if is_new or connection.has_received_data or _is_own_timeout(error):
                         raise
                     is_retry = True
                     continue

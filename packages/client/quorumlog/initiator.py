@@ -77,7 +77,7 @@ class Found(NamedTuple):
 
 
 class _FoundStopped(Found):
-    """A subclass rather than a third field, which would break programs that unpack a `Found`."""
+    """Marks a stopped transaction. A third field would break programs that unpack a `Found`."""
 
     __slots__ = ()
 
@@ -87,7 +87,7 @@ class _NotRecorded(LookupError):
 
 
 def _no_work(handle: Any) -> None:
-    """Raise in place of a message's work when only its recorded result may be returned."""
+    """Stand in for a message's work when it must not run and only a recorded result is acceptable."""
     raise _NotRecorded("the table dtm_barrier has no row for this message")
 
 
@@ -240,7 +240,7 @@ class Coordinator:
                 raise phase._rollback_error(", ".join(branch.reason for branch in phase.pending.values()))
         except BaseException as error:
             async with self._verify_earlier_commit(transaction):
-                refusals = ", ".join(branch.for_operators for branch in phase.pending.values())
+                refusals = ", ".join(branch.detailed_reason for branch in phase.pending.values())
                 if await self._abort(transaction, error, refusals):
                     phase._note_abort(error)
             raise
@@ -248,13 +248,13 @@ class Coordinator:
 
     @asynccontextmanager
     async def _verify_earlier_commit(self, transaction: Tcc | Xa) -> AsyncIterator[None]:
-        """Propagate AlreadyCommitted only if the decision meets the ack policy, as any success must."""
+        """Let AlreadyCommitted propagate only after checking that the earlier commit meets the ack policy."""
         try:
             yield
         except AlreadyCommitted:
             try:
-                await self._post("submit", transaction.to_wire())  # a duplicate, which only waits
-            except (Unavailable, Rejected) as error:  # both would wrongly deny the commit
+                await self._post("submit", transaction.to_wire())  # a no-op that waits for the acks
+            except (Unavailable, Rejected) as error:  # either would imply that nothing committed
                 raise OutcomeUnknown(
                     transaction.gid, "it has committed, but the ack policy could not be checked"
                 ) from error
@@ -318,7 +318,7 @@ class Coordinator:
         if has_fingerprint:
             body |= {payload_digests.FIELD: digest, redeliveries.COMMITTED_FIELD: committed}
         try:
-            await self._decide("submit", body, denied=Unavailable)
+            await self._decide("submit", body, auth_error=Unavailable)
         except PolicyUnmet:
             pass  # the prepared message is durable, so a check-back can make up for a lost submit
         except Unavailable, OutcomeUnknown:
@@ -332,9 +332,9 @@ class Coordinator:
 
         Return the result, and the digest of the attempt that committed.
         """
-        hashed = message._fingerprint_hash()
+        fingerprint_hash = message._fingerprint_hash()
         barrier = partial(
-            Barrier, message.gid, message.KIND, "00", "msg", digest=digest, fingerprint_hash=hashed
+            Barrier, message.gid, message.KIND, "00", "msg", digest=digest, fingerprint_hash=fingerprint_hash
         )
 
         async def commit() -> tuple[Json, str]:
@@ -410,15 +410,15 @@ class Coordinator:
                 " stored: retry with the same id, which raises RolledBack if it has timed out by then",
             ) from error
 
-    async def _decide(self, path: str, body: Mapping[str, Any], denied: _Error = Rejected) -> Ack:
+    async def _decide(self, path: str, body: Mapping[str, Any], auth_error: _Error = Rejected) -> Ack:
         """Submit or abort a prepared transaction, which would otherwise wait for its timeout."""
-        return await despite_cancellation(partial(self._post, path, body, denied))
+        return await despite_cancellation(partial(self._post, path, body, auth_error))
 
-    async def _post(self, path: str, body: Mapping[str, Any], denied: _Error = Rejected) -> Ack:
-        return read_ack(ack_field_of(await self._request(path, body, denied)), body["gid"])
+    async def _post(self, path: str, body: Mapping[str, Any], auth_error: _Error = Rejected) -> Ack:
+        return read_ack(ack_field_of(await self._request(path, body, auth_error)), body["gid"])
 
-    async def _request(self, path: str, body: Mapping[str, Any], denied: _Error = Rejected) -> Reply:
-        """Post a request, and raise on rejection. `denied` is the error raised for a rejected token."""
+    async def _request(self, path: str, body: Mapping[str, Any], auth_error: _Error = Rejected) -> Reply:
+        """Post a request, and raise on rejection. `auth_error` is raised for status 401 or 403."""
         try:
             check_headers(given_headers(body.get("branch_headers", {})))
         except ValueError as error:
@@ -446,7 +446,7 @@ class Coordinator:
                 if isinstance(content, dict):
                     rollback.may_be_committed = content.get("may_be_committed", rollback.may_be_committed)
                 raise rollback
-        raise (denied if reply.status in (401, 403) else Rejected)(body["gid"], f"{reply.status}: {text}")
+        raise (auth_error if reply.status in (401, 403) else Rejected)(body["gid"], f"{reply.status}: {text}")
 
     async def _abort(self, transaction: Transaction, error: BaseException, refusals: str = "") -> bool:
         """Roll a prepared transaction back because of `error`, which the caller then raises.
@@ -471,9 +471,9 @@ class Coordinator:
             if isinstance(error, TransactionError | Refused):
                 raise committed from error
             error.add_note("Another attempt has committed the transaction, so it is not rolled back.")
-        except TransactionError as problem:
+        except TransactionError as abort_error:
             error.add_note(
-                f"The coordinator rolls back after its timeout. The abort request failed: {problem}"
+                f"The coordinator rolls back after its timeout. The abort request failed: {abort_error}"
             )
         else:
             return True
@@ -622,9 +622,9 @@ def run_sync(saga: Saga, urls: str | Sequence[str] | None = None, *, timeout_s: 
 def nodes_at(
     io: Io, urls: str | Sequence[str] | None, token: str | None, timeout_s: float, files: TlsFiles
 ) -> Nodes:
-    """Return the nodes for these settings, with defaults from the environment. Raises ValueError."""
+    """Create a `Nodes` client, taking defaults from the environment. Raises ValueError."""
     if timeout_s <= 0:
-        raise ValueError("timeout_s must be more than 0")
+        raise ValueError("timeout_s must be positive")
     base_urls = urls_of(urls)
     token = (os.environ.get(TOKEN_VARIABLE, "") if token is None else token).strip()
     if not token.isprintable():
@@ -634,7 +634,7 @@ def nodes_at(
 
 
 def urls_of(setting: str | Sequence[str] | None) -> list[str]:
-    """Return the base URLs for this setting, by default from the environment. Raises ValueError."""
+    """Parse the coordinator's base URLs, falling back to the environment. Raises ValueError."""
     return parse_urls(setting or os.environ.get(URLS_VARIABLE, "").strip() or DEFAULT_URLS)
 
 
@@ -643,7 +643,7 @@ def parse_urls(setting: str | Sequence[str]) -> list[str]:
     urls = [url.strip().rstrip("/") for url in (setting.split(",") if isinstance(setting, str) else setting)]
     urls = list(filter(None, urls))
     if not urls:
-        raise ValueError("no address of the coordinator is given")
+        raise ValueError("no coordinator address was given")
     for number, url in enumerate(urls, 1):
         if not _BASE_URL.fullmatch(url):
             # Do not include the URL, which may contain a password.

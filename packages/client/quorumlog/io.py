@@ -40,7 +40,7 @@ def run[Result](coroutine: Coroutine[Any, Any, Result]) -> Result:
         result: Result = done.value
         return result
     coroutine.close()
-    raise RuntimeError("this needs an event loop")
+    raise RuntimeError("this operation requires an event loop")
 
 
 def run_outside_loop[Result](coroutine: Coroutine[Any, Any, Result]) -> Result:
@@ -62,7 +62,7 @@ class Stream(Protocol):
     """A connection to a server. Its methods raise OSError, which includes TimeoutError."""
 
     def send(self, data: bytes) -> None:
-        """Queue a request. It is sent at the latest while `receive` waits."""
+        """Buffer `data` for sending. It is flushed no later than the next `receive`."""
 
     async def receive(self, deadline: float) -> bytes:
         """Return the bytes that have arrived, or b"" at the end of the stream. After the deadline has passed,
@@ -72,13 +72,13 @@ class Stream(Protocol):
 
 
 class Io(Protocol):
-    """A clock, sleeps and connections. Deadlines are in seconds on this clock."""
+    """The clock and network operations that the library needs. Deadlines are times on the `now` clock."""
 
     def now(self) -> float: ...
     async def sleep(self, seconds: float) -> None: ...
 
     def owner(self) -> object:
-        """Return the owner of connections opened now: this process or this event loop."""
+        """Identify the current process or event loop. Only a connection's owner may reuse it."""
 
     def request_slot(self, deadline: float) -> AbstractAsyncContextManager[None]:
         """Hold one of the slots that limit concurrent requests. Raises TimeoutError if none becomes free."""
@@ -92,7 +92,7 @@ class Io(Protocol):
         """Wait for the result of a running thread. Raises TimeoutError."""
 
     async def call(self, function: Callable[[], Any]) -> Any:
-        """Return the result of a function that uses a database. It may block, or return a coroutine."""
+        """Call a database function, which may block or return a coroutine, and return its result."""
 
 
 class BlockingIo:
@@ -116,13 +116,13 @@ class BlockingIo:
     async def connect(
         self, host: str, address: tuple[str, int], tls: ssl.SSLContext | None, deadline: float
     ) -> Stream:
-        connected = socket.create_connection(address, _remaining_s(deadline))
+        sock = socket.create_connection(address, _remaining_s(deadline))
         try:
-            connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            enable_keepalive(connected, KEEPALIVE_PROBES_MAX)
-            return _Socket(tls.wrap_socket(connected, server_hostname=host) if tls else connected)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            enable_keepalive(sock, KEEPALIVE_PROBES_MAX)
+            return _BlockingStream(tls.wrap_socket(sock, server_hostname=host) if tls else sock)
         except BaseException:
-            connected.close()
+            sock.close()
             raise
 
     async def call(self, function: Callable[[], Any]) -> Any:
@@ -136,9 +136,11 @@ class BlockingIo:
         return result
 
 
-class _Socket:
-    def __init__(self, connected: socket.socket) -> None:
-        self._socket = connected
+class _BlockingStream:
+    """A `Stream` over a blocking socket."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self._socket = sock
         self._unsent = b""
 
     def send(self, data: bytes) -> None:
@@ -202,12 +204,12 @@ class LoopIo:
     ) -> Stream:
         opening = asyncio.open_connection(*address, ssl=tls, server_hostname=host if tls else None)
         reader, writer = await _with_deadline(deadline, opening)
-        if not writer.is_closing() and (connected := writer.get_extra_info("socket")):
-            enable_keepalive(connected, KEEPALIVE_PROBES_MAX)
+        if not writer.is_closing() and (sock := writer.get_extra_info("socket")):
+            enable_keepalive(sock, KEEPALIVE_PROBES_MAX)
         # asyncio allocates 256 KiB per read, enough that glibc may mmap and munmap the buffer each time.
         if hasattr(writer.transport, "max_size"):  # TLS and uvloop reuse a buffer
             writer.transport.max_size = CHUNK_BYTES
-        return _Streams(reader, writer)
+        return _AsyncioStream(reader, writer)
 
     async def call(self, function: Callable[[], Any], threads: Executor | None = None) -> Any:
         """Call `function` in one of `threads`, and await its result if it is awaitable.
@@ -244,7 +246,9 @@ class DaemonThread(Executor):
                     future.set_exception(error)
 
 
-class _Streams:
+class _AsyncioStream:
+    """A `Stream` over an asyncio reader and writer."""
+
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
         self._writer = writer

@@ -38,42 +38,45 @@ _NO_ADDRESS: Final = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EA
 
 
 class _Lookup(NamedTuple):
+    """A background lookup. Its future resolves to the error, or to None on success."""
+
     error: Future[Exception | None]
-    began_s: float
-    process: int
-    """The pid that started the lookup. A forked child does not inherit the thread."""
+    started_s: float
+    pid: int
+    """The process that started the lookup. A forked child does not inherit the thread."""
 
 
 _in_flight: set[_Lookup] = set()
 
 
 class Host:
-    """A host name or an IP address. Get it from `host_named`."""
+    """A host name with its cached addresses, or a literal IP address. Use `host_named` to obtain one."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self.addresses: tuple[str, ...] = ()
-        """The last answer, however old."""
-        self._answered_s = -inf
+        """The result of the last lookup, which may be stale."""
+        self._resolved_s = -inf
         self._lookup: _Lookup | None = None
         with suppress(ValueError):
-            self.addresses, self._answered_s = (str(ip_address(name)),), inf
+            self.addresses, self._resolved_s = (str(ip_address(name)),), inf
 
     @property
     def is_name(self) -> bool:
-        return self._answered_s < inf
+        """Whether this is a host name rather than a literal IP address."""
+        return self._resolved_s < inf
 
     async def resolve(self, io: Io, deadline: float, *, use_cache: bool = True) -> tuple[str, ...]:
-        """Return at least one address. Without `use_cache`, even a fresh answer is looked up again.
+        """Return at least one address. If `use_cache` is false, look the name up even if it is fresh.
 
         Raises OSError, whose cause is the resolver's error. After a TimeoutError, the lookup continues.
         """
         cached = self.addresses
         if cached and use_cache and self._age_s() < FRESH_S:
             return cached
-        lookup = self._begin_lookup()
+        lookup = self._start_lookup()
         if cached and self._age_s() < STALE_S_MAX:
-            wait_s = lookup.began_s + SERVE_STALE_AFTER_S - time.monotonic()
+            wait_s = lookup.started_s + SERVE_STALE_AFTER_S - time.monotonic()
             try:
                 error = await io.result(lookup.error, min(deadline, io.now() + wait_s))
             except TimeoutError:
@@ -86,21 +89,21 @@ class Host:
 
     def refresh(self, interval_s: float) -> None:
         """Refresh the name in the background, unless a lookup started within the last `interval_s`."""
-        if self.is_name and (self._lookup is None or time.monotonic() - self._lookup.began_s >= interval_s):
-            self._begin_lookup()
+        if self.is_name and (self._lookup is None or time.monotonic() - self._lookup.started_s >= interval_s):
+            self._start_lookup()
 
     def _age_s(self) -> float:
-        return time.monotonic() - self._answered_s
+        return time.monotonic() - self._resolved_s
 
-    def _begin_lookup(self) -> _Lookup:
+    def _start_lookup(self) -> _Lookup:
         lookup = self._lookup
-        if lookup is not None and lookup.process == os.getpid() and not lookup.error.done():
+        if lookup is not None and lookup.pid == os.getpid() and not lookup.error.done():
             return lookup
         error: Future[Exception | None] = Future()
         error.set_running_or_notify_cancel()  # so that no caller can cancel it
         lookup = self._lookup = _Lookup(error, time.monotonic(), os.getpid())
-        if sum(each.process == lookup.process for each in _in_flight.copy()) >= LOOKUPS_MAX:
-            error.set_result(OSError(f"{LOOKUPS_MAX} other names wait for the name server"))
+        if sum(other.pid == lookup.pid for other in _in_flight.copy()) >= LOOKUPS_MAX:
+            error.set_result(OSError(f"{LOOKUPS_MAX} other names are waiting for the name server"))
             return lookup
         _in_flight.add(lookup)
         error.add_done_callback(lambda _: _in_flight.discard(lookup))
@@ -119,12 +122,13 @@ class Host:
             outcome.set_result(error)
         else:
             addresses = tuple(dict.fromkeys(_address(entry[4]) for entry in entries))
-            self.addresses, self._answered_s = addresses, time.monotonic()
+            self.addresses, self._resolved_s = addresses, time.monotonic()
             outcome.set_result(None)
 
 
 @lru_cache(maxsize=NAMES_MAX)
 def host_named(name: str) -> Host:
+    """Return the process-wide cache entry for a host name or IP address."""
     return Host(name)
 
 

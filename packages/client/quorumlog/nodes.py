@@ -5,11 +5,11 @@ client tries the next node. It backs off exponentially after each unsuccessful r
 node accepts connections, it gives up sooner and later requests fail fast. If TLS is misconfigured, it gives
 up after one round.
 
-A `Router` chooses the node and detects stalls. A late response proves nothing, since the node may be waiting
-for a participant, an election or the ack policy. While a response is late, the node is therefore health
-checked, and passes if it is up to date with a majority. If it does not pass in time, the other nodes are
-checked too. The request moves only when one of them passes a check that started later. If all nodes are slow,
-or none has a majority, the request stays put.
+A `Router` chooses the node and detects stalls. A slow response does not imply a faulty node, since the node
+may be waiting for a participant, an election or the ack policy. While a response is overdue, the router
+therefore runs health checks, which pass if the node is up to date with a majority. If the node does not pass
+in time, the other nodes are checked too, and the request fails over only once one of them passes a later
+check. If all nodes are slow, or none has a majority, the request keeps waiting on its original node.
 
 Each IP address of a host name counts as a node.
 
@@ -53,11 +53,11 @@ CHECK_INTERVAL_S: Final = 0.5
 SUSPECT_AFTER_S: Final = 0.5
 """How long a node has to pass a check before the others are checked."""
 CHECK_TIMEOUT_S: Final = 5.0
-"""Long enough to outlast an election, so a check passes as soon as there is a leader."""
+"""The health check timeout. It outlasts an election, so a check passes as soon as there is a leader."""
 RECHECK_AFTER_S: Final = 5.0
-"""How often a failed node is checked while clients would prefer it."""
+"""How often a client's preferred node is rechecked after it has failed."""
 NODES_MAX: Final = 1_024
-"""How many nodes a process remembers. The addresses behind a name may keep changing."""
+"""The size of the health cache. It is bounded because the addresses behind a name may keep changing."""
 
 ANSWER_TIMEOUT_S: Final = 8.0
 """The timeout for one attempt. A node waiting for a result reports "in progress" before it expires."""
@@ -69,7 +69,7 @@ UNREACHABLE_S_MAX: Final = 5.0
 """How long to retry while no node accepts connections. A restart takes less time, and nodes do respond during
 an election."""
 UNKNOWN_PATH_RETRIES_MAX: Final = 5
-"""Retry rounds when no node recognizes a path. Behind a load balancer, another node may support it."""
+"""How many rounds to retry an unknown path. Behind a load balancer, a retry may reach a newer node."""
 BACKOFF_S_MIN: Final = 0.05
 BACKOFF_S_MAX: Final = 2.0
 DEGRADED_LOG_INTERVAL_S: Final = 60.0
@@ -85,6 +85,8 @@ _JSON: Final = {"Content-Type": "application/json"}
 
 
 class Node(NamedTuple):
+    """One endpoint of the coordinator."""
+
     url: str
     address: str = ""
     """One of the IP addresses of the URL's host name, or "" if the host is not a name or is unresolved."""
@@ -98,13 +100,13 @@ class _Health:
     """When a request or check last failed. Reset once the node works again."""
     passed_s: float = -inf
     """The start time of the last check that passed."""
-    unconfirmed_s: float = inf
+    pending_since_s: float = inf
     """The start time of the first check after `passed_s`, or infinity if there is none."""
     next_check_s: float = -inf
 
     @property
     def is_suspect(self) -> bool:
-        return time.monotonic() >= self.unconfirmed_s + SUSPECT_AFTER_S
+        return time.monotonic() >= self.pending_since_s + SUSPECT_AFTER_S
 
 
 @lru_cache(maxsize=NODES_MAX)
@@ -113,7 +115,7 @@ def _health_of(urls: frozenset[str], node: Node) -> _Health:
 
 
 class Router:
-    """The order in which one client tries the nodes."""
+    """Tracks node health, and decides the order in which one client tries the nodes."""
 
     def __init__(self, urls: Sequence[str], is_ready: Callable[[Node], bool]) -> None:
         """Create a router. `is_ready` performs a health check, and blocks for at most CHECK_TIMEOUT_S."""
@@ -124,7 +126,7 @@ class Router:
         self._has_names = any(host.is_name for host in self._hosts.values())
 
     def first(self) -> Node:
-        """Return the first of `nodes`, usually without building the list, since every request calls this."""
+        """Return `nodes()[0]`. Every request calls this, so it avoids building the list when it can."""
         return self.nodes()[0] if self._has_names or self.has_failed(self._preferred) else self._preferred
 
     def nodes(self) -> list[Node]:
@@ -150,14 +152,19 @@ class Router:
         self._health(node).failed_s = time.monotonic()
 
     def note_success(self, node: Node, took_s: float) -> None:
-        """Clear a failure, unless it is newer than the request: a long poll can succeed on a cut-off node."""
+        """Mark the node as healthy, unless it has failed since the request started.
+
+        A long poll can still succeed on a node that was partitioned in the meantime.
+        """
         health = self._health(node)
         if -inf < health.failed_s <= time.monotonic() - took_s:
-            health.failed_s, health.unconfirmed_s = -inf, inf
+            health.failed_s, health.pending_since_s = -inf, inf
 
     def should_fail_over(self, node: Node) -> bool:
-        """Return whether to abandon a late request to `node`, and if so, prefer a working node instead. Call
-        this repeatedly: it starts the health checks but does not wait for them."""
+        """Return whether to abandon an overdue request to `node`. If so, a healthy node becomes preferred.
+
+        Poll this method: it starts health checks but does not wait for them.
+        """
         self._hosts[node.url].refresh(FRESH_S)  # the name may resolve to other nodes by now
         others = [other for other in self.nodes() if other != node]
         if not others:
@@ -165,7 +172,7 @@ class Router:
         current = self._check(node)
         for other in others if current.is_suspect else ():
             health = self._check(other)
-            if health.passed_s > max(current.unconfirmed_s, health.failed_s) and not health.is_suspect:
+            if health.passed_s > max(current.pending_since_s, health.failed_s) and not health.is_suspect:
                 self.prefer(other)
                 return True
         return False
@@ -174,19 +181,19 @@ class Router:
         return _health_of(self._urls, node)
 
     def _check(self, node: Node) -> _Health:
-        """Start a health check if one is due, and return the node's health so far."""
-        health, began_s = self._health(node), time.monotonic()
+        """Start a background health check if one is due, and return the node's last known health."""
+        health, started_s = self._health(node), time.monotonic()
 
         def check() -> None:
             if self._is_ready(node):
-                health.failed_s, health.passed_s, health.unconfirmed_s = -inf, began_s, inf
+                health.failed_s, health.passed_s, health.pending_since_s = -inf, started_s, inf
             else:
                 health.failed_s = time.monotonic()
             health.next_check_s = time.monotonic() + CHECK_INTERVAL_S
 
-        if began_s >= health.next_check_s:
-            health.next_check_s = began_s + CHECK_TIMEOUT_S + CHECK_INTERVAL_S
-            health.unconfirmed_s = min(health.unconfirmed_s, began_s)
+        if started_s >= health.next_check_s:
+            health.next_check_s = started_s + CHECK_TIMEOUT_S + CHECK_INTERVAL_S
+            health.pending_since_s = min(health.pending_since_s, started_s)
             with suppress(RuntimeError):  # no thread can be started; requests still have their timeouts
                 Thread(target=check, name="quorumlog health check", daemon=True).start()
         return health
@@ -201,6 +208,7 @@ def content_of(reply: Reply) -> Any:
 
 
 def message_of(reply: Reply) -> str:
+    """Return the error message in a JSON reply, or else the whole body."""
     content = content_of(reply)
     for name in ("message", "error"):
         if isinstance(content, dict) and name in content:
@@ -240,7 +248,7 @@ def _is_node_failure(reply: Reply) -> bool:
 
 def _may_have_had_effect(reply: Reply, path: str) -> bool:
     """Return whether a request that got no definite reply may have been carried out."""
-    # Only DTM's API can report this. Any other request may be a batch.
+    # Trust `"applied": "no"` only from DTM's API. Other requests may be batches that were partly applied.
     if reply.status == 503 and path.startswith(_API) and not reply.was_resent:
         content = content_of(reply)
         return not (isinstance(content, dict) and content.get("applied") == "no")
@@ -262,17 +270,17 @@ class _Attempts:
     gid: str
     path: str
     was_sent: bool = False
-    is_answered: bool = False
+    has_response: bool = False
     is_unknown_path: bool = True
-    problem: str = "none"
+    last_error: str = "none"
 
     def add(self, node: Node, reply: Reply) -> None:
         self.was_sent |= _may_have_had_effect(reply, self.path)
-        if reply.status or not self.is_answered:  # a server's message is more useful than a network error
-            self.problem = f"{node.url}: {message_of(reply)}"
+        if reply.status or not self.has_response:  # a server's message is more useful than a network error
+            self.last_error = f"{node.url}: {message_of(reply)}"
             if reply.status == 404:
-                self.problem += ". Upgrade the nodes before the library"
-            self.is_answered = reply.status > 0
+                self.last_error += ". Upgrade the nodes before the library"
+            self.has_response = reply.status > 0
 
     def error(self, text: str) -> TransactionError:
         return (OutcomeUnknown if self.was_sent else Unavailable)(self.gid, text)
@@ -282,7 +290,10 @@ logger = logging.getLogger("quorumlog.client")
 
 
 class Nodes:
-    """A client for the nodes of one coordinator, and for participants. Close it after use."""
+    """Sends requests to the coordinator with retries and failover, and calls participants.
+
+    Close it after use.
+    """
 
     def __init__(
         self, io: Io, urls: Sequence[str], token: str, timeout_s: float, tls: ClientTls | None = None
@@ -335,8 +346,7 @@ class Nodes:
         return await self._request("POST", path, gid, trace, late_s=late_s, body=body)
 
     async def prefer_leader(self, path: str, body: str) -> None:
-        """Find the leader by posting `body`, which must have no effect, to the other nodes. From then on,
-        send requests there first."""
+        """Probe the other nodes for the leader, and prefer it. Posting `body` must have no side effects."""
         for node in self._router.nodes()[1:]:
             reply = await self._send(
                 node, "POST", path, timeout_s=PROBE_TIMEOUT_S, headers=self._headers, body=body
@@ -382,11 +392,11 @@ class Nodes:
         while True:
             replies: dict[Node, Reply] = {}
             while node := self._next_node(replies):
-                began = self._io.now()
-                timeout_s = min(deadline - began, attempt_s, self.attempt_timeout_s)
+                start = self._io.now()
+                timeout_s = min(deadline - start, attempt_s, self.attempt_timeout_s)
                 if timeout_s <= 0:
                     raise attempts.error(
-                        f"no definite answer before the timeout. Last error: {attempts.problem}"
+                        f"no definite answer before the timeout. Last error: {attempts.last_error}"
                     )
                 reply = replies[node] = await self._send(
                     node, method, path, timeout_s=timeout_s, late_s=late_s, headers=headers, **content
@@ -400,7 +410,7 @@ class Nodes:
                 if attempts.was_sent and reply.status in (401, 403):  # the token may have been revoked
                     raise OutcomeUnknown(gid, f"a retry was refused: {reply.status}: {message_of(reply)}")
                 if _is_definite(reply):
-                    self._router.note_success(node, self._io.now() - began)
+                    self._router.note_success(node, self._io.now() - start)
                     if len(replies) > 1:
                         self._router.prefer(node)
                     return reply
@@ -430,21 +440,21 @@ class Nodes:
 
     def _end_round(self, attempts: _Attempts, replies: Mapping[Node, Reply], rounds: int) -> None:
         """Raise Unavailable or OutcomeUnknown if another round would be pointless."""
-        problem = attempts.problem
+        last_error = attempts.last_error
         tls_failures = {node.url: reply.text for node, reply in replies.items() if reply.is_tls_failure}
         if tls_failures and all(reply.is_unreachable or reply.is_tls_failure for reply in replies.values()):
             failures = "; ".join(f"{url}: {text}" for url, text in tls_failures.items())
             raise attempts.error(f"TLS failed. Check the URLs, and cacert, cert and key. {failures}")
-        if not attempts.is_answered and not self._is_outage_logged:
+        if not attempts.has_response and not self._is_outage_logged:
             self._is_outage_logged = True
-            logger.warning("no node of the coordinator answers, and requests wait for one. %s", problem)
+            logger.warning("no node of the coordinator answers, and requests wait for one. %s", last_error)
         is_unreachable = all(reply.is_unreachable for reply in replies.values())
         if is_unreachable and self._unreachable_at - self._unreachable_since >= UNREACHABLE_S_MAX:
-            raise attempts.error(f"no node of the coordinator can be reached. Is it running? {problem}")
+            raise attempts.error(f"no node of the coordinator can be reached. Is it running? {last_error}")
         outdated = {node.url for node, reply in replies.items() if reply.status == 404}
         attempts.is_unknown_path &= not attempts.was_sent and all(node.url in outdated for node in replies)
         if attempts.is_unknown_path and rounds >= UNKNOWN_PATH_RETRIES_MAX:
-            raise attempts.error(f"no node of the coordinator supports {attempts.path}. {problem}")
+            raise attempts.error(f"no node of the coordinator supports {attempts.path}. {last_error}")
 
     def _check_ack(self, reply: Reply, attempts: _Attempts) -> None:
         """Raise if a request failed because the ack policy is unmet, and log if the policy is degraded."""

@@ -17,17 +17,17 @@ _DOT_SEGMENT: Final = re.compile(r"[/\\]\.\.([/\\;]|$)")
 
 
 class PrefixHeaders:
-    """Chooses the headers for a URL."""
+    """Maps URL prefixes to HTTP headers, and selects the headers for a URL by longest prefix."""
 
     def __init__(self, headers: Headers) -> None:
-        """Validate the headers. Raises ValueError without quoting them."""
+        """Validate the headers. Raises ValueError, whose message omits the values as they may be secret."""
         if not _is_mapping_of(headers, Mapping) or not all(
-            _is_mapping_of(each, str) for each in headers.values()
+            _is_mapping_of(fields, str) for fields in headers.values()
         ):
-            raise ValueError('the headers must be like {"https://HOST/PATH": {"NAME": "VALUE"}}')
+            raise ValueError('the headers must have the form {"https://HOST/PATH": {"NAME": "VALUE"}}')
         for number, (prefix, fields) in enumerate(headers.items(), 1):
             try:
-                _check(prefix, fields)
+                _validate(prefix, fields)
             except ValueError as error:
                 raise ValueError(f"destination {number} of the headers: {error}") from None
         self._by_prefix = {_normalized(prefix): dict(fields) for prefix, fields in headers.items()}
@@ -43,17 +43,17 @@ class PrefixHeaders:
 
 def _is_mapping_of(value: object, kind: type) -> bool:
     return isinstance(value, Mapping) and all(
-        isinstance(name, str) and isinstance(each, kind) for name, each in value.items()
+        isinstance(name, str) and isinstance(item, kind) for name, item in value.items()
     )
 
 
-def _check(prefix: str, fields: Mapping[str, str]) -> None:
+def _validate(prefix: str, fields: Mapping[str, str]) -> None:
     try:
         _normalized(prefix)
     except ValueError:
         raise ValueError("it must be an http:// or https:// URL without a password") from None
     if "?" in prefix or "#" in prefix:
-        raise ValueError("it must have no query and no fragment")
+        raise ValueError("it must not have a query or a fragment")
     check_headers(fields, "its headers")
 
 

@@ -1,4 +1,4 @@
-"""Imports a service's own code for a command, and prepares its framework as `manage.py` or `flask` would."""
+"""Imports a user's code for a CLI command, setting up Django or Flask as their own commands would."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ from .databases.scopes import current_application
 
 HELP: Final = "For Django, set DJANGO_SETTINGS_MODULE. For Flask-SQLAlchemy, set FLASK_APP, as for `flask`."
 
-_LIBRARIES: Final = ("<", *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")))
+_LIBRARY_PREFIXES: Final = (
+    "<",
+    *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")),
+)
 
 
 def import_object(name: str) -> Any:
@@ -32,10 +35,10 @@ def import_object(name: str) -> Any:
         raise ValueError("not like MODULE:NAME")
     sys.path.insert(0, "")  # the current directory, where the service is
     _set_up_django()
-    _enter_flask()
+    _push_flask_context()
     imported = import_module(module)
     _set_up_django()  # the module may have set the variable, as Celery modules do
-    _enable_own_loggers()
+    _enable_library_loggers()
     return reduce(getattr, path.split("."), imported)
 
 
@@ -50,7 +53,7 @@ def load_source(name: str) -> Source:
 
 
 def describe_mistake(error: BaseException) -> str:
-    """Describe an exception in one line, with its location in the service's code and any advice."""
+    """Describe an exception in one line, with its location in the service's code or a hint on fixing it."""
     while type(error).__name__ == "NoAppException" and error.__context__:  # Flask's text is a traceback
         error = error.__context__
     kind, text = type(error).__name__, redact(str(error).partition("\n")[0])
@@ -58,14 +61,16 @@ def describe_mistake(error: BaseException) -> str:
         return f"{text} Set DJANGO_SETTINGS_MODULE to the project's settings, such as shop.settings"
     if text.startswith("Working outside of application context"):
         return f"{text} Set FLASK_APP to the application or its factory, such as shop or shop:create_app"
-    places = [
+    locations = [
         f" ({PurePath(frame.f_code.co_filename).name}:{line})"
         for frame, line in walk_tb(error.__traceback__)
-        if not frame.f_code.co_filename.startswith(_LIBRARIES)
+        if not frame.f_code.co_filename.startswith(_LIBRARY_PREFIXES)
         and not frame.f_globals.get("__name__", "").startswith(("quorumlog", "__main__"))
     ]
-    is_clear = text and not places and isinstance(error, ImportError | AttributeError | ValueError)
-    return text if is_clear else f"{kind}: {text}{places[-1] if places else ''}"
+    is_self_explanatory = (
+        text and not locations and isinstance(error, ImportError | AttributeError | ValueError)
+    )
+    return text if is_self_explanatory else f"{kind}: {text}{locations[-1] if locations else ''}"
 
 
 def _set_up_django() -> None:
@@ -73,12 +78,12 @@ def _set_up_django() -> None:
         import_module("django").setup()
 
 
-def _enter_flask() -> None:
+def _push_flask_context() -> None:
     if (name := os.environ.get("FLASK_APP")) and current_application() is None:
         import_module("flask.cli").ScriptInfo(name, set_debug_flag=False).load_app().app_context().push()
 
 
-def _enable_own_loggers() -> None:
+def _enable_library_loggers() -> None:
     """Enable the library's loggers, which `dictConfig` (and thus Django's LOGGING) disables by default."""
     for name in [*logging.root.manager.loggerDict]:
         if name.partition(".")[0] == "quorumlog":

@@ -1,6 +1,7 @@
 """The TCC tries that this process committed recently, used to detect that a database lost one.
 
-A missing row alone proves nothing, since a try may use no barrier, or not the same database as its confirm.
+A missing barrier row is not proof of a loss, since a try may not use a barrier, or may use a different
+database from its confirm.
 """
 
 from __future__ import annotations
@@ -11,13 +12,14 @@ from typing import Final
 from .databases import Database
 
 TRIES_MAX: Final = 10_000
-"""A few megabytes. A confirm normally follows its try within seconds."""
+"""The cache size, which amounts to a few megabytes. A confirm normally follows its try within seconds."""
 
 _sources: Final[OrderedDict[tuple[str, ...], object]] = OrderedDict()
 """Maps each try's row key to its database source."""
 
 
 def add(database: Database, key: tuple[str, ...]) -> None:
+    """Record a committed try, evicting the oldest entry if the cache is full."""
     if database.source is not None:
         _sources[key] = database.source
         if len(_sources) > TRIES_MAX:

@@ -6,38 +6,36 @@ All calls go to this one URL, and the query parameter `op` selects the call. The
 "amount": 3}`. A reserved amount is subtracted from the column, and recorded in the table
 `quorumlog_reservations` until it is confirmed or released. Both change in one transaction:
 
-    call               the column                      the table then has
+    call               effect on the column            reservation afterwards
     -----------------  ------------------------------  -------------------------------------
-    reserve            subtracts, or refuses           a reservation that expires
-    try                subtracts, or refuses           one that belongs to the transaction
-    confirm            is unchanged                    nothing
-    cancel             adds the amount back            nothing
-    action (saga, XA)  subtracts, or refuses           nothing
-    compensate         adds the amount back            nothing
-    (expiry)           adds the amount back            nothing
+    reserve            subtracts, or refuses           held until it expires
+    try                subtracts, or refuses           held by the transaction
+    confirm            none                            none
+    cancel             adds the amount back            none
+    action (saga, XA)  subtracts, or refuses           none
+    compensate         adds the amount back            none
+    (expiry)           adds the amount back            none
 
 `reserve` is called before the distributed transaction starts, and names its reservation in the payload's
 `reservation` field. A later `reserve`, `try` or `action` with the same name atomically releases that
 reservation and takes the amount for itself. If the reservation has expired, the amount is taken again if it
 is still available.
 
-    what crashes                             what remains
+    crash of                                 result
     ---------------------------------------  -----------------------------------------------------------------
-    the service, before a commit             nothing: the coordinator or the customer retries
-    the service, after it                    the effect. The barrier recognizes the retry. A retried `reserve`
-                                             replaces the first one
-    the customer, after `reserve`            a reservation that expires by the database's clock
-    the initiator or the coordinator, later  one that never expires: the coordinator confirms or cancels it
+    the service, before a commit             no change; the coordinator or the customer retries
+    the service, after a commit              the change persists. The barrier deduplicates the retry, and a
+                                             retried `reserve` replaces the first reservation
+    the customer, after `reserve`            the reservation expires, by the database's clock
+    the initiator or coordinator, after try  the reservation is held until the coordinator confirms or cancels
 
 Expired reservations are released when a call needs their amount, or by `return_expired`. Every operation
 first locks the row of the service's table, so several processes may do this concurrently.
 
-A reservation is stored under the key as spelled in its request. If the service's table accepts several
-spellings for one row, operations find the row's reservations under all of them.
-
 The database decides which row a key refers to, and may accept several *spellings* of one key: "Apples" and
 "apples" under a case-insensitive collation, 7 and "07" for an integer, or a UUID with and without hyphens.
-Whether two keys refer to the same row is therefore also left to the database.
+A reservation is stored under the key as spelled in its request. To find all of a row's reservations,
+operations therefore ask the database which of the stored spellings refer to that row.
 """
 
 from __future__ import annotations
@@ -63,14 +61,14 @@ RESERVED_S: Final = 600
 _NUMBER_MAX: Final = 2**63 - 1
 _KEY_CHARACTERS_MAX: Final = 120
 _BATCH_ROWS: Final = 100
-"""Expired reservations to release in one batch, which keeps locks short. Further batches follow if needed."""
+"""The number of expired reservations to release per batch. Small batches keep locks short."""
 _EXPIRED: Final = "branch_id = '' AND expires_unix_s <= ?"
 _WRONG_TYPE: Final = "the key is a string where the table has numbers, or the reverse"
 
 type Key = str | int
 
 _SPELLINGS_MAX: Final = 200
-"""Keys to compare in one query, far below any database's limits on columns and parameters."""
+"""The number of keys to compare per query, far below any database's limits on columns and parameters."""
 
 _NAME: Final = r"[^\W\d]\w{0,62}"
 _PLACE_PATTERN: Final = re.compile(rf"({_NAME}(?:\.{_NAME})?) ({_NAME}) ({_NAME})")
@@ -122,14 +120,14 @@ class Column:
         if not request.reservation:
             raise Refused("the payload needs a name for the reservation")
 
-        async def take(database: Database) -> Json:
+        async def hold(database: Database) -> Json:
             await database.limit_lock_waits()
             await self._reserve(database, request)
             expires_unix_s = await _now(database) + self._reserved_s
             await _insert(database, self._reservation(request, "", request.reservation, expires_unix_s))
             return {"expires_in_s": self._reserved_s}
 
-        return await transact(database, take)
+        return await transact(database, hold)
 
     async def work(self, database: Database, query: Mapping[str, Any], payload: Json) -> None:
         """Apply the operation that `query` names. The caller provides the barrier. Raises Refused."""
@@ -142,11 +140,11 @@ class Column:
             await self._reserve(database, request)
         elif op == "compensate":
             row = await Row.lock(database, self._place, request.key)
-            await row.give_back(request.amount)
+            await row.add_back(request.amount)
         elif op in ("confirm", "cancel"):
             row = await Row.lock(database, self._place, request.key)
-            tried = ("branch_id = ? AND gid = ? AND amount = ?", branch_id, gid, request.amount)
-            matching = await _select(row, request.key, *tried) or await _select_in_any_spelling(row, *tried)
+            where = ("branch_id = ? AND gid = ? AND amount = ?", branch_id, gid, request.amount)
+            matching = await _select(row, request.key, *where) or await _select_in_any_spelling(row, *where)
             if not await _delete(row, matching, refund=op == "cancel"):
                 raise Refused(
                     f"{LOST_BRANCH}: the reservation is missing in the table quorumlog_reservations"
@@ -162,7 +160,7 @@ class Column:
     async def _reserve(self, database: Database, request: _Request) -> None:
         """Release the earlier reservation, if any, and subtract the amount. Raises Refused."""
         try:
-            await self._take_amount(database, request)
+            await self._subtract_amount(database, request)
         except UnstorableText as error:  # no row has such a key
             raise Refused(str(error)) from None
         except Exception as error:
@@ -170,16 +168,16 @@ class Column:
                 raise
             raise Refused(_WRONG_TYPE) from None
 
-    async def _take_amount(self, database: Database, request: _Request) -> None:
+    async def _subtract_amount(self, database: Database, request: _Request) -> None:
         row = await Row.lock(database, self._place, request.key)
         if row.is_wrong_type:
             raise Refused(_WRONG_TYPE)
         if request.reservation:
             earlier = await _select_in_any_spelling(row, "branch_id = '' AND gid = ?", request.reservation)
             await _delete(row, earlier, refund=True)
-        while not await row.take(request.amount):
-            due = (_EXPIRED, await _now(database))
-            expired = await _select(row, request.key, *due) or await _select_in_any_spelling(row, *due)
+        while not await row.try_subtract(request.amount):
+            where = (_EXPIRED, await _now(database))
+            expired = await _select(row, request.key, *where) or await _select_in_any_spelling(row, *where)
             if not await _delete(row, expired, refund=True):
                 raise Refused("not enough left")
 
@@ -189,10 +187,10 @@ def _parse(payload: Json) -> _Request:
     fields = payload if isinstance(payload, dict) else {}
     key, amount, reservation = (fields.get(name, "") for name in _Request._fields)
     if type(key) is int:
-        is_key = abs(key) <= _NUMBER_MAX
+        is_valid_key = abs(key) <= _NUMBER_MAX
     else:
-        is_key = isinstance(key, str) and 0 < len(key) <= _KEY_CHARACTERS_MAX and key.isprintable()
-    if not is_key:
+        is_valid_key = isinstance(key, str) and 0 < len(key) <= _KEY_CHARACTERS_MAX and key.isprintable()
+    if not is_valid_key:
         raise InvalidPayload(
             f"the payload needs a key: a number, or up to {_KEY_CHARACTERS_MAX} printable characters"
         )
@@ -233,7 +231,7 @@ async def _select(row: Row, key: Key, condition: str, *values: str | int) -> lis
         *_key_columns(row.place, key),
         *values,
     )
-    return [_Reservation(*each) for each in rows]
+    return [_Reservation(*columns) for columns in rows]
 
 
 async def _select_in_any_spelling(row: Row, condition: str, *values: str | int) -> list[_Reservation]:
@@ -247,7 +245,7 @@ async def _select_in_any_spelling(row: Row, condition: str, *values: str | int) 
         *values,
     )
     keys = await row.spellings_among([json.loads(row_key) for (row_key,) in rows])
-    return [each for key in keys for each in await _select(row, key, condition, *values)]
+    return [reservation for key in keys for reservation in await _select(row, key, condition, *values)]
 
 
 async def _insert(database: Database, reservation: _Reservation) -> None:
@@ -259,16 +257,16 @@ async def _insert(database: Database, reservation: _Reservation) -> None:
 
 
 async def _delete(row: Row, reservations: list[_Reservation], *, refund: bool) -> int:
-    """Delete these reservations and return how many existed. Only existing ones give their amounts back."""
+    """Delete the reservations and return how many existed. With `refund`, add their amounts back."""
     conditions = " AND ".join(f"{name} = ?" for name in _Reservation._fields)
     delete = f"DELETE FROM quorumlog_reservations WHERE {conditions}"  # noqa: S608 - only names
-    amounts = [each.amount for each in reservations if await row.database.execute(delete, *each)]
+    amounts = [entry.amount for entry in reservations if await row.database.execute(delete, *entry)]
     if amounts and refund:
-        await row.give_back(sum(amounts))
+        await row.add_back(sum(amounts))
     return len(amounts)
 
 
-# --- services -----------------------------------------------------------------------------------------------
+# --- public API ---------------------------------------------------------------------------------------------
 
 
 @overload
@@ -316,12 +314,12 @@ def return_expired(connection: Source) -> int | Awaitable[int]:
     async def release_all(database: Database) -> int:
         total = 0
         for place, row_key in await transact(database, find):
-            return_batch = partial(release_batch, Place.parse(place), json.loads(row_key))
+            release_next = partial(release_batch, Place.parse(place), json.loads(row_key))
             try:
-                while (released := await transact(database, return_batch)) == _BATCH_ROWS:
+                while (released := await transact(database, release_next)) == _BATCH_ROWS:
                     total += released
                 total += released
-            except NotUnique as error:  # it must not block the other rows
+            except NotUnique as error:  # continue with the other rows
                 logger.warning("expired reservations cannot be released: %s", error)
         return total
 
@@ -351,7 +349,7 @@ class Place(NamedTuple):
 
 @dataclass(frozen=True)
 class Row:
-    """The row that a key names in the service's table, locked by the current transaction. It may be missing.
+    """A row of the service's table, selected by key and locked by the current transaction. It may not exist.
 
     Every operation locks the row before reading its reservations, so they cannot change meanwhile, and the
     fixed lock order prevents deadlocks. MySQL takes a transaction's snapshot at its first non-locking read,
@@ -363,9 +361,9 @@ class Row:
     spelling: Key
     """The key as spelled in the request."""
     key: Any
-    """The value by which statements find the row."""
+    """The key value to use in SQL statements."""
     stored_keys: list[Any]
-    """The key as stored in the table. There are several if it is not unique."""
+    """The matching keys as stored in the table. There are several if the key is not unique."""
     is_wrong_type: bool = False
     """Whether the key matches only because MySQL converts the text "apples" to 0, and "7b" to 7."""
 
@@ -376,20 +374,20 @@ class Row:
             f"SELECT {place.key} FROM {place.table} WHERE {place.key} = ?{lock}",  # noqa: S608 - checked
             key,
         )
-        stored = [each for (each,) in rows]
+        stored = [value for (value,) in rows]
         if not (database.is_mysql and stored and _mixes_types(key, stored[0])):
             return cls(database, place, key, key, stored)
         # MySQL converted text to a number. Continue with the stored key, which needs no conversion.
-        exact = [each for each in stored if str(each) == str(key)]
-        exact = exact or [each for each in stored if _is_same_number(each, key)]
+        exact = [value for value in stored if str(value) == str(key)]
+        exact = exact or [value for value in stored if _is_same_number(value, key)]
         stored = exact or stored
         return cls(database, place, key, stored[0], stored, is_wrong_type=not exact)
 
-    async def take(self, amount: int) -> bool:
-        """Subtract the amount if enough is left, and return whether it was. Raises NotUnique."""
+    async def try_subtract(self, amount: int) -> bool:
+        """Subtract the amount if enough is left, and return whether it succeeded. Raises NotUnique."""
         return await self._update(f"- ? WHERE {self.place.column} >= ? AND", amount, amount)
 
-    async def give_back(self, amount: int) -> None:
+    async def add_back(self, amount: int) -> None:
         """Add the amount. Raises NotUnique."""
         await self._update("+ ? WHERE", amount)
 
@@ -413,7 +411,7 @@ class Row:
                 self.key,
             )
             equal += [key for key, *is_equal in zip(batch, *rows, strict=True) if any(is_equal)]
-        # In MySQL, 7 equals both "7" and "07", but names only one of them.
+        # In MySQL, 7 equals both "7" and "07", but refers to only one of those rows.
         matching = [key for key in equal if await self._is_matched_by(key)]
         return [self.spelling, *matching] if self.spelling in keys else matching
 

@@ -63,7 +63,8 @@ class Response(NamedTuple):
 class _Unauthorized(Response):
     """The response to a call that was not verified.
 
-    It can be awaited or used directly, since only opening the database shows which the caller expects.
+    It can be awaited or used directly. The database is never opened for such a call, so it is unknown whether
+    the caller is asynchronous.
     """
 
     def __await__(self) -> Generator[None, None, Response]:
@@ -279,7 +280,8 @@ def _run_with_database(
     if not _is_message(query):
         response: Response | Awaitable[Response] = use(connect, answer)
         return response
-    is_database_fault, opened = True, list[Database]()  # until there is a connection
+    is_database_fault = True  # any error before a connection is open is the database's fault
+    opened: list[Database] = []
 
     async def attempt(database: Database) -> Response:
         nonlocal is_database_fault
@@ -291,23 +293,23 @@ def _run_with_database(
             is_database_fault = is_database_failure(database, error)
             raise
 
-    def failure(error: Exception) -> Response:
+    def failure_response(error: Exception) -> Response:
         if not is_database_fault or isinstance(error, WrongUse):
             raise error
         logger.error("the database has failed, and the message will be retried", exc_info=error)
         prefix = DATABASE_FAILURE if opened and opened[0].has_started_work else DATABASE_OUTAGE
         return _respond(503, {"message": f"{prefix}: {type(error).__name__}"})
 
-    async def finish(answering: Awaitable[Response]) -> Response:
+    async def finish(pending: Awaitable[Response]) -> Response:
         try:
-            return await answering
+            return await pending
         except Exception as error:
-            return failure(error)
+            return failure_response(error)
 
     try:
         response = use(connect, attempt)
     except Exception as error:
-        return failure(error)
+        return failure_response(error)
     return finish(response) if inspect.isawaitable(response) else response
 
 
@@ -337,7 +339,7 @@ async def _answer(
     except Refused as refusal:
         is_retried = isinstance(refusal, InvalidPayload) and _is_message(query)  # a deploy may make it valid
         return _respond(400 if is_retried else 409, {"message": str(refusal)})
-    if on_commit is not None and isinstance(call, Barrier) and call.has_worked:
+    if on_commit is not None and isinstance(call, Barrier) and call.has_run_work:
         on_commit()
     return response
 
@@ -365,12 +367,12 @@ def _empty_object_means_none(annotation: Any) -> bool:
     if get_origin(annotation) is Annotated:
         return _empty_object_means_none(get_args(annotation)[0])
     members = get_args(annotation)
-    kinds = [get_origin(each) or each for each in (annotation, *members)]
+    kinds = [get_origin(member) or member for member in (annotation, *members)]
     dicts = [kind for kind in kinds if isinstance(kind, type) and issubclass(kind, Mapping)]
     may_be_empty = any(not getattr(kind, "__required_keys__", ()) for kind in dicts)
     return type(None) in members and not may_be_empty and is_converted(annotation)
 
 
 def _respond(status: int, content: Json) -> Response:
-    """Build a response with `content` as JSON, escaped so that it is not mistaken for a verdict."""
+    """Build a response with `content` as JSON, escaping DTM's result keywords such as FAILURE."""
     return Response(status, escape(json.dumps(content)))

@@ -25,7 +25,7 @@ class TlsFiles(NamedTuple):
 
 
 class ClientTls:
-    """Provides the context for each new connection. It reloads changed files, so certificates can rotate."""
+    """Provides the SSL context for new connections, reloading changed files so certificates can rotate."""
 
     def __init__(self, files: TlsFiles) -> None:
         """Load the files. Raises ValueError naming any file that is missing or invalid."""
@@ -33,7 +33,8 @@ class ClientTls:
             os.environ.get(f"QUORUMLOG_{name.upper()}", "").strip() if path is None else os.fspath(path)
             for name, path in files._asdict().items()
         )
-        # The variable may have been set for the store, while a proxy with another CA serves the coordinator.
+        # QUORUMLOG_CACERT adds to the system's CAs instead of replacing them. It may have been set for the
+        # store, while the coordinator is behind a proxy with a different CA.
         self._trusts_system = not files.cacert
         self._context = self._load()
 
@@ -64,7 +65,10 @@ def _stamp(path: str) -> tuple[int, int, int]:
 def _context(
     cacert: str, cert: str, key: str, system: ssl.DefaultVerifyPaths | None, stamps: object
 ) -> ssl.SSLContext:
-    """Load the files. Cached because loading takes milliseconds, and each XA branch creates a client."""
+    """Build an SSL context from the files. `stamps` is only part of the cache key.
+
+    The result is cached because loading takes milliseconds, and each XA branch creates a client.
+    """
     if bool(cert) != bool(key):
         raise ValueError(f"{cert or key}: a certificate and its key must be given together")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -86,9 +90,9 @@ def _context(
 
 
 def handshake_failure(error: BaseException) -> str | None:
-    """Explain an error that proves that TLS is misconfigured and the server read no request.
+    """Describe a handshake error caused by misconfigured TLS, or return None for any other error.
 
-    Return None for any other error.
+    After such an error, the server is known not to have read the request.
     """
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"the server's certificate is not trusted: {error.verify_message.rstrip('.')}"

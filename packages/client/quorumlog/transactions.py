@@ -157,9 +157,9 @@ class Saga(Transaction):
         """
         number = len(self._steps)
         if any("then" in step for step in self._steps):
-            raise ValueError("add all steps before the calls that follow them: `then` comes last")
+            raise ValueError("cannot add a step after `then`: add all steps first")
         if after and not self.concurrent:
-            raise ValueError("`after` is for a concurrent saga: the steps of any other are done in order")
+            raise ValueError("`after` is for a concurrent saga: otherwise, steps run in order")
         if not all(0 <= earlier < number for earlier in after):
             raise ValueError(f"step {number} can wait for earlier steps only, not for {list(after)}")
         self._payloads.append(payload_for(action, payload))

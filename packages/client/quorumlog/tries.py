@@ -42,7 +42,7 @@ class PendingBranch(NamedTuple):
 
     @property
     def reason(self) -> str:
-        return self.text if self.is_refused else self.for_operators
+        return self.text if self.is_refused else self.detailed_reason
 
     @property
     def may_be_committed(self) -> bool:
@@ -50,12 +50,14 @@ class PendingBranch(NamedTuple):
         return not self.is_refused or Refusal.parse(self.text).work_may_stand
 
     @property
-    def for_operators(self) -> str:
-        """The reason with the participant's URL, since the coordinator did not see the call."""
+    def detailed_reason(self) -> str:
+        """The reason prefixed with the participant's URL, since the coordinator did not see the call."""
         return f"{redact_url(self.url)}: {self.text}"
 
 
 class _Vote(NamedTuple):
+    """A participant's response in the first phase, over either HTTP or gRPC."""
+
     result: str
     """SUCCESS, FAILURE, or anything else if the outcome is unknown."""
     text: str
@@ -65,7 +67,7 @@ class _Vote(NamedTuple):
 
 
 def _encode_payload(url: str, payload: Any) -> Payload:
-    """Return the payload of a first phase. Raises ValueError if the call cannot be made."""
+    """Encode the payload of a first-phase call. Raises ValueError if the URL or payload is unsuitable."""
     content = payload_for(url, payload)
     if grpc_calls.method_of(url):
         check_direct(url)
@@ -102,7 +104,7 @@ class FirstPhase:
         self._numbers = count(1)
         self._restored_unix_s = 0
         self._has_uncancellable_try = False
-        """Whether a try without a cancel has succeeded."""
+        """Whether a try that has no cancel URL has succeeded."""
         self.pending: dict[str, PendingBranch] = {}
         """The branches that have not voted yes, by branch id."""
         self.ack = Ack()
@@ -120,11 +122,11 @@ class FirstPhase:
         return error
 
     def _note_abort(self, error: BaseException) -> None:
-        """Update the error that ended the block, now that the coordinator has stored the abort.
+        """Update `may_be_committed` on the error that ended the block, once the abort is stored.
 
-        The first phase commits nothing, and no second phase can follow the abort. Work can thus be committed
-        only by an earlier use of the id, which the coordinator learns of only when it cancels. A refusal
-        rules that out.
+        The first phase commits nothing, and no commit can follow the abort, so any committed work must come
+        from an earlier use of the id. The coordinator discovers such work only when it cancels the branches,
+        but a participant's explicit refusal can rule it out in advance.
         """
         if not isinstance(error, RollingBack | Unavailable) or error.gid != self._transaction.gid:
             return
@@ -134,7 +136,7 @@ class FirstPhase:
             has_no_earlier_work = not self._restored_unix_s
         else:
             branches = self.pending.values()
-            has_no_earlier_work = bool(branches) and not any(each.may_be_committed for each in branches)
+            has_no_earlier_work = bool(branches) and not any(branch.may_be_committed for branch in branches)
         if has_no_earlier_work and not self._has_uncancellable_try:
             error.may_be_committed = False
 
@@ -189,7 +191,7 @@ class Tries(FirstPhase):
         keys: Keys,
         register: Callable[[dict[str, Any]], Awaitable[None]],
     ) -> None:
-        """Begin the phase. Each branch is passed to `register` before its try, which may need a cancel."""
+        """Begin the phase. `register` is called before each try, so that the coordinator can cancel it."""
         super().__init__(transaction, nodes, keys)
         self._register = register
 

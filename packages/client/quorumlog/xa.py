@@ -1,21 +1,21 @@
 """The participant's side of an XA transaction: its database prepares the work, and awaits the decision.
 
-    call      finds                         does                                     responds
+    call      branch state                  behaviour                                response
     --------  ----------------------------  ---------------------------------------  -------------------------
-    action    nothing                       registers the branch, writes the         yes
+    action    new                           registers the branch, writes the         success
                                             barrier's row, runs the work, prepares
-              nothing, and anything fails   rolls back                               no
-              the branch was committed      registers it, so that a rollback finds   no: too late
-                                            the conflict
-              it was rolled back or lost    nothing                                  no: too late
-    commit    it is prepared                commits it                               done
-              not prepared, but its row     nothing: it was committed before         done
-              it was rolled back            nothing                                  no: a conflict
-              none of these                 writes a row that blocks a late action   no: the branch is lost
-    rollback  it is prepared                rolls it back, then as below             done
-              it was committed              nothing                                  no: a conflict
-              neither                       writes a row that blocks a late action   done
-    any       a read-only server            nothing                                  an error: retry
+              new, and any step fails       rolls back                               failure
+              committed                     registers the branch, so that a          refused: too late
+                                            rollback detects the conflict
+              rolled back or lost           none                                     refused: too late
+    commit    prepared                      commits the branch                       success
+              committed (its row exists)    none                                     success
+              rolled back                   none                                     refused: conflict
+              no record                     writes a row that blocks a late action   refused: branch lost
+    rollback  prepared                      rolls back, then as for no record        success
+              committed                     none                                     refused: conflict
+              no record, or rolled back     writes a row that blocks a late action   success
+    any       the server is read-only       none                                     error, to be retried
 
 The barrier's row is part of the prepared transaction, so it proves a commit even if the response was lost. A
 rollback that arrives while the work is still running waits for this row, and its retry finds the prepared
@@ -25,9 +25,9 @@ Every decision ends with an ordinary write to the barrier table, whose commit pr
 synchronous standby have the decision. The decision statement alone does not: on PostgreSQL it succeeds when
 `statement_timeout` cuts short its wait for the standby, and on MySQL it succeeds on a just-demoted server.
 
-A loss is likewise reported only after such a write, because reads may come from a lagging standby, and an
-operator who sees a loss applies the work by hand. The row cannot be inserted while the branch is prepared or
-committed, and once it exists, the branch can never be prepared.
+A branch is reported as lost only after such a write too, since reads may come from a lagging standby, and an
+operator who sees the report applies the work by hand. The row that records the loss cannot be inserted while
+the branch is prepared or committed, and once that row exists, the branch can never be prepared.
 
 Each branch is registered before it starts, so the coordinator knows about and resolves everything that a
 database may have prepared.
@@ -83,8 +83,11 @@ class Branch:
         if self._op != "action":
             await self._decide(database)
             return None
-        kind = Coordinator if database.is_asynchronous else BlockingCoordinator
-        async with kind(timeout_s=REGISTRATION_TIMEOUT_S) as coordinator, self.work(database, coordinator):
+        client_class = Coordinator if database.is_asynchronous else BlockingCoordinator
+        async with (
+            client_class(timeout_s=REGISTRATION_TIMEOUT_S) as coordinator,
+            self.work(database, coordinator),
+        ):
             return json.loads(to_json(await database.do(work), "the answer"))
 
     @asynccontextmanager
@@ -144,8 +147,11 @@ class Branch:
             raise
 
     async def _decide(self, database: Database) -> None:
-        """Commit or roll back the branch. Raises Refused after the opposite decision or if there is nothing
-        to commit. Also raises ReadOnly or NotReplicated."""
+        """Commit or roll back the branch.
+
+        Raises Refused after the opposite decision or if there is nothing to commit. May also raise ReadOnly
+        or NotReplicated.
+        """
         await database.begin()
         try:
             async with followed_by(database.rollback):
@@ -162,7 +168,7 @@ class Branch:
         if xid:
             await work.end(self._op, xid)
         if self._op == "rollback":
-            await self._barrier.call_on(database, self._already_committed)
+            await self._barrier.call_on(database, self._refuse_rollback)
         elif xid or (row is not None and row.reason == "action"):
             await transact(database, self._record_commit)
         elif (reason := await transact(database, self._find_or_record_loss)) == "rollback":
@@ -171,7 +177,7 @@ class Branch:
             raise Refused(f"{LOST_BRANCH}: this database has neither prepared nor committed {self._name}")
 
     async def _record_commit(self, database: Database) -> None:
-        """Rewrite the row of a committed branch."""
+        """Rewrite the barrier row of a committed branch, to confirm that the commit is replicated."""
         if self._avoids_reads:
             await database.limit_lock_waits()
             await self._action.end_without_reading(database)
@@ -189,7 +195,8 @@ class Branch:
         row = await self._action.find(database, "action") or await self._action.record_loss(database)
         return row.reason
 
-    def _already_committed(self, handle: Any) -> None:
+    def _refuse_rollback(self, handle: Any) -> None:
+        """Act as the rollback's work, which the barrier runs only if the branch has committed."""
         raise conflict("rollback", "commit")
 
 
@@ -231,13 +238,13 @@ class XaBranch(AbstractContextManager[Any, bool | None], AbstractAsyncContextMan
         return run_outside_loop(self.__aexit__(*exc_info))
 
     @asynccontextmanager
-    async def _work(self, kind: type[Coordinator]) -> AsyncIterator[Any]:
+    async def _work(self, client_class: type[Coordinator]) -> AsyncIterator[Any]:
         opening, is_asynchronous = open_database(self._connect)
-        if is_asynchronous and kind is BlockingCoordinator:
+        if is_asynchronous and client_class is BlockingCoordinator:
             raise TypeError("this database is asynchronous: write `async with xa_branch(...)`")
         async with (
             opening as database,
-            kind(self._urls, timeout_s=REGISTRATION_TIMEOUT_S, **self._tls._asdict()) as coordinator,
+            client_class(self._urls, timeout_s=REGISTRATION_TIMEOUT_S, **self._tls._asdict()) as coordinator,
             self._branch.work(database, coordinator) as handle,
         ):
             yield handle
