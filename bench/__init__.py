@@ -1,4 +1,4 @@
-"""Benchmarks. They assert nothing about speed: people judge the figures.
+"""Benchmarks. They report figures, and never pass or fail on speed.
 
 The load generator is in `quorumlog_cli.bench`, because `quorumlog bench` uses it too.
 """

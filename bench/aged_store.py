@@ -33,7 +33,7 @@ FINISHED_SPAN_MS = 12 * 3_600_000
 """The finished transactions are spread over this time, so that none is removed during a measurement."""
 DAY_MS = 86_400_000
 PUTS = 128
-"""In one txn: the store's default limit."""
+"""Puts per txn, which is the store's default limit."""
 TXNS_IN_FLIGHT = 8
 SETTLED_S = 5
 
@@ -70,7 +70,7 @@ def _hex(text: str) -> str:
 
 
 def aged_records(age: Age, now_ms: int) -> Iterator[tuple[str, bytes]]:
-    """Yield the keys and values."""
+    """Yield the key and value of each record in a store of this age."""
     return chain(tombstones.filled(_segments(age.remembered, now_ms)), _finished(age.finished, now_ms))
 
 
@@ -134,14 +134,14 @@ class AgedCoordinators(Coordinators):
             await asyncio.gather(*(put_all(txn) for _ in range(TXNS_IN_FLIGHT)))
 
     def _settle(self) -> None:
-        """Wait until LevelDB has compacted what was put, which is not the cost of a transaction."""
+        """Wait until LevelDB has compacted the new records, so that compaction is not measured."""
         before = None
         while (tables := {*self._cluster.directory.glob(f"*/state/*/*{TABLE_SUFFIX}")}) != before:
             before = tables
             time.sleep(SETTLED_S)
 
     async def _check(self) -> None:
-        """Raise ClusterError unless the coordinator can read what was put."""
+        """Raise ClusterError unless the coordinator can read the generated records."""
         async with aiohttp.ClientSession() as session:
             for gid in (finished_id(0), remembered_id(0)):
                 async with session.get(f"{self._cluster.urls[0]}/v1/transactions/{gid}") as response:

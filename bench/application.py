@@ -33,15 +33,15 @@ class Load(NamedTuple):
 
 
 class ApplicationDied(Exception):
-    """The worker exited. Its standard error says why."""
+    """The worker exited. The reason is on its standard error."""
 
 
 class Application:
-    """The benchmark's handle of a worker process, which exits when its standard input is closed."""
+    """The benchmark's handle to a worker process, which exits when its standard input is closed."""
 
-    def __init__(self, python: Path, module: str, *words: str, environment: Mapping[str, str]) -> None:
+    def __init__(self, python: Path, module: str, *args: str, environment: Mapping[str, str]) -> None:
         self._process = subprocess.Popen(
-            [str(python), "-m", module, *words],
+            [str(python), "-m", module, *args],
             cwd=ROOT,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -54,7 +54,7 @@ class Application:
         return self._process.pid
 
     def run(self, load: Load) -> dict[str, Any]:
-        """Return the figures of a load. Raises ApplicationDied."""
+        """Run a load, and return its results. Raises ApplicationDied."""
         assert self._process.stdin is not None and self._process.stdout is not None
         with suppress(BrokenPipeError):  # reported below, when no answer arrives
             print(json.dumps(load), file=self._process.stdin, flush=True)
@@ -65,7 +65,7 @@ class Application:
         return figures
 
     def wait_ready(self) -> None:
-        """Return when it has started: until then it would take CPU time from whatever is measured."""
+        """Wait for the worker to start, so that its startup takes no CPU time from a measurement."""
         self.run(Load("", in_flight=1, transactions=0, seconds=0.0))
 
     def pause(self) -> None:
@@ -80,7 +80,7 @@ class Application:
 
 
 async def run_loads(work: Callable[[int], Awaitable[None]]) -> None:
-    """Run the loads that standard input asks for, calling `work` with each transaction's number."""
+    """Run each load read from standard input, calling `work` with each transaction's number."""
     numbers = count()
     loop = asyncio.get_running_loop()
     while line := await loop.run_in_executor(None, sys.stdin.readline):
@@ -90,7 +90,7 @@ async def run_loads(work: Callable[[int], Awaitable[None]]) -> None:
 
 
 class ParticipantClient:
-    """Calls the participant at a port of this machine."""
+    """An HTTP client for the participant on a local port."""
 
     def __init__(self, port: int) -> None:
         self._port = port

@@ -1,4 +1,4 @@
-"""Enables authentication on a cluster of quorumlog or etcd for the time of one measurement."""
+"""Enables authentication on a cluster of quorumlog or etcd for the duration of one measurement."""
 
 from __future__ import annotations
 

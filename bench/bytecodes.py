@@ -1,10 +1,11 @@
 """Counts the Python bytecodes that three members execute for one put, and for one get.
 
-At light load a request takes about as long as the code that it passes, because that code runs cold. Unlike a
-latency, the count does not depend on the machine or on its load. It does depend on the version of Python.
+At light load, a request's latency is roughly proportional to the code it executes, because that code runs
+cold. Unlike a latency, the count does not depend on the machine or on its load. It does depend on the version
+of Python.
 
 The members are real nodes with stores, logs and sockets. They share this process and one event loop, whose
-clock stands still during a request. Each iteration of the loop waits until the disks are idle, so events
+clock is frozen during a request. Each iteration of the loop waits until the disks are idle, so events
 come in the same order, and runs differ by less than 1 %.
 """
 
@@ -40,15 +41,15 @@ REQUESTS: Final = {
     "get": ("/etcdserverpb.KV/Range", RangeRequest(key=KEY).SerializeToString()),
 }
 REPETITIONS: Final = 5
-"""The lowest count is reported, since some requests open a connection or meet a tick."""
+"""The lowest count is reported, since some requests open a connection or coincide with a tick."""
 
 TICK_S: Final = 0.5
 SETTLE_S: Final = 4.0
 """After the election, the members still open connections and change their configuration."""
 AFTERMATH_S: Final = 0.02
-"""What the members do within this time after the response, such as a delayed commit notice, also counts."""
+"""Work done within this time after the response, such as a delayed commit notice, is also counted."""
 QUIET_ITERATIONS: Final = 3
-"""A request has ended once so many iterations in a row have executed nothing."""
+"""A request is complete once this many consecutive iterations have executed nothing."""
 TIMEOUT_S: Final = 60.0
 
 _LOOP_FILES: Final = (
@@ -58,7 +59,7 @@ _LOOP_FILES: Final = (
     "/selectors.py",
     "/transports.py",
 )
-"""They are not counted: a member runs on uvloop, which does their work in C."""
+"""asyncio's event loop, which is not counted: a member runs on uvloop, which does this work in C."""
 
 
 class SteppedLoop(asyncio.SelectorEventLoop):
@@ -80,7 +81,7 @@ class SteppedLoop(asyncio.SelectorEventLoop):
         self.run_forever()
 
     def step_until(self, is_done: Callable[[], bool], step_s: float = 0.0) -> None:
-        """Raises TimeoutError."""
+        """Step the loop until `is_done()` is true. Raises TimeoutError."""
         end_s = time.monotonic() + TIMEOUT_S
         while not is_done():
             if time.monotonic() > end_s:
@@ -96,7 +97,7 @@ class SteppedLoop(asyncio.SelectorEventLoop):
 
 
 def _is_busy(thread: str) -> bool:
-    """Return whether a thread of this process runs, or waits for the disk."""
+    """Return whether a thread of this process is running or waiting for the disk."""
     try:
         with open(f"/proc/self/task/{thread}/stat", "rb") as stat:
             return stat.read().rpartition(b") ")[2][:1] in (b"R", b"D")
@@ -105,7 +106,7 @@ def _is_busy(thread: str) -> bool:
 
 
 class RawClient:
-    """A gRPC client without threads, timers and pings, which would disturb the count."""
+    """A gRPC client without threads, timers or pings, which would disturb the count."""
 
     _DATA, _HEADERS, _SETTINGS = 0, 1, 4
     _END_STREAM, _END_HEADERS = 1, 4
@@ -201,7 +202,7 @@ async def _serve_at_leader(stack: AsyncExitStack, contexts: list[ApiContext]) ->
         await context.replica.read_barrier(timeout_s=TIMEOUT_S)
         context.access.has_caught_up = True
     await asyncio.sleep(SETTLE_S)
-    [leader] = [each for each in contexts if each.replica.leader == each.replica.node_id]
+    [leader] = [context for context in contexts if context.replica.leader == context.replica.node_id]
     server = GrpcServer(build_methods(leader))
     stack.push_async_callback(server.stop, 0.0)
     return await server.start("127.0.0.1:0")
@@ -241,30 +242,32 @@ def count_requests(directory: Path) -> dict[str, Counter[str]]:
     the compiled modules."""
     if missing := missing_modules():
         raise ValueError(f"compiled modules are missing: {', '.join(missing)}")
-    stack, found = AsyncExitStack(), {}
+    stack, by_request = AsyncExitStack(), {}
     with closing(SteppedLoop()) as loop:
         try:
             contexts = loop.complete(_start_members(stack, directory), 0.0)  # so that their ticks coincide
             with closing(RawClient(loop.complete(_serve_at_leader(stack, contexts)))) as client:
                 for name, request in REQUESTS.items():
                     counts = [_count_one(loop, client, *request) for _ in range(REPETITIONS)]
-                    found[name] = min(counts, key=Counter.total)
+                    by_request[name] = min(counts, key=Counter.total)
         finally:
             loop.complete(stack.aclose())
-    return found
+    return by_request
 
 
 def measure(arguments: argparse.Namespace) -> runner.Result:
     with runner.temporary_directory(arguments.directory) as directory:
-        found = count_requests(directory)
+        by_request = count_requests(directory)
     lines = []
-    for name, counts in found.items():
+    for name, counts in by_request.items():
         lines.append(f"{counts.total():7}  {name}")
         parts: Counter[str] = Counter()
         for function, number in counts.items() if arguments.by else ():
             parts[function if arguments.by == "function" else function.partition(":")[0]] += number
         lines += [f"{number:7}      {part}" for part, number in parts.most_common()]
-    return runner.Result("\n".join(lines), {"bytecodes": {name: found[name].total() for name in found}})
+    return runner.Result(
+        "\n".join(lines), {"bytecodes": {name: by_request[name].total() for name in by_request}}
+    )
 
 
 def main(argv: list[str] | None = None) -> int:

@@ -53,7 +53,7 @@ class Put(NamedTuple):
     has_failed: bool
 
 
-class Noticed(NamedTuple):
+class Impact(NamedTuple):
     errors: int
     longest_s: float
     """The longest that one call took, whether or not it succeeded."""
@@ -83,21 +83,21 @@ def _benchmark(arguments: argparse.Namespace) -> Result:
 
 
 async def _faults(faults: Sequence[str], rounds: int, directory: Path) -> str:
-    found: dict[tuple[str, Kind], list[Noticed]] = {(fault, kind): [] for fault in faults for kind in KINDS}
+    results: dict[tuple[str, Kind], list[Impact]] = {(fault, kind): [] for fault in faults for kind in KINDS}
     for number in range(1, rounds + 1):
-        for (fault, kind), noticed in found.items():
+        for (fault, kind), impacts in results.items():
             async with _cluster(kind, directory) as cluster:
-                noticed.append(await _observe(cluster, fault))
-            progress(f"round {number}, {fault}, {kind}: {noticed[-1]}")
+                impacts.append(await _observe(cluster, fault))
+            progress(f"round {number}, {fault}, {kind}: {impacts[-1]}")
     rows = [["fault", "cluster", "errors in all", "longest call, median", "worst", "latency at the end"]]
-    for (fault, kind), noticed in found.items():
-        errors, longest_s, final_s = zip(*noticed, strict=True)
+    for (fault, kind), impacts in results.items():
+        errors, longest_s, final_s = zip(*impacts, strict=True)
         times_s = (statistics.median(longest_s), max(longest_s), statistics.median(final_s))
-        rows.append([fault, kind, str(sum(errors)), *(f"{1000 * each:,.0f} ms" for each in times_s)])
+        rows.append([fault, kind, str(sum(errors)), *(f"{1000 * time_s:,.0f} ms" for time_s in times_s)])
     return columns(rows)
 
 
-async def _observe(cluster: LocalCluster, fault: str) -> Noticed:
+async def _observe(cluster: LocalCluster, fault: str) -> Impact:
     leader = await cluster.leader()
     endpoints = [cluster.members[index].endpoint for index in (leader, *cluster.others(leader))]
     async with Client(endpoints, timeout_s=TIMEOUT_S) as client, AsyncExitStack() as faults:
@@ -110,7 +110,7 @@ async def _observe(cluster: LocalCluster, fault: str) -> Noticed:
             await faults.enter_async_context(_slow_disk(cluster.members[leader].pid))
         puts = [put for put in await writing if put.began_s + put.took_s > began_s]
     last_s = max(put.began_s for put in puts)
-    return Noticed(
+    return Impact(
         errors=sum(put.has_failed for put in puts),
         longest_s=max(put.took_s for put in puts),
         final_s=statistics.median(put.took_s for put in puts if put.began_s > last_s - 2),
@@ -129,8 +129,8 @@ async def _cost(rounds: int, directory: Path) -> str:
                         puts = await _write(client, in_flight, TURN_S)
                     rates[exactly_once].append(sum(not put.has_failed for put in puts) / TURN_S)
             ratios = [safe / plain for plain, safe in zip(*rates.values(), strict=True)]
-            medians = (f"{statistics.median(each):,.0f}/s" for each in rates.values())
-            spread = (f"{each:.2f}" for each in (statistics.median(ratios), min(ratios), max(ratios)))
+            medians = (f"{statistics.median(samples):,.0f}/s" for samples in rates.values())
+            spread = (f"{ratio:.2f}" for ratio in (statistics.median(ratios), min(ratios), max(ratios)))
             rows.append([str(in_flight), *medians, *spread])
     return columns(rows)
 
@@ -162,7 +162,7 @@ async def _cluster(kind: Kind, directory: Path) -> AsyncIterator[LocalCluster]:
 
 @asynccontextmanager
 async def _slow_disk(pid: int) -> AsyncIterator[None]:
-    """Delay the syncs of a process. A preloaded library would not reach those of Go."""
+    """Delay the syncs of a process. A preloaded library would not intercept a Go program's."""
     options = ("--trace=fsync,fdatasync", f"--inject=fsync,fdatasync:delay_exit={SYNC_DELAY_US}")
     tracer = await asyncio.create_subprocess_exec(
         "strace", "-f", "-qq", "-o", "/dev/null", *options, f"-p{pid}"

@@ -75,55 +75,57 @@ def measure(systems: Sequence[System], load: Load, rounds: int) -> dict[str, Any
     """Give all systems the same load in turns, and compare the first one with the others."""
     measured: list[dict[str, Any]] = []
     for order in runner.alternating(systems, rounds):
-        found = {}
+        figures = {}
         for system in order:
-            found[system.name] = system.measure(load)
-            rate = found[system.name]["throughput_per_s"]
+            figures[system.name] = system.measure(load)
+            rate = figures[system.name]["throughput_per_s"]
             progress(f"{load.model}, {load.in_flight} in flight, {system.name}: {rate:,.0f}/s")
-        measured.append({"order": [system.name for system in order], "figures": found})
+        measured.append({"order": [system.name for system in order], "figures": figures})
     first, *others = (system.name for system in systems)
     compared = {other: ratios(measured, first, other) for other in others}
     if AGED in others:
-        cpu = ratio(measured, AGED, first, lambda one: max(one["cpu_us"]["system"], 1))
+        cpu = ratio(measured, AGED, first, lambda run: max(run["cpu_us"]["system"], 1))
         overall = _mean_cpu_us(measured, AGED) / _mean_cpu_us(measured, first)
         compared[AGED]["cpu_of_aged"] = cpu and {**cpu, "overall": round(overall, 3)}
     return {
         "model": load.model,
         "in_flight": load.in_flight,
-        "systems": {one.name: {"version": one.version, "remarks": one.remarks} for one in systems},
+        "systems": {
+            system.name: {"version": system.version, "remarks": system.remarks} for system in systems
+        },
         "rounds": measured,
         "ratios": compared,
     }
 
 
 def _mean_cpu_us(measured: Sequence[dict[str, Any]], name: str) -> float:
-    """Return the CPU time of a transaction over all rounds. A median would leave out rare compactions."""
-    each = [one["figures"][name] for one in measured]
-    total_us: int = sum(one["cpu_us"]["system"] * one["ok"] for one in each)
-    count: int = sum(one["ok"] for one in each)
+    """Return the mean CPU time per transaction over all rounds. A median would hide rare compactions."""
+    runs = [round_["figures"][name] for round_ in measured]
+    total_us: int = sum(run["cpu_us"]["system"] * run["ok"] for run in runs)
+    count: int = sum(run["ok"] for run in runs)
     return max(total_us, 1) / max(count, 1)
 
 
 def table(points: Sequence[dict[str, Any]]) -> str:
-    """Return the medians of all rounds."""
+    """Return a table of the medians over all rounds."""
     rows = [["model", "in flight", "system", "per s", "ratio", "p50 ms", "p99 ms", "max ms"]]
-    rows[0] += [f"{who} cpu ms" for who in COSTS]
+    rows[0] += [f"{process} cpu ms" for process in COSTS]
     for point in points:
         for name in point["rounds"][0]["figures"]:
-            each = [one["figures"][name] for one in point["rounds"]]
+            runs = [round_["figures"][name] for round_ in point["rounds"]]
             rate = (point["ratios"].get(name) or {}).get("throughput")
             row = [point["model"], str(point["in_flight"]), name]
-            row.append(f"{median(one['throughput_per_s'] for one in each):,.0f}")
+            row.append(f"{median(run['throughput_per_s'] for run in runs):,.0f}")
             row.append(f"{rate['median']:.2f}" if rate else "")
             row += [
-                f"{median(one['latency_us'][key] for one in each) / 1000:.1f}"
+                f"{median(run['latency_us'][key] for run in runs) / 1000:.1f}"
                 for key in ("p50", "p99", "max")
             ]
             row += [
-                f"{median(one['cpu_us'][who] for one in each) / 1000:.2f}"
-                if who in each[0]["cpu_us"]
+                f"{median(run['cpu_us'][process] for run in runs) / 1000:.2f}"
+                if process in runs[0]["cpu_us"]
                 else "-"
-                for who in COSTS
+                for process in COSTS
             ]
             rows.append(row)
     return columns(rows)
@@ -134,9 +136,9 @@ def errors(points: Sequence[dict[str, Any]]) -> list[str]:
     return [
         f"{point['model']}, {point['in_flight']} in flight, {name}: {times} times {reason}"
         for point in points
-        for one in point["rounds"]
-        for name, found in one["figures"].items()
-        for reason, times in found["errors"].items()
+        for round_ in point["rounds"]
+        for name, figures in round_["figures"].items()
+        for reason, times in figures["errors"].items()
     ]
 
 
@@ -293,7 +295,7 @@ def _benchmark(options: argparse.Namespace) -> Result:
 
 
 def text(points: Sequence[dict[str, Any]]) -> str:
-    """Return the figures for people, and below them how the systems' guarantees differ."""
+    """Return the text report: the figures, followed by notes on how the systems' guarantees differ."""
     remarks = {
         f"{point['model']}, {name}: {system['version']}; {system['remarks']}."
         for point in points

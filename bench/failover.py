@@ -56,7 +56,7 @@ WRITE_TIMEOUT_S = 30.0
 LOADERS = 4
 LOADED_WRITES = 200
 WARMUP_S = 4.0
-"""Load before the first round, while new members still prepare their files."""
+"""The duration of the load before the first round, while new members are still preparing their files."""
 BEFORE_S = 1.0
 AFTER_S = 1.0
 TRANSFER_TIMEOUT_S = 10.0
@@ -84,19 +84,19 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _benchmark(arguments: argparse.Namespace) -> Result:
     kinds = KINDS if arguments.kind == "both" else (arguments.kind,)
     report: dict[str, list[float]] = {kind: [] for kind in kinds}
-    usual: dict[str, list[float]] = {kind: [] for kind in kinds}
+    baseline: dict[str, list[float]] = {kind: [] for kind in kinds}
     for first in range(0, arguments.rounds, TURN_ROUNDS):
         for kind in kinds:
             rounds = range(first, min(first + TURN_ROUNDS, arguments.rounds))
             stalls_ms, usual_ms = _turn(kind, rounds, arguments)
             report[kind] += stalls_ms
-            usual[kind] += usual_ms
+            baseline[kind] += usual_ms
     return Result(
-        f"{_table(report, usual, arguments)}\n\n{as_text(report)}",
-        {"schema": SCHEMA, "settings": runner.settings(arguments), "stalls_ms": report, "usual_ms": usual},
+        f"{_table(report, baseline, arguments)}\n\n{as_text(report)}",
+        {"schema": SCHEMA, "settings": runner.settings(arguments), "stalls_ms": report, "usual_ms": baseline},
         [],
         {"servers": {"etcd": etcd_version()}} if "etcd" in kinds else {},
-        draw=lambda figure, whole: draw(figure, whole["stalls_ms"], _what(arguments)),
+        draw=lambda figure, whole: draw(figure, whole["stalls_ms"], _caption(arguments)),
     )
 
 
@@ -240,18 +240,18 @@ async def _write(rpc: Rpc) -> float:
     return time.monotonic()
 
 
-def _table(report: dict[str, list[float]], usual: dict[str, list[float]], arguments: Any) -> str:
+def _table(report: dict[str, list[float]], baseline: dict[str, list[float]], arguments: Any) -> str:
     is_planned = arguments.how != "kill"
     rows = [["cluster", "rounds", "median", "min", "max", *(["usual, median"] if is_planned else [])]]
     for kind, stalls in report.items():
         figures = [statistics.median(stalls), min(stalls), max(stalls)]
         if is_planned:
-            figures.append(statistics.median(usual[kind]))
+            figures.append(statistics.median(baseline[kind]))
         rows.append([kind, str(len(stalls)), *(f"{value:,.0f} ms" for value in figures)])
-    return f"{columns(rows)}\n{_what(arguments)}"
+    return f"{columns(rows)}\n{_caption(arguments)}"
 
 
-def _what(arguments: Any) -> str:
+def _caption(arguments: Any) -> str:
     distance = f", round trip {2 * arguments.link_delay} ms" if arguments.link_delay else ""
     return (
         f"{arguments.how}; {arguments.size} members{distance}, heartbeat "

@@ -33,11 +33,11 @@ class Options:
     outstanding_max: int = 10_000
     """Open loop: the most requests that may wait for a reply. See `loops`."""
     connections: int = 4
-    """The total, spread over the endpoints."""
+    """The total number, spread over the endpoints."""
     processes: int = 1
     duration_s: float = 5.0
     count: int = 0
-    """The total of requests. 0 means as many as `duration_s` allows."""
+    """The total number of requests. 0 means as many as `duration_s` allows."""
     warmup_s: float = 1.0
     timeout_s: float = 10.0
     progress_s: float = 5.0
@@ -79,9 +79,9 @@ class Figures:
 
     def summary(self) -> dict[str, Any]:
         options, tally = self.options, self.tally
-        every = Histogram()
+        combined = Histogram()
         for one in tally.latency.values():
-            every.add(one)
+            combined.add(one)
         return {
             "driver": self.driver,
             "loop": "open" if options.is_open else "closed",
@@ -102,7 +102,7 @@ class Figures:
             "seconds": round(self.seconds, 3),
             "ok": tally.ok_total,
             "throughput_per_s": round(self.throughput, 1),
-            "latency_us": every.summary(),
+            "latency_us": combined.summary(),
             "by_op": {
                 op: {
                     "ok": tally.ok[op],

@@ -84,30 +84,30 @@ def _run_processes(options: Options, driver: str) -> list[Part]:
         pipes.append(ours)
     try:
         with progress(options, lambda: sum(counted[:])):
-            answers = [_receive(pipe) for pipe in _as_completed(pipes)]
+            results = [_receive(pipe) for pipe in _as_completed(pipes)]
     finally:
         for process in processes:
             process.join(START_TIMEOUT_S)
             if process.is_alive():
                 process.kill()
-    reasons = [answer for answer in answers if isinstance(answer, str)]
+    reasons = [result for result in results if isinstance(result, str)]
     if reasons:
         raise DriverError(reasons[0])
-    return [answer for answer in answers if isinstance(answer, Part)]
+    return [result for result in results if isinstance(result, Part)]
 
 
 def _as_completed(pipes: list[Connection]) -> Iterator[Connection]:
-    left: list[Any] = list(pipes)
-    while left:
-        for pipe in wait(left):
-            left.remove(pipe)
+    pending: list[Any] = list(pipes)
+    while pending:
+        for pipe in wait(pending):
+            pending.remove(pipe)
             yield pipe  # type: ignore[misc] # only connections were waited for
 
 
 def _receive(pipe: Connection) -> Part | str:
     try:
-        answer: Part | str = pipe.recv()
-        return answer
+        result: Part | str = pipe.recv()
+        return result
     except EOFError:
         return "a process of the load generator died"
 
@@ -116,10 +116,10 @@ def _child(
     options: Options, driver: str, number: int, barrier: Barrier, pipe: Connection, counted: Any
 ) -> None:
     tally = Tally()
-    ended = threading.Event()
+    stopped = threading.Event()
 
     def report() -> None:
-        while not ended.wait(REPORT_S):
+        while not stopped.wait(REPORT_S):
             counted[number] = tally.ok_total
 
     reporter = threading.Thread(target=report, daemon=True)
@@ -132,7 +132,7 @@ def _child(
     except threading.BrokenBarrierError:
         pipe.send(f"not all {options.processes} processes were connected within {START_TIMEOUT_S:g} s")
     finally:
-        ended.set()
+        stopped.set()
         reporter.join()
 
 
@@ -143,14 +143,14 @@ def _child(
 def progress(options: Options, ok_total: Callable[[], int] | None) -> Iterator[None]:
     """Report the progress of a long run on standard error, from a thread, since the event loop is busy.
 
-    `ok_total` returns the number of successes so far. It is None if the driver does not know them.
+    `ok_total` returns the number of successes so far. It is None if that number is unavailable.
     """
-    ended = threading.Event()
+    stopped = threading.Event()
 
     def report() -> None:
         begun_s = time.monotonic()
         before = 0
-        while not ended.wait(options.progress_s):
+        while not stopped.wait(options.progress_s):
             line = f"{options.mix}, {options.load}: {time.monotonic() - begun_s:,.0f} s"
             if ok_total is not None:
                 now = ok_total()
@@ -166,7 +166,7 @@ def progress(options: Options, ok_total: Callable[[], int] | None) -> Iterator[N
     try:
         yield
     finally:
-        ended.set()
+        stopped.set()
         reporter.join()
 
 

@@ -56,10 +56,10 @@ def load(port: int, in_flight: int, calls: int, body: Path) -> float:
     ]
     command += ["-d", str(body), "-H", "content-type: application/grpc", "-H", "te: trailers"]
     url = f"http://127.0.0.1:{port}/{SERVICE}/{METHOD}"
-    printed = subprocess.run([*command, url], capture_output=True, text=True, check=True).stdout
-    done, rate = _DONE.search(printed), _RATE.search(printed)
+    output = subprocess.run([*command, url], capture_output=True, text=True, check=True).stdout
+    done, rate = _DONE.search(output), _RATE.search(output)
     if done is None or rate is None or done.groups() != (str(calls), "0", "0"):
-        sys.exit(f"h2load did not get all its responses:\n{printed}")
+        sys.exit(f"h2load did not get all its responses:\n{output}")
     return float(rate[1])
 
 
@@ -82,12 +82,12 @@ def measure(
                         sys.exit(f"{name} does not start")
                     time.sleep(0.05)
             load(port, CONNECTIONS, calls // 10, body)
-            found = {}
+            results = {}
             for width in in_flight:
                 before_s = cpu_s(server.pid)
                 rate = load(port, width, calls, body)
-                found[width] = (rate, (cpu_s(server.pid) - before_s) / calls * 1e6)
-            return found
+                results[width] = (rate, (cpu_s(server.pid) - before_s) / calls * 1e6)
+            return results
         finally:
             server.kill()
 
@@ -114,18 +114,18 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _benchmark(pythons: dict[str, str], arguments: argparse.Namespace) -> Result:
     widths = [int(width) for width in arguments.in_flight.split(",")]
-    found: dict[tuple[str, int], list[tuple[float, float]]] = {}
+    results: dict[tuple[str, int], list[tuple[float, float]]] = {}
     with tempfile.TemporaryDirectory(prefix="bench-grpc-") as directory:
         body = Path(directory) / "request"
         body.write_bytes(b"\0" + len(REQUEST).to_bytes(4, "big") + REQUEST)
         for names in runner.alternating(sorted(pythons), arguments.rounds):
             for name in names:
                 for width, figures in measure(name, pythons[name], widths, arguments.calls, body).items():
-                    found.setdefault((name, width), []).append(figures)
+                    results.setdefault((name, width), []).append(figures)
     lines = ["| in flight | server | calls per second | CPU time per call |", "|---|---|---|---|"]
     for width in widths:
         for name in pythons:
-            rates, costs = zip(*found[name, width], strict=True)
+            rates, costs = zip(*results[name, width], strict=True)
             lines.append(
                 f"| {width} | {name} | {statistics.median(rates):,.0f} | {statistics.median(costs):.0f} us |"
             )

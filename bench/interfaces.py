@@ -52,32 +52,32 @@ class Target(NamedTuple):
 
 async def _write_keys(endpoint: str, keys: int) -> None:
     """Fill the store, with several txns in flight."""
-    firsts = iter(range(0, keys, FILL_KEYS))
+    batch_starts = iter(range(0, keys, FILL_KEYS))
     async with Client(endpoint, timeout_s=HANG_S) as client:
 
         async def write() -> None:
-            for first in firsts:
+            for first in batch_starts:
                 numbers = range(first, min(first + FILL_KEYS, keys))
                 await client.txn(Txn().then(*(Put(FILL_PREFIX + b"%09d" % n, VALUE) for n in numbers)))
 
         await asyncio.gather(*(write() for _ in range(8)))
 
 
-def _command(ours: str, etcds: str, target: Target) -> float:
+def _command(ours: str, etcd_args: str, target: Target) -> float:
     program = Path(sys.executable).with_name("quorumlog") if target.is_ours else etcd_tool("etcdctl")
-    words = (ours if target.is_ours else etcds).split()
+    args = (ours if target.is_ours else etcd_args).split()
     begun_s = time.perf_counter()
     done = subprocess.run(
-        [program, f"--endpoints={target.endpoint}", *words],
+        [program, f"--endpoints={target.endpoint}", *args],
         cwd=target.directory,
-        env={},  # variables would change the options of both programs
+        env={},  # environment variables would change the options of both programs
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
         text=True,
         check=False,
     )
     if done.returncode:
-        raise DriverError(f"{program} {' '.join(words)}: {done.stderr.strip()}")
+        raise DriverError(f"{program} {' '.join(args)}: {done.stderr.strip()}")
     return time.perf_counter() - begun_s
 
 
@@ -164,7 +164,7 @@ ROWS: dict[str, Callable[[Target], float]] = {
     "gateway: get": partial(_gateway, "range", {"key": KEY}, 600),
     "gateway: list": partial(_gateway, "range", _RANGE, 1),
 }
-"""Each returns the elapsed seconds divided by the number of its calls. A get reads what a put has written."""
+"""The measurement for each row, which returns seconds per call. Gets read the key that the puts wrote."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -196,7 +196,7 @@ def _measure(arguments: argparse.Namespace) -> runner.Result:
                 runner.progress(f"round {number + 1}: {cluster.kind}")
                 target = Target(cluster.kind == OURS, cluster.endpoints[turns.resume()], cluster.directory)
                 for row, measure in ROWS.items():
-                    os.sync()  # or this row would wait while the disk writes the data of the last
+                    os.sync()  # so that this row does not wait for the previous row's writes
                     rounds[row][number]["figures"][cluster.kind] = {"ok": 1, "seconds": measure(target)}
                 turns.pause()
     points = [point(row, measured) for row, measured in rounds.items()]
@@ -206,18 +206,18 @@ def _measure(arguments: argparse.Namespace) -> runner.Result:
 
 def point(row: str, rounds: list[Report]) -> Report:
     """Return a row of the report."""
-    return {"name": row, "rounds": rounds, "ratio": ratio(rounds, PEER, OURS, lambda one: one["seconds"])}
+    return {"name": row, "rounds": rounds, "ratio": ratio(rounds, PEER, OURS, lambda entry: entry["seconds"])}
 
 
 def as_text(points: Sequence[Report]) -> str:
     rows = [["interface", "quorumlog, ms per call", "peer", "ratio (range)"]]
-    for one in points:
+    for entry in points:
         times_s = (
-            median(each["figures"][kind]["seconds"] for each in one["rounds"]) for kind in (OURS, PEER)
+            median(round_["figures"][kind]["seconds"] for round_ in entry["rounds"]) for kind in (OURS, PEER)
         )
         times = (f"{1000 * time_s:,.{2 if time_s < 0.01 else 0}f}" for time_s in times_s)
-        rows.append([one["name"], *times, "{median:.2f} ({min:.2f} to {max:.2f})".format(**one["ratio"])])
-    overall = median(one["ratio"]["median"] for one in points)
+        rows.append([entry["name"], *times, "{median:.2f} ({min:.2f} to {max:.2f})".format(**entry["ratio"])])
+    overall = median(entry["ratio"]["median"] for entry in points)
     return f"{markdown(rows)}\n\nThe median of these ratios is {overall:.2f}."
 
 

@@ -1,4 +1,4 @@
-"""Reads how much memory a process uses."""
+"""Reads the memory usage of a process."""
 
 from pathlib import Path
 

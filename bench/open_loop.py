@@ -1,10 +1,10 @@
-"""The open loop, which avoids the coordinated omission of the closed one (`quorumlog_cli.bench.loops`).
+"""Open-loop load, which avoids the coordinated omission of a closed loop (`quorumlog_cli.bench.loops`).
 
-Requests are due at fixed times, whatever the server does. A latency counts from the time when
-the request was *due*, not when it was sent. So a stall of one second adds a second to the request that was
-due at its beginning, half a second to one due in its middle, and so on. At most `outstanding_max` requests
-are outstanding. Those that are due beyond that wait here while their clock runs. A request that could not be
-sent within the timeout after the end of the window counts as an error.
+Requests are scheduled at fixed times, regardless of the server's responses. Latency is measured from a
+request's *scheduled* time, not from when it was sent. A one-second stall therefore adds a second to a request
+scheduled at its start, half a second to one scheduled in its middle, and so on. At most `outstanding_max`
+requests are outstanding. Further requests are queued, and the wait counts towards their latency. A request
+that could not be sent within the timeout after the end of the window counts as an error.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ async def run_open(
     phase: float = 0.0,
     now_ns: Clock = time.perf_counter_ns,
 ) -> float:
-    """Send requests when they are due, with `sends` in turn. Return the seconds to divide throughput by.
+    """Send requests on schedule, round-robin over `sends`. Return the measured duration in seconds.
 
     `phase`, from 0 to 1, shifts the schedule within one interval, so that several processes interleave.
     """
@@ -49,7 +49,7 @@ async def run_open(
     slot_free = asyncio.Event()
     outstanding = number = burst = 0
 
-    async def one(send: Send, request: Request, due_ns: int) -> None:
+    async def send_and_record(send: Send, request: Request, due_ns: int) -> None:
         nonlocal outstanding
         try:
             await send(request)
@@ -77,7 +77,7 @@ async def run_open(
                 if due_ns >= tally.begin_ns:
                     tally.lag.record((at_ns - due_ns) // 1000)
                 outstanding += 1
-                group.create_task(one(sends[number % len(sends)], next_request(), due_ns))
+                group.create_task(send_and_record(sends[number % len(sends)], next_request(), due_ns))
                 number += 1
                 burst += 1
         if number < total:

@@ -103,10 +103,10 @@ class Servers:
 
         app = web.Application()
         app.add_routes([web.post("/cancel", cancel)])
-        serving = web.AppRunner(app)
-        await serving.setup()
-        await web.TCPSite(serving, "127.0.0.1", self._ports[0]).start()
-        return serving
+        app_runner = web.AppRunner(app)
+        await app_runner.setup()
+        await web.TCPSite(app_runner, "127.0.0.1", self._ports[0]).start()
+        return app_runner
 
     def reset(self, *, on_mysql: bool = False) -> None:
         if next(self._runs):
@@ -118,7 +118,7 @@ class Servers:
             create_table(connect)
             outbox.create_table(connect)
             self._connections[name] = connect()
-        self._ask("account", "CREATE TABLE payments (number INTEGER, delay_s DOUBLE PRECISION)")
+        self._query("account", "CREATE TABLE payments (number INTEGER, delay_s DOUBLE PRECISION)")
 
     def _new_postgres(self, name: str) -> Callable[[], Any]:
         with psycopg.connect(self._postgres.url, autocommit=True) as connection:
@@ -133,7 +133,7 @@ class Servers:
         self._urls["account"] = f"mysql+pymysql:///shop?user=root&{options}"
         return self._mysql.connect
 
-    def _ask(self, database: str, query: str) -> list[Any]:
+    def _query(self, database: str, query: str) -> list[Any]:
         cursor = self._connections[database].cursor()
         cursor.execute(query)
         rows = [value for (value,) in cursor] if cursor.description else []
@@ -154,13 +154,13 @@ class Servers:
         producer.flush()
 
     def sent(self) -> int:
-        return int(self._ask("shop", "SELECT COUNT(*) FROM quorumlog_outbox WHERE is_open = 0")[0])
+        return int(self._query("shop", "SELECT COUNT(*) FROM quorumlog_outbox WHERE is_open = 0")[0])
 
     def ended(self) -> int:
-        return int(self._ask("account", "SELECT COUNT(*) FROM payments")[0]) + len(self._cancelled)
+        return int(self._query("account", "SELECT COUNT(*) FROM payments")[0]) + len(self._cancelled)
 
     def delays_s(self) -> list[float]:
-        return self._ask("account", "SELECT delay_s FROM payments WHERE number > 0")
+        return self._query("account", "SELECT delay_s FROM payments WHERE number > 0")
 
     @contextmanager
     def running(self, role: str) -> Iterator[subprocess.Popen[bytes]]:
@@ -168,8 +168,8 @@ class Servers:
         program = [sys.executable, str(_HERE / "outbox_application.py"), role]
         if self._dbos and role.startswith("DBOS "):
             program = [str(self._dbos), "-P", str(_HERE / "dbos_consumer.py"), role.removeprefix("DBOS ")]
-        places = [self._urls["shop" if role == "relay" else "account"], self._kafka.address]
-        process = subprocess.Popen([*program, *places, *map(str, self._ports)])
+        addresses = [self._urls["shop" if role == "relay" else "account"], self._kafka.address]
+        process = subprocess.Popen([*program, *addresses, *map(str, self._ports)])
         try:
             yield process
         finally:
@@ -181,16 +181,16 @@ def _order(number: int) -> dict[str, float]:
     return {"number": number, "at": time.time()}
 
 
-async def _until(condition: Callable[[], object], poll_s: float = 0.05) -> None:
+async def _wait_until(condition: Callable[[], object], poll_s: float = 0.05) -> None:
     async with asyncio.timeout(WAIT_S_MAX):
         while not await asyncio.to_thread(condition):  # noqa: ASYNC110 - the condition is in a database
             await asyncio.sleep(poll_s)
 
 
 async def _rate(done: Callable[[], int], messages: int) -> float:
-    await _until(done)
+    await _wait_until(done)
     began, first = time.monotonic(), done()
-    await _until(lambda: done() >= messages or time.monotonic() > began + RATE_S_MAX, poll_s=0.1)
+    await _wait_until(lambda: done() >= messages or time.monotonic() > began + RATE_S_MAX, poll_s=0.1)
     return (done() - first) / (time.monotonic() - began)
 
 
@@ -209,11 +209,11 @@ async def _relay(servers: Servers, system: str, messages: int, keys: int) -> flo
 async def _latency(servers: Servers, system: str) -> float:
     with servers.running("relay"), servers.running(system):
         servers.order(range(1), KEYS)
-        await _until(servers.ended)
+        await _wait_until(servers.ended)
         for number in range(1, LATENCY_ORDERS):
             await asyncio.sleep(0.1)
             servers.order(range(number, number + 1), KEYS)
-        await _until(lambda: servers.ended() == LATENCY_ORDERS)
+        await _wait_until(lambda: servers.ended() == LATENCY_ORDERS)
     return 1000 * median(servers.delays_s())
 
 
@@ -223,7 +223,7 @@ async def _memory(servers: Servers) -> dict[str, float]:
     peaks = {}
     for role, done in (("relay", servers.sent), ("function", servers.ended)):
         with servers.running(role) as process:
-            await _until(lambda done=done: done() >= BACKLOG, poll_s=2.0)  # type: ignore[misc]
+            await _wait_until(lambda done=done: done() >= BACKLOG, poll_s=2.0)  # type: ignore[misc]
             peaks[role] = rss_mib(process.pid, "VmHWM")
     return peaks
 
@@ -240,7 +240,7 @@ async def _measure(servers: Servers, arguments: argparse.Namespace) -> dict[str,
         rows[f"relay, {suffix}"] = ["relay"], partial(_relay, **load)
     rows["latency, ms"] = ["function", "sharing"], _latency
     figures: dict[str, dict[str, list[float]]] = {}
-    serving = await servers.serve_shop()
+    app_runner = await servers.serve_shop()
     for row, (systems, measure) in sorted(rows.items()):
         if row.partition(",")[0] in arguments.cases:
             figures[row] = {system: [] for system in systems}
@@ -252,7 +252,7 @@ async def _measure(servers: Servers, arguments: argparse.Namespace) -> dict[str,
     if "memory" in arguments.cases:
         servers.reset()
         figures |= {f"memory, {role}, MiB": {role: [peak]} for role, peak in (await _memory(servers)).items()}
-    await serving.cleanup()
+    await app_runner.cleanup()
     return figures
 
 

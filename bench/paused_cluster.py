@@ -13,8 +13,8 @@ START_TIMEOUT_S = 60.0
 
 
 class PausedCluster:
-    """SIGSTOP pauses the members while another cluster is measured: they keep their data and memory, but use
-    no CPU or disk. The methods raise DriverError and MemberDied."""
+    """A cluster that is paused with SIGSTOP while another is measured. Its members keep their data and
+    memory, but use no CPU or disk. The methods raise DriverError and MemberDied."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
@@ -51,7 +51,7 @@ class PausedCluster:
             raise DriverError(f"{self._cluster.kind}: {error}") from None
 
     def check_members(self, members: Sequence[Member] = ()) -> None:
-        """Check that these members are running, or by default all."""
+        """Raise MemberDied if any of `members` has exited. By default, check all members."""
         for member in members or self._cluster.members:
             if not member.is_running:
                 raise MemberDied(f"{self._cluster.kind}: {member.name} ended:\n{member.log_tail()}")

@@ -1,4 +1,4 @@
-"""Turns figures into reports: tables for people, ratios between systems, and JSON files."""
+"""Turns figures into reports: text tables, ratios between systems, and JSON files."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Report = dict[str, Any]
 
 
 def table(all_figures: Sequence[Figures]) -> str:
-    """Return the figures as a table for people, with remarks below it."""
+    """Return the figures as a text table, with remarks below it."""
     latency_names = ("mean", *PERCENTILES, "max")
     rows = [["driver", "workload", "load", "ok/s", *latency_names, "errors", "unknown", "driver cores"]]
     remarks = []
@@ -81,7 +81,7 @@ def ratio(
     rounds: Sequence[dict[str, Any]], dividend: str, divisor: str, figure: Callable[[dict[str, Any]], float]
 ) -> dict[str, float] | None:
     """Divide one system's figure by another's in each round. Return median, min and max, or None if no round
-    has successes of both."""
+    has results for both."""
     pairs = [(one["figures"].get(dividend), one["figures"].get(divisor)) for one in rounds]
     values = [figure(a) / figure(b) for a, b in pairs if a and b and a["ok"] and b["ok"]]
     if not values:
@@ -122,8 +122,8 @@ def write_json(report: Report, target: str) -> None:
 
 
 def sentence(report: dict[str, Any]) -> str:
-    """Describe the conditions in a few lines for people."""
-    disk, known = report["disk"], report["versions"]
+    """Describe the conditions of a run in a few lines of text."""
+    disk, versions = report["disk"], report["versions"]
     lines = [
         f"{report['date']}, {report['elapsed_s']:g} s; {report['kernel']}; "
         f"{report['cores']} x {report['cpu']}, {report['memory_mib']:,} MiB",
@@ -135,7 +135,7 @@ def sentence(report: dict[str, Any]) -> str:
             f"data on {disk['file_system']} ({disk['mount_options']}); "
             f"fdatasync of {disk['sync_bytes']} bytes: {', '.join(sync_ms)}"
         )
-    lines.append(", ".join(f"{name} {version}" for name, version in known.items() if version))
+    lines.append(", ".join(f"{name} {version}" for name, version in versions.items() if version))
     lines.append(f"interpreter: {report['interpreter']}")
     return "\n".join(lines)
 

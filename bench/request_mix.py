@@ -104,14 +104,14 @@ class Zipf:
         self._n, self._exponent, self._random = n, exponent, rng.random
         self._low = self._integral(1.5) - 1.0
         self._high = self._integral(n + 0.5)
-        self._sure = 2.0 - self._inverse(self._integral(2.5) - 2.0**-exponent)
+        self._squeeze = 2.0 - self._inverse(self._integral(2.5) - 2.0**-exponent)
 
     def __call__(self) -> int:
         while True:
             u = self._high + self._random() * (self._low - self._high)
             x = self._inverse(u)
             k = max(1, min(self._n, int(x + 0.5)))
-            if k - x <= self._sure or u >= self._integral(k + 0.5) - k**-self._exponent:
+            if k - x <= self._squeeze or u >= self._integral(k + 0.5) - k**-self._exponent:
                 return k - 1
 
     def _integral(self, x: float) -> float:
@@ -211,7 +211,7 @@ class MixedRequests(Requests):
 
     def _txn(self, number: int) -> TxnRequest:
         """Read and overwrite the key if it exists, and otherwise create it."""
-        there = Compare(key=key(number), target=Compare.VERSION, result=Compare.GREATER, version=0)
+        exists = Compare(key=key(number), target=Compare.VERSION, result=Compare.GREATER, version=0)
         read = RequestOp(request_range=RangeRequest(key=key(number)))
         write = RequestOp(request_put=self._put(number))
-        return TxnRequest(compare=[there], success=[read, write], failure=[write])
+        return TxnRequest(compare=[exists], success=[read, write], failure=[write])

@@ -2,8 +2,8 @@
 
     python -m bench.restate_application STEPS PORT_OF_THE_PARTICIPANT INGRESS_PORT ADMIN_PORT OWN_PORT
 
-Restate's server calls the function, so this process both serves it and asks the server to run it. Python must
-have restate-sdk[serve]. The rest of the project need not be installed there.
+Restate's server calls the function, so this process both serves the function and invokes it through the
+server. Python must have restate-sdk[serve]. The rest of the project need not be installed there.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ RETRY_S = 0.2
 
 
 async def register(admin_port: int, own_port: int) -> None:
-    """Tell the server where the function is. Either side may still be starting."""
+    """Register this service with the server. Either side may still be starting."""
     request = post("/deployments", json.dumps({"uri": f"http://127.0.0.1:{own_port}"}).encode())
     async with asyncio.timeout(REGISTRATION_S_MAX):
         connection = await Connection.open(admin_port)

@@ -23,10 +23,10 @@ from quorumlog_cli.testing import LocalCluster
 FAULTS = {"killed": LocalCluster.kill, "hung": LocalCluster.pause, "cut off": LocalCluster.isolate}
 ROLES = ("leader", "follower")
 CALLERS = 4
-"""For sagas, and again for workflows."""
+"""The number of concurrent callers for sagas, and likewise for workflows."""
 WARMUP_S = 1.0
 OBSERVED_S = 4.0
-"""For how long after the fault calls begin. Each is awaited, however long it takes."""
+"""How long new calls are started after the fault. Each call is awaited, however long it takes."""
 
 
 class Stall(NamedTuple):
@@ -38,14 +38,14 @@ async def measure(rounds: int, directory: Path) -> str:
     """Return a table with a row for each fault."""
     rows = [["node", "errors in all", "longest saga, median", "worst", "longest workflow, median", "worst"]]
     for role, fault in product(ROLES, FAULTS):
-        found = []
+        results = []
         for number in range(1, rounds + 1):
             with tempfile.TemporaryDirectory(prefix="client-view-", dir=directory) as name:
                 async with LocalCluster(directory=name) as cluster:
-                    found.append(await _observe(cluster, role, fault))
-            progress(f"round {number}, {role} {fault}: {found[-1]}")
-        row = [f"{role} {fault}", str(sum(stall.errors for pair in found for stall in pair))]
-        for stalls in zip(*found, strict=True):
+                    results.append(await _observe(cluster, role, fault))
+            progress(f"round {number}, {role} {fault}: {results[-1]}")
+        row = [f"{role} {fault}", str(sum(stall.errors for pair in results for stall in pair))]
+        for stalls in zip(*results, strict=True):
             longest_s = [stall.longest_s for stall in stalls]
             row += [f"{statistics.median(longest_s):.1f} s", f"{max(longest_s):.1f} s"]
         rows.append(row)
@@ -53,7 +53,7 @@ async def measure(rounds: int, directory: Path) -> str:
 
 
 async def _observe(cluster: LocalCluster, role: str, fault: str) -> tuple[Stall, Stall]:
-    """Return what the callers of sagas notice, and those of workflows."""
+    """Inject the fault, and return the stalls of sagas and of workflows."""
     failing = cluster.leader() if role == "leader" else cluster.followers()[0]
     urls = cluster.coordinator_urls(failing, *(node for node in cluster.nodes if node != failing))
     flows = Workflows("shop", urls)
@@ -69,7 +69,7 @@ async def _observe(cluster: LocalCluster, role: str, fault: str) -> tuple[Stall,
         Coordinator(urls) as coordinator,
         WorkflowClient("shop", urls) as shop,
     ):
-        calling = asyncio.gather(
+        callers = asyncio.gather(
             _keep_calling(
                 lambda: coordinator.run(Saga().step(url, compensate=url).step(url, compensate=url))
             ),
@@ -77,7 +77,7 @@ async def _observe(cluster: LocalCluster, role: str, fault: str) -> tuple[Stall,
         )
         await asyncio.sleep(WARMUP_S)
         await asyncio.to_thread(FAULTS[fault], cluster, failing)
-        return await calling
+        return await callers
 
 
 async def _keep_calling(call: Callable[[], Awaitable[object]]) -> Stall:

@@ -31,7 +31,7 @@ from tests.support.cluster.cluster import ClusterError, LocalCluster, etcd_versi
 from tests.support.servers import Postgres
 
 STEPS = 2
-"""Those of a transaction. A durable function may have another number."""
+"""The number of steps in a transaction. It is configurable only for durable functions."""
 WARMUP_S = 1.0
 READY_S_MAX = 60.0
 
@@ -62,12 +62,12 @@ def idle_participant(module: str = "quorumlog_cli.bench.idle_participant") -> It
 
 
 class System(ABC):
-    """Something that runs transactions."""
+    """A system under test, which runs transactions."""
 
     name: str
     version: str
     remarks: str
-    """Its guarantees, which a reader must know to compare it with the others."""
+    """A description of its guarantees, which readers need for a fair comparison."""
 
     def __init__(self, participant: Participant) -> None:
         self._participant = participant
@@ -78,9 +78,10 @@ class System(ABC):
         self._opened.close()
 
     def measure(self, load: Load) -> dict[str, Any]:
-        """Return the figures of one load. Raises ClusterError if the system is not ready after a minute."""
+        """Run one load, and return its figures. Raises ClusterError if the system is not ready after a
+        minute."""
         self._resume()
-        os.sync()  # or it would wait while the disk writes the data of others
+        os.sync()  # so that this system does not wait for another system's writes
         try:
             self._warm_up(load)
             before = self._times()
@@ -90,8 +91,8 @@ class System(ABC):
             self.pause()
 
     def _warm_up(self, load: Load) -> None:
-        """Run the load for a moment, and again if any transaction fails: the system may still be electing a
-        leader."""
+        """Run the load briefly, repeating until no transaction fails, since the system may still be electing
+        a leader."""
         deadline = time.monotonic() + READY_S_MAX
         while errors := self._run(load._replace(transactions=sys.maxsize, seconds=WARMUP_S))["errors"]:
             problem = f"{self.name} is not ready: {', '.join(errors)}"
@@ -109,7 +110,7 @@ class System(ABC):
     def _run(self, load: Load) -> dict[str, Any]: ...
 
     def pause(self) -> None:  # noqa: B027 # not every system needs it
-        """Use no CPU time until `_resume`. Without this, the system uses hardly any while idle."""
+        """Pause the system until `_resume`. The default does nothing, for systems that idle cheaply."""
 
     def _resume(self) -> None:  # noqa: B027
         """Resume, and return when all processes respond."""
@@ -118,13 +119,15 @@ class System(ABC):
 def costs(before: Times, after: Times, transactions: int) -> dict[str, int]:
     """Return the microseconds of CPU time per transaction: of each process, of all processes of the
     system together, and of the busiest one."""
-    each = {who: (after[who] - before[who]) / max(1, transactions) * 1e6 for who in before}
-    parts = [us for who, us in each.items() if who not in ("generator", "participant")]
-    return {who: round(us) for who, us in {"system": sum(parts), "busiest": max(parts), **each}.items()}
+    per_process = {name: (after[name] - before[name]) / max(1, transactions) * 1e6 for name in before}
+    parts = [us for name, us in per_process.items() if name not in ("generator", "participant")]
+    return {
+        name: round(us) for name, us in {"system": sum(parts), "busiest": max(parts), **per_process}.items()
+    }
 
 
 class Cluster(coordinators.Coordinators):
-    """Nodes that coordinate transactions, with the program of a checkout."""
+    """Nodes that coordinate transactions, running the executable of a given checkout."""
 
     def __init__(self, checkout: Path, directory: Path, nodes: int) -> None:
         super().__init__(directory, size=nodes)
@@ -136,7 +139,7 @@ class Cluster(coordinators.Coordinators):
 
 
 class Nodes(System):
-    """What sagas and durable functions share: the cluster."""
+    """The base class of the systems that run on a quorumlog cluster."""
 
     def __init__(
         self, name: str, checkout: Path, directory: Path, participant: Participant, nodes: int
@@ -173,7 +176,7 @@ class Coordinators(Nodes):
     )
 
     def __init__(self, *args: Any, target: str) -> None:
-        """`target` says who gets the transactions: "all" nodes, or the "leader"."""
+        """`target` selects where transactions are sent: "all" nodes, or the "leader"."""
         super().__init__(*args)
         self._target = target
         self._numbers = count()
@@ -199,7 +202,7 @@ class Coordinators(Nodes):
 
 
 class CoordinatorsOverGrpc(Coordinators):
-    """Nodes that get their sagas over gRPC, and call a gRPC participant."""
+    """Nodes that receive sagas over gRPC, and call a gRPC participant."""
 
     remarks = "as over HTTP. Each saga is submitted over gRPC, and both steps are gRPC methods"
 
@@ -220,7 +223,7 @@ class CoordinatorsOverGrpc(Coordinators):
         methods = cycle(channel.unary_unary("/dtmgimp.Dtm/Submit") for channel in channels)
         idle = deque(
             islice(methods, max(load.in_flight, len(ports)))
-        )  # spread as the connections of HTTP are
+        )  # spread over the nodes like the HTTP connections
 
         async def run(number: int) -> None:
             request, submit = saga.replace(GID, b"%016x" % (number * SCATTER % 2**64)), idle.popleft()
@@ -239,7 +242,7 @@ class CoordinatorsOverGrpc(Coordinators):
 
 
 class CoordinatorsOnEtcd(Coordinators):
-    """Processes of `quorumlog coordinator`, on as many members of etcd."""
+    """Processes of `quorumlog coordinator`, on an etcd cluster of the same size."""
 
     def __init__(self, name: str, checkout: Path, directory: Path, *args: Any, target: str) -> None:
         super().__init__(name, checkout, directory, *args, target=target)
@@ -284,8 +287,8 @@ class DurableFunctions(Nodes):
         super().open()
         urls = ",".join(f"http://127.0.0.1:{port}" for port in self._cluster.ports)
         environment = {**os.environ, "QUORUMLOG_COORDINATOR": urls}
-        words = "bench.workflows_application", str(self._steps), str(self._participant.port)
-        self._application = Application(Path(sys.executable), *words, environment=environment)
+        arguments = "bench.workflows_application", str(self._steps), str(self._participant.port)
+        self._application = Application(Path(sys.executable), *arguments, environment=environment)
         self._opened.callback(self._application.close)
         self._application.wait_ready()
 
@@ -311,7 +314,7 @@ class DurablePostgres(Postgres):
         return [*super()._command(), "-c", "fsync=on"]
 
     def cpu_s(self) -> float:
-        """Return the CPU time of all its processes, including those that have ended."""
+        """Return the CPU time of all its processes, including those that have exited."""
         assert self._process is not None
         pid = self._process.pid
         children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
@@ -319,7 +322,7 @@ class DurablePostgres(Postgres):
 
 
 def installed(python: Path, package: str) -> str:
-    """Return the name and version of a package that an interpreter has. Raises ClusterError."""
+    """Return the name and version of a package installed for `python`. Raises ClusterError."""
     program = f"from importlib.metadata import version; print({package!r}, version({package!r}))"
     done = subprocess.run([str(python), "-c", program], capture_output=True, text=True)
     if done.returncode:
@@ -352,8 +355,8 @@ class Dbos(System):
         version = self._database.execute("SHOW server_version")[0][0]
         self.version = f"{installed(self._python, 'DBOS')}, PostgreSQL {version}"
         url = self._database.url.replace("postgresql:", "postgresql+psycopg:")
-        words = "bench.dbos_application", url, str(self._steps), str(self._participant.port)
-        self._application = Application(self._python, *words, environment=os.environ)
+        arguments = "bench.dbos_application", url, str(self._steps), str(self._participant.port)
+        self._application = Application(self._python, *arguments, environment=os.environ)
         self._opened.callback(self._application.close)
         self._application.wait_ready()
 

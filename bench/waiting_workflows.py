@@ -48,7 +48,8 @@ from tests.support.cluster.coordinators import Coordinators
 SCHEMA: Final = "quorumlog-bench-waiting-workflows/1"
 STARTS_IN_FLIGHT: Final = 256
 AHEAD_MAX: Final = 2_000
-"""How far the starts may be ahead of the worker. A long queue would count as the memory of waiting."""
+"""The limit on started workflows that the worker has yet to reach. A long queue would be mistaken for the
+memory cost of waiting workflows."""
 SAGAS: Final = 2_000
 SAGAS_IN_FLIGHT: Final = 32
 WAIT_S_MAX: Final = 1_800.0
@@ -83,6 +84,8 @@ def _benchmark(arguments: argparse.Namespace) -> Result:
 
 
 class Bench:
+    """Measures one node and one worker with a growing number of waiting workflows."""
+
     def __init__(self, cluster: Coordinators, participant: Participant) -> None:
         self._cluster = cluster
         self._participant = participant
@@ -125,7 +128,8 @@ class Bench:
                 run.kill()
 
     async def _fill(self, client: WorkflowClient, waiting: int) -> None:
-        """Start workflows until so many wait, and return when the last ones are suspended."""
+        """Start workflows until `waiting` of them are waiting, and return when the last ones are
+        suspended."""
         first, self._started = self._started, waiting + self._finished
         for begin in range(first, self._started, STARTS_IN_FLIGHT):
             await self._until_suspended(begin - AHEAD_MAX)
@@ -178,7 +182,7 @@ class Bench:
 
 
 def _mib(pid: int, field: str = "VmRSS") -> float:
-    """Return a size of a process's memory, as /proc/PID/status names it."""
+    """Return a memory field of /proc/PID/status, in MiB."""
     fields = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
     return round(int(fields[field].split()[0]) / 1024, 1)
 

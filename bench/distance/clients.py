@@ -71,7 +71,7 @@ class Clients:
         """The time from when a request was due until it was sent."""
         self._endpoints, self._metadata = endpoints, metadata
         self._revision = 0
-        """The newest one that any client has seen."""
+        """The newest revision that any client has seen."""
         self._puts: dict[int, tuple[int, float]] = {}
         """The member and the due time of each measured put, by revision."""
         self._events: list[dict[int, float]] = [{} for _ in endpoints]

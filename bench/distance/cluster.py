@@ -17,7 +17,7 @@ from tests.support.ports import free_ports
 
 
 class _RelayedCluster(LocalCluster):
-    """Its members listen on other peer ports than they advertise, also after a restart."""
+    """A cluster whose members listen behind relays, not on their advertised peer ports."""
 
     listening_ports: list[int]
 

@@ -1,10 +1,11 @@
-"""Delays TCP connections on loopback, as a long link does: relay.py DELAY_MS PORT:TARGET_PORT ...
+"""Delays TCP connections on loopback, to simulate a distant link: relay.py DELAY_MS PORT:TARGET_PORT ...
 
-It runs as a process of its own, so that a busy load generator does not lengthen the delay. It prints one line
-when it listens.
+The relay runs in its own process, so that a busy load generator does not lengthen the delay. It prints one
+line once it is listening.
 
-A relay refuses connections while its target does. On a real link a refusal takes a round trip, and here none.
-So the end of a connection arrives a round trip late, and a crash is noticed no sooner than in reality.
+A relay refuses connections while its target does. On a real link a refusal takes a round trip, but here it is
+immediate. To compensate, the close of a connection is delayed by an extra round trip, so that a crash is
+detected no sooner than in reality.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ from quorumlog_cli.cluster.relay import Relay, Splice
 
 CHUNK_BYTES_MAX: Final = 64 * 1024
 IN_FLIGHT_CHUNKS_MAX: Final = 4096
-"""For each direction of a connection: more than the relay can read during a delay. Then the sender waits."""
+"""The queue size per direction, which exceeds what the relay can read during one delay. When the queue is
+full, the sender blocks."""
 POLL_S: Final = 0.05
 
 

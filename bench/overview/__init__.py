@@ -1,6 +1,6 @@
 """The README's chart of ratios to etcd.
 
-`rows` says what it shows, `chart` draws it, and results.json has the ratios that are published.
+`rows` defines its contents, `chart` draws it, and results.json holds the published ratios.
 """
 
 from typing import Final

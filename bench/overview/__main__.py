@@ -45,9 +45,9 @@ def _parser() -> argparse.ArgumentParser:
     parser = runner.new_parser(__doc__, has_json=False)
     parser.prog = "python -m bench.overview"
     parser.add_argument("--short", action="store_true", help="write the results and the chart to --directory")
-    only_some = parser.add_mutually_exclusive_group()
-    only_some.add_argument("--resume", action="store_true", help="keep the reports of the last run")
-    only_some.add_argument("--redraw", action="store_true", help="measure nothing")
+    exclusive = parser.add_mutually_exclusive_group()
+    exclusive.add_argument("--resume", action="store_true", help="keep the reports of the last run")
+    exclusive.add_argument("--redraw", action="store_true", help="measure nothing")
     return parser
 
 
@@ -67,7 +67,7 @@ def _measure(directory: Path, *, is_short: bool, resumes: bool) -> dict[str, Rep
 
 
 def _run(command: str, report: Path) -> None:
-    """Run a benchmark, and print its tables. Only if it succeeds does it leave a report."""
+    """Run a benchmark, and print its tables. The report file is kept only on success."""
     runner.progress(f"python -m {command}")
     partial = report.with_suffix(".partial")
     arguments = [*command.split(), f"--directory={report.parent}", f"--json={partial}"]

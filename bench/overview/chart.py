@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 _ROW_INCHES = 0.22
 _LABEL_INCHES = 3.3
 _WIDTH_INCHES = 8.0
-_ROOM = 2.5
-"""The axis reaches this many times as far as the longest bars, so that their numbers fit."""
+_AXIS_MARGIN = 2.5
+"""The factor by which the axis extends beyond the longest bars, so that their labels fit."""
 
 
 def draw(figure: Figure, results: Report) -> None:
@@ -41,7 +41,7 @@ def draw(figure: Figure, results: Report) -> None:
         y += 1.5
 
     bars.set_xscale("log", base=2)
-    bars.set_xlim(min(1, *ratios) / _ROOM, max(1, *ratios) * _ROOM)
+    bars.set_xlim(min(1, *ratios) / _AXIS_MARGIN, max(1, *ratios) * _AXIS_MARGIN)
     bars.xaxis.set_major_formatter(lambda ratio, _: _tick(ratio))
     bars.set_ylim(y - 0.75, -0.5)
     bars.set_yticks([])

@@ -1,4 +1,4 @@
-"""The benchmarks that the chart needs, and how each of its rows follows from their reports."""
+"""The benchmarks that the chart needs, and how each of its rows is computed from their reports."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Benchmark(NamedTuple):
     command: str
     """A module with its arguments."""
     short: str
-    """Further arguments, for a run that only shows that it works."""
+    """Extra arguments for a smoke test."""
 
 
 BENCHMARKS: Final = {
@@ -37,7 +37,7 @@ BENCHMARKS: Final = {
 }
 
 Ratio = Callable[[Mapping[str, Report]], float]
-"""Takes the report of each benchmark. Above 1, quorumlog is better."""
+"""Computes a ratio from the reports, keyed by benchmark. Above 1, quorumlog is better."""
 
 
 def _rate(workload: str) -> Ratio:
@@ -129,15 +129,15 @@ GROUPS: Final[dict[str, dict[str, Ratio]]] = {
 
 
 def results(reports: Mapping[str, Report]) -> Report:
-    """Return what the chart shows. Raises ValueError unless all reports are of the same etcd."""
+    """Return the chart's data. Raises ValueError unless all reports used the same etcd version."""
     conditions = [report["conditions"] for report in reports.values()]
-    etcds = sorted({one["versions"][PEER] for one in conditions})
-    if len(etcds) > 1:
-        raise ValueError(f"the reports are of different releases of etcd: {', '.join(etcds)}")
+    etcd_versions = sorted({entry["versions"][PEER] for entry in conditions})
+    if len(etcd_versions) > 1:
+        raise ValueError(f"the reports are of different releases of etcd: {', '.join(etcd_versions)}")
     return {
         "schema": SCHEMA,
-        "commits": list(dict.fromkeys(one["versions"]["commit"] for one in conditions)),
-        "etcd": etcds[0],
+        "commits": list(dict.fromkeys(entry["versions"]["commit"] for entry in conditions)),
+        "etcd": etcd_versions[0],
         "machine": f"{conditions[0]['cores']} cores ({conditions[0]['cpu']})",
         "ratios": {
             group: {label: round(ratio(reports), 2) for label, ratio in rows.items()}

@@ -38,7 +38,7 @@ from tests.support.cluster.cluster import LocalCluster, command_of
 SCHEMA = "quorumlog-bench-archive/1"
 SETTLING = Phase("the first compaction", 10, 20)
 CATCH_UP_S = 2.0
-"""The time that a resumed archiver gets for what it has missed, before the next phase is measured."""
+"""The time allowed for a resumed archiver to catch up, before the next phase is measured."""
 LAST_PHASE_S = 5.0
 PROBE_PAUSE_S = 0.005
 
@@ -75,12 +75,12 @@ def _load(
     load = Load("steady", Keys(count=keys), Clients(timeouts=f"{samples.TIMEOUT_US}us"))
     path = system.cluster.directory / "samples.csv"
     medians_us: dict[bool, list[int]] = {True: [], False: []}
-    with ThreadPoolExecutor() as pool, system.running(load) as ask:
+    with ThreadPoolExecutor() as pool, system.running(load) as send_line:
 
         def run(phase: Phase) -> int:
-            """Return the median write."""
+            """Run a phase, and return the median write latency in microseconds."""
             runner.progress(phase.name)
-            seconds = json.loads(ask(json.dumps({**phase._asdict(), "samples": str(path)})))["seconds"]
+            seconds = json.loads(send_line(json.dumps({**phase._asdict(), "samples": str(path)})))["seconds"]
             with path.open(encoding="utf-8", newline="") as lines:
                 return samples.summarize(lines, seconds)["latency_us"].get("write", {}).get("p50", 0)
 
@@ -151,7 +151,7 @@ async def _kill_all(cluster: LocalCluster) -> dict[int, float]:
 
 
 def _restore(directory: Path, acknowledged: dict[int, float]) -> Report:
-    """Do what `snapshot save --from` does for the newest moment, and time its stages."""
+    """Restore the latest point in time, as `snapshot save --from` does, and time its stages."""
     runner.progress("restore")
     replaying: list[tuple[float, float]] = []
 
@@ -171,7 +171,7 @@ def _restore(directory: Path, acknowledged: dict[int, float]) -> Report:
         backup.seek(0)
         revision = SnapshotReader(backup, size_bytes).header.revision
     return {
-        "lost_s": min(age_s for each, age_s in acknowledged.items() if each <= revision),
+        "lost_s": min(age_s for acked, age_s in acknowledged.items() if acked <= revision),
         "replay_s": replaying[-1][0] - replaying[0][0],
         "replay_cpu_s": replaying[-1][1] - replaying[0][1],
         "save_s": time.monotonic() - began_s,

@@ -37,7 +37,7 @@ class Load:
 class Workload:
     load: Load
     setup: Load | None = None
-    """Runs once on each cluster, however many workloads need it."""
+    """A preparatory load that runs once per cluster, however many workloads need it."""
     has_tls: bool = False
 
     @property

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 TIMEOUT_US = 5_000_000
-"""The deadline of a request, from when it was due."""
+"""The deadline of a request, measured from its scheduled time."""
 MIX = ("get", "write", "list", "renew")
 """The kinds of requests that make up a phase's rate."""
 
@@ -30,26 +30,28 @@ def summarize(lines: Iterable[str], seconds: float) -> dict[str, Any]:
     by_kind: dict[str, list[Sample]] = defaultdict(list)
     for kind, member, due_us, ended_us, error in csv.reader(lines):
         by_kind[kind].append(Sample(int(member), int(due_us), int(ended_us), error))
-    errors = Counter(f"{kind}: {one.error}" for kind, some in by_kind.items() for one in some if one.error)
+    errors = Counter(
+        f"{kind}: {sample.error}" for kind, samples in by_kind.items() for sample in samples if sample.error
+    )
     mix = [by_kind.get(kind, []) for kind in MIX]
     return {
-        "throughput_per_s": sum(not one.error for some in mix for one in some) / seconds,
+        "throughput_per_s": sum(not sample.error for samples in mix for sample in samples) / seconds,
         "stall_us": max(map(longest_stall_us, mix)),
-        "latency_us": {kind: _percentiles(some) for kind, some in by_kind.items()},
+        "latency_us": {kind: _percentiles(samples) for kind, samples in by_kind.items()},
         "errors": [{"reason": reason, "count": count} for reason, count in errors.most_common()],
     }
 
 
 def _percentiles(samples: Sequence[Sample]) -> dict[str, int]:
-    ordered = sorted(one.latency_us for one in samples)
+    ordered = sorted(sample.latency_us for sample in samples)
     count = len(ordered)
     return {"count": count, "p50": ordered[count // 2], "p99": ordered[count * 99 // 100], "max": ordered[-1]}
 
 
 def longest_stall_us(samples: Sequence[Sample]) -> int:
     """Return the longest time for which a member had requests pending, and none succeeded."""
-    steps = [(one.member, one.due_us, False, False) for one in samples]
-    steps += [(one.member, one.ended_us, True, not one.error) for one in samples]
+    steps = [(sample.member, sample.due_us, False, False) for sample in samples]
+    steps += [(sample.member, sample.ended_us, True, not sample.error) for sample in samples]
     longest_us = since_us = pending = 0
     for _, now_us, is_end, is_success in sorted(steps):
         if pending:

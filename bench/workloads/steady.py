@@ -108,11 +108,11 @@ def _measure(system: System, keys: int, phases: list[dict[str, Any]]) -> None:
     measured: dict[Path, dict[str, Any]] = {}
     pool = ThreadPoolExecutor()  # outlasts the phases, since a member dies with the thread that started it
     try:
-        with system.running(load) as ask:
+        with system.running(load) as send_line:
             for number, phase in enumerate(phases):
                 progress(f"{system.name}: {phase['name']}")
                 path = system.cluster.directory / f"samples-{number}.csv"
-                figures = _run_phase(system, pool, ask, phase | {"samples": str(path)})
+                figures = _run_phase(system, pool, send_line, phase | {"samples": str(path)})
                 measured[path] = phase["figures"][system.name] = figures
     finally:  # not between the phases, where it would give the cluster a rest
         pool.shutdown(wait=False)
@@ -122,25 +122,25 @@ def _measure(system: System, keys: int, phases: list[dict[str, Any]]) -> None:
 
 
 def _run_phase(
-    system: System, pool: ThreadPoolExecutor, ask: Callable[[str], str], phase: dict[str, Any]
+    system: System, pool: ThreadPoolExecutor, send_line: Callable[[str], str], phase: dict[str, Any]
 ) -> dict[str, Any]:
     """Return what the generator reports of a phase, and the resources that the members have used."""
     members, directory = list(system.cluster.members), system.cluster.directory
-    cpu_before_s, written_before_mib = sum(cpu_s(one.pid) for one in members), _written_mib(directory)
+    cpu_before_s, written_before_mib = sum(cpu_s(member.pid) for member in members), _written_mib(directory)
     memory_mib = space_mib = 0.0
-    reply = pool.submit(ask, json.dumps(phase))
+    reply = pool.submit(send_line, json.dumps(phase))
     joining = pool.submit(catch_up_s, system.cluster) if phase["activity"] == "join" else None
     is_over = False
     while not is_over:
         is_over = bool(wait([reply], SAMPLING_INTERVAL_S).done)
         system.turns.check_members(members)
-        memory_mib = max(memory_mib, *(rss_mib(one.pid, "RssAnon") for one in members))
-        space_mib = max(space_mib, *(disk_mib(one.data_dir) for one in members))
+        memory_mib = max(memory_mib, *(rss_mib(member.pid, "RssAnon") for member in members))
+        space_mib = max(space_mib, *(disk_mib(member.data_dir) for member in members))
     if joining and joining.done():
         system.turns.check_members(system.cluster.members)
     figures: dict[str, Any] = json.loads(reply.result())
     return figures | {
-        "server_cores": (sum(cpu_s(one.pid) for one in members) - cpu_before_s) / figures["seconds"],
+        "server_cores": (sum(cpu_s(member.pid) for member in members) - cpu_before_s) / figures["seconds"],
         "written_mib": (_written_mib(directory) - written_before_mib) or None,
         "anonymous_mib": memory_mib,
         "disk_mib": space_mib,
@@ -150,14 +150,14 @@ def _run_phase(
 
 
 async def _leader_reason(cluster: LocalCluster) -> str:
-    """Return why the present leader was elected; "" for etcd, which does not say."""
+    """Return why the current leader was elected; "" for etcd, which does not report it."""
     async with Rpc(cluster.members[await cluster.leader()].endpoint) as rpc:
         reason: str = (await rpc.status()).leaderReason
         return reason
 
 
 def _written_mib(directory: Path) -> float:
-    """Return how much has been written to the block device of `directory`; 0 if it is on none."""
+    """Return how much has been written to the block device of `directory`; 0 if there is no such device."""
     device = directory.stat().st_dev
     counters = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
     return int(counters.read_text(encoding="ascii").split()[6]) * 512 / 2**20 if counters.exists() else 0.0

@@ -60,7 +60,7 @@ def _value(measure: Measure, phase: dict[str, Any], system: str) -> float | None
 
 
 def _ratio(measure: Measure, phase: dict[str, Any]) -> float | None:
-    """Above 1, ours is better. Idle phases have no ratio."""
+    """Return a phase's ratio, or None for an idle phase. Above 1, quorumlog is better."""
     ours, peer = _value(measure, phase, OURS), _value(measure, phase, PEER)
     dividend, divisor = (ours, peer) if measure.is_rate else (peer, ours)
     if dividend is None or not divisor or measure not in COMPARED or not (phase["rate"] or phase["activity"]):

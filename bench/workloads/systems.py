@@ -20,7 +20,8 @@ from quorumlog_cli.bench.driver import DriverError
 from tests.support.cluster.cluster import Kind, LocalCluster
 
 ETCD_FLAGS = (f"--quota-backend-bytes={8 << 30}",)
-"""The only setting that is not etcd's default. At 2 GiB it would refuse the writes of the larger loads."""
+"""The only non-default etcd setting. With its default quota of 2 GiB, etcd would refuse the writes of the
+larger loads."""
 OVERHEAD_S_MAX = 1800.0
 """How much longer than its measurement the generator may run. Filling a store takes minutes."""
 
@@ -35,8 +36,8 @@ class System:
         self._generator = generator
 
     def run(self, load: Load, duration_s: float = 1.0) -> dict[str, Any]:
-        """Return the figures of a load."""
-        os.sync()  # or this system would wait while the disk writes the data of the other
+        """Run a load, and return its figures."""
+        os.sync()  # so that this system does not wait for the other system's writes
         command = self._command(load, duration_s, leader=self.turns.resume())
         timeout_s = duration_s + OVERHEAD_S_MAX
         try:
@@ -58,9 +59,9 @@ class System:
         command, pipe = self._command(load, 0, leader=self.turns.resume()), subprocess.PIPE
         with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, bufsize=0) as generator:
 
-            def ask(line: str) -> str:
+            def send_line(line: str) -> str:
                 assert generator.stdin and generator.stdout and generator.stderr
-                with suppress(BrokenPipeError):  # it has ended, and the reason is reported below
+                with suppress(BrokenPipeError):  # the generator has exited; the reason is reported below
                     generator.stdin.write(f"{line}\n".encode())
                 if not select.select([generator.stdout], [], [], OVERHEAD_S_MAX)[0]:
                     raise DriverError(f"{self.name}: the generator was silent for {OVERHEAD_S_MAX:g} s")
@@ -70,7 +71,7 @@ class System:
                 return reply.decode()
 
             try:
-                yield ask
+                yield send_line
             finally:
                 generator.kill()
 

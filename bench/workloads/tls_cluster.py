@@ -8,8 +8,10 @@ from tests.support.ports import free_port
 
 
 class TlsCluster(LocalCluster):
-    """Peers and the clients of `tls_urls` need certificates. The plain client ports remain for health checks.
-    All use the files ca.crt, member.crt and member.key in the cluster's directory."""
+    """A cluster that requires certificates from peers and from the clients of `tls_urls`.
+
+    The plain client ports remain for health checks.
+    All members and clients use ca.crt, member.crt and member.key in the cluster's directory."""
 
     tls_urls: list[str]
 
@@ -22,15 +24,15 @@ class TlsCluster(LocalCluster):
 
     def command(self, index: int, **changed: str) -> list[str]:
         listen = f"http://{self.members[index].endpoint},{self.tls_urls[index]}"
-        words = super().command(index, listen_client_urls=listen, **changed)
+        arguments = super().command(index, listen_client_urls=listen, **changed)
         for flag in ("--listen-peer-urls", "--initial-advertise-peer-urls", "--initial-cluster"):
-            value = words.index(flag) + 1
-            words[value] = words[value].replace("http://", "https://")
+            value = arguments.index(flag) + 1
+            arguments[value] = arguments[value].replace("http://", "https://")
         for prefix in ("--", "--peer-"):
-            words += [
+            arguments += [
                 f"{prefix}client-cert-auth=true",
                 f"{prefix}cert-file={self.directory / 'member.crt'}",
                 f"{prefix}key-file={self.directory / 'member.key'}",
                 f"{prefix}trusted-ca-file={self.directory / 'ca.crt'}",
             ]
-        return words
+        return arguments
