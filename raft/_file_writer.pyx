@@ -1,7 +1,8 @@
 # cython: language_level=3, auto_pickle=False
 """Writes and syncs files in a thread that never takes the GIL. raft/runtime/native_worker.py uses it.
 
-The fields belong to the serving thread from `submit` until it signals the eventfd, and otherwise to the caller.
+The fields belong to the serving thread from `submit` until it signals the eventfd, and otherwise to the
+caller.
 """
 import os
 
@@ -27,7 +28,7 @@ cdef extern from "<unistd.h>" nogil:
     """
     int fdatasync(int descriptor)
 
-VERSION = 1  # raise it when a method here takes or does something else (raft.runtime.native_worker)
+VERSION = 1  # bump on any change of interface or behaviour (raft.runtime.native_worker)
 
 cdef enum:
     WRITES_MAX = 2
@@ -63,7 +64,7 @@ cdef double _now_s() noexcept nogil:
 
 
 cdef class FileWriter:
-    """Takes one request at a time, and signals `eventfd` when that is done."""
+    """Handles one request at a time, and signals `eventfd` when it completes."""
 
     cdef int _eventfd
     cdef PyThread_type_lock _submitted  # a semaphore, released once for each request
@@ -85,7 +86,7 @@ cdef class FileWriter:
             PyThread_free_lock(self._submitted)
 
     def submit(self, writes):
-        """Begin to do `writes` in order, and then to sync the last one's file. Each is (file, data, offset)."""
+        """Queue `writes`, followed by a sync of the last file. Each write is (file, data, offset)."""
         cdef bytes data
         cdef list buffers = []
         if self._buffers is not None:
@@ -110,13 +111,13 @@ cdef class FileWriter:
         self.submit(())
 
     def serve(self):
-        """Carry out requests until `stop`."""
+        """Process requests until `stop`."""
         cdef uint64_t one = 1
         with nogil:
             while PyThread_acquire_lock(self._submitted, WAIT_LOCK) and self._count:
                 self._errno = self._write_and_sync()
                 if write(self._eventfd, &one, sizeof(one)) < 0:
-                    break  # nobody listens any more
+                    break  # the eventfd was closed
 
     cdef int _write_and_sync(self) noexcept nogil:
         cdef int position, error

@@ -1,9 +1,9 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, initializedcheck=False
-"""Messages between members as frames, and back, without protobuf's objects.
+"""Encodes and decodes frames of peer messages without creating protobuf objects.
 
-raft/transport/codec.py defines the results, and this file computes them faster. It handles the frequent kinds
-of message, whose fields it learns from protobuf's descriptors, and copies the data of a command only once.
-All that is rare or invalid goes to the Python functions that `FrameCodec` is given, so errors come from them.
+This is a faster equivalent of raft/transport/codec.py. It handles the common message types, whose fields it
+reads from protobuf's descriptors, and copies a command's data only once. Rare and invalid messages fall back
+to the Python functions passed to `FrameCodec`, which therefore report all errors.
 """
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
@@ -14,7 +14,7 @@ from libc.string cimport memcpy, memset
 
 import sys
 
-VERSION = 1  # raise it when a function here takes or does something else (raft.transport.codec)
+VERSION = 1  # bump on any change of interface or behaviour (raft.transport.codec)
 
 cdef enum:
     VARINT = 0  # wire types
@@ -35,7 +35,7 @@ cdef enum Type:
     PAYLOADS
     OTHER  # handled here only if it is empty
 
-# These two make an instance without a call of Python code.
+# These create instances without calling Python code.
 cdef object _new_tuple = tuple.__new__
 cdef object _new_object = object.__new__
 
@@ -179,7 +179,7 @@ cdef class _Layout:
     cdef int prev_index, prev_term  # the positions of these fields, if there are entries
 
     def __cinit__(self, object message_class, object body):
-        """`body`: the descriptor of the envelope's field for this kind."""
+        """`body` is the descriptor of the envelope's field for this kind."""
         envelope = [field for field in body.containing_type.fields if not field.containing_oneof]
         fields = [*envelope, *body.message_type.fields]
         self.message_class, self.number, self.count = message_class, body.number, len(fields)
@@ -201,16 +201,16 @@ cdef class _Layout:
             self.types[<int>position] = _type_of(field)
 
 
-# Out ----------------------------------------------------------------------------------------------
+# Encoding ----------------------------------------------------------------------------------------------
 
 @cython.final
 @cython.freelist(16)
 cdef class _Outgoing:
-    """A message on its way into a frame. It is written twice, first only to count its bytes. So this has
-    its own copy of all that could change in between."""
+    """A message being encoded. It is written twice, first only to measure its size, so this object copies
+    every field that could change between the passes."""
 
     cdef object message
-    cdef bytes encoded  # set if protobuf has encoded it. The next three are then unused
+    cdef bytes encoded  # set if protobuf encoded the message. The next three fields are then unused
     cdef _Layout layout
     cdef uint64_t numbers[FIELDS_MAX]  # by position. For entries, the size of their block
     cdef tuple items  # the payloads or entries
@@ -328,11 +328,11 @@ cdef class _Outgoing:
 
 
 cdef inline object _item(object entry, Py_ssize_t at):
-    """Return an item of a tuple, whatever its subclass does."""
+    """Return an item of a tuple, bypassing any subclass overrides."""
     return <object>PyTuple_GET_ITEM(entry, at)
 
 
-# In -----------------------------------------------------------------------------------------------
+# Decoding -----------------------------------------------------------------------------------------------
 
 cdef bint _read_number(Field* field, Type field_type, uint64_t* number) noexcept:
     """Return whether `field` is a number of this type, and store it."""
@@ -351,7 +351,7 @@ cdef inline bytes _copy(const uint8_t* data, Py_ssize_t size):
 
 @cython.final
 cdef class FrameCodec:
-    """Has `encode_frames` and `decode_messages` of raft.transport.codec."""
+    """Implements `encode_frames` and `decode_messages` of raft.transport.codec."""
 
     cdef dict _layouts  # by class and by number
     cdef object _entry_class, _frame_class, _encode_other, _decode_other
@@ -360,7 +360,7 @@ cdef class FrameCodec:
 
     def __cinit__(self, dict bodies not None, *, entry_class, frame_class, data_classes, heartbeat_classes,
                   Limits limits, encode_other, decode_other):
-        """`bodies`: for each frequent class of message, the descriptor of its field in the envelope.
+        """`bodies` maps each common message class to the descriptor of its field in the envelope.
         `encode_other` serializes one message, and `decode_other` stands in for `decode_messages`."""
         self._layouts = {}
         for message_class, body in bodies.items():
@@ -420,8 +420,8 @@ cdef class FrameCodec:
         return self._decode_other(data, sender, to) if messages is None else (messages, 0, 0)
 
     cdef list _read_frame(self, bytes data, object sender, object to):
-        """Return None if the frame has anything but frequent, valid messages from `sender` to `to`. So do the
-        methods below."""
+        """Decode a frame. Return None unless it contains only common, valid messages from `sender` to `to`.
+        The methods below use None in the same way."""
         cdef Text rest = Text(<const uint8_t*>PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data))
         cdef Field field
         cdef list messages = []

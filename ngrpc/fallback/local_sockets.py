@@ -13,6 +13,8 @@ from tempfile import TemporaryDirectory
 
 
 class AbstractSockets:
+    """Sockets in Linux's abstract namespace."""
+
     def __init__(self) -> None:
         self._name = _random_name()
         self.target = f"unix-abstract:{self._name}"

@@ -39,6 +39,8 @@ type _Handler = Callable[[Request], Awaitable[Response]]
 
 
 class Connection(asyncio.Protocol):
+    """An HTTP/1.1 connection. The `on_*` methods are the parser's callbacks."""
+
     def __init__(self, server: HttpServer[Any]) -> None:
         self._server = server
         self._settings = server.settings

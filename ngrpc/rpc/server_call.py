@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _TASK_NAME: Final = "ngrpc call"
-"""Without it asyncio would generate a name for each task, which is slower."""
+"""Without a fixed name, asyncio would generate a name for each task, which is slower."""
 
 _PREFIX_BYTES: Final = 5
 """gRPC's framing of each message."""

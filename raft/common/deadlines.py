@@ -1,6 +1,6 @@
 """Deadlines of pending proposals and reads, kept in time slots like a timer wheel.
 
-    submit -> add -> with each tick the driver calls its owner -> pop_due -> the caller gets an error
+    submit -> add -> the owner calls pop_due on each tick -> the caller gets an error
 
 Proposals, Reads, AckWaits and LeaderAcks each own an instance, and enforce deadlines in `expire` (`tick` in
 AckWaits).

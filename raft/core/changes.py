@@ -90,7 +90,7 @@ def with_state(current: Membership, state: AckState) -> Membership:
 
 def is_bookkeeping(before: Membership, after: Membership) -> bool:
     """Whether two configurations differ only in the ack policy's state and the allowed kinds of commands.
-    The cluster makes such changes by itself, and they affect no quorum."""
+    The cluster makes such changes automatically, and they affect no quorum."""
     return replace(with_state(after, before.ack.state), command_kinds=before.command_kinds) == before
 
 
@@ -131,12 +131,12 @@ def pair_meets_policy(membership: Membership, leader: NodeId, member: NodeId) ->
     )
 
 
-def _shortfalls(requirement: AckRequirement, membership: Membership, counts: Set[NodeId]) -> Sequence[str]:
+def _shortfalls(requirement: AckRequirement, membership: Membership, eligible: Set[NodeId]) -> Sequence[str]:
     reasons = []
-    others = max(len(counts) - 1, 0)
+    others = max(len(eligible) - 1, 0)
     if requirement.replicas > others:
         reasons.append(f"it needs {requirement.replicas} replicas besides the leader, but has only {others}")
-    labels = [label for member, labels in membership.labels if member in counts for label in labels]
+    labels = [label for member, labels in membership.labels if member in eligible for label in labels]
     for rule in requirement.rules:
         values = [value for name, value in labels if name == rule.label]
         if (values.count(rule.value) if rule.value else len(set(values))) < rule.count:
@@ -173,10 +173,10 @@ def _initial_ack_state(policy: AckPolicy, before: AckSettings) -> AckState:
     """Return the initial state for `policy`. It resets to SYNC only if the guarantee changes. Otherwise,
     changing a timeout while a member is down would make every write wait for that member again."""
 
-    def promise(of: AckPolicy) -> object:
-        return of.requirement, of.wait_point, of.on_timeout
+    def guarantee(candidate: AckPolicy) -> object:
+        return candidate.requirement, candidate.wait_point, candidate.on_timeout
 
-    return before.state if policy.is_on and promise(policy) == promise(before.policy) else AckState.SYNC
+    return before.state if policy.is_on and guarantee(policy) == guarantee(before.policy) else AckState.SYNC
 
 
 def _check_names(current: Membership, change: MembershipChange) -> None:

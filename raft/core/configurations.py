@@ -4,7 +4,7 @@
               ^committed            ^newest: decides votes, commits, reads and the quorum check
 
 The newest entry in the log decides (dissertation 4.1). If another leader replaces that entry, the previous
-configuration is in force again (known bug 42). The base stands for the compacted part of the log. In an
+configuration is in force again (known bug 42). The base represents the compacted part of the log. In an
 uncompacted log it is the bootstrap configuration, at index 0.
 
 After a crash all of this is read from the log again (known bug 21).
@@ -26,7 +26,7 @@ class Configuration(NamedTuple):
 
 
 class Configurations:
-    """The configurations of one log. Never empty; indexes rise.
+    """The configurations of one log. Never empty, and ordered by index.
 
     Invariant: `committed` is the last one at or before the commit index given to `commit_to`. Earlier ones
     are dropped as soon as the log drops their entries.
@@ -78,7 +78,7 @@ class Configurations:
         return self._history[0]
 
     def append(self, index: LogIndex, membership: Membership) -> None:
-        """Record the MEMBERSHIP entry at `index`. Whatever was at or after it was truncated before."""
+        """Record the MEMBERSHIP entry at `index`. The caller has already truncated from `index` on."""
         self.newest = Configuration(index, membership)
         self._history.append(self.newest)
 
@@ -93,7 +93,7 @@ class Configurations:
         return True
 
     def restore(self, index: LogIndex, membership: Membership) -> None:
-        """Start again from `membership`, because a snapshot at `index` replaces the whole log."""
+        """Reset to `membership`, because a snapshot at `index` replaces the whole log."""
         self._history = [Configuration(index, membership)]
         self._committed_position = 0
         self._refresh()

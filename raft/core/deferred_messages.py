@@ -6,7 +6,7 @@
     the next append         under load, it collects entries until the previous one is acknowledged
 
 The next heartbeat would flush all four. These timers do so sooner, and affect only latency. At most one timer
-of each kind runs. Timers are never cancelled: one that finds newer work is requested again.
+of each kind runs. Timers are never cancelled: one that fires while newer work is deferred is restarted.
 """
 
 from __future__ import annotations
@@ -29,6 +29,8 @@ So batches grow with the load, but do not wait for a round trip to a distant mem
 
 
 class DeferredMessages:
+    """Requests the timers of one leadership, and flushes the deferred messages when they fire."""
+
     __slots__ = ("_leadership", "_log", "_running")
 
     def __init__(self, leadership: Leadership, log: RaftLog) -> None:

@@ -1,7 +1,7 @@
 """Detects duplicates of forwarded requests within a leader's term.
 
-A gRPC stream duplicates nothing, but another network may, or somebody may replay it (fault matrix M6).
-Commands that were appended twice would be applied twice.
+A gRPC stream never duplicates messages, but another transport may, and traffic can be replayed (fault matrix
+M6). Commands that were appended twice would be applied twice.
 """
 
 from __future__ import annotations

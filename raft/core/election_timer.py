@@ -10,8 +10,8 @@ still hear the leader reject. The leader's next message ends the suspicion, and 
 candidate: otherwise the member would run against the candidate that it has just voted for. A suspicion lasts
 an election timeout at most, and no longer than a heartbeat interval if the leader is alive.
 
-Terms and votes work as in any election, so safety does not depend on this. After a restart a member suspects
-nobody.
+Terms and votes work as in any election, so safety does not depend on this. A suspicion does not survive a
+restart.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class ElectionTimer:
         self._config = config
         self._random = random
         self.elapsed_ticks = 0
-        """Since the last `restart` or `reset`. A leader sets it to 0 at each check of its quorum."""
+        """Ticks since the last `restart` or `reset`. A leader zeroes it at each quorum check."""
         self._suspicion_left_ticks = 0
         """The remaining ticks for which this member suspects its leader; 0 if it does not."""
         self._postponed_ticks: int | None = None

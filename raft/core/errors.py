@@ -64,7 +64,7 @@ class RaftError(Exception):
     applied: ClassVar[Applied] = "no"
     """Whether the write that caused this error took effect."""
     suggests_replacement = False
-    """Whether the message advises to replace this member with an empty one."""
+    """Whether the message advises replacing this member with an empty one."""
 
     def because_of(self, cause: BaseException | None) -> Self:
         """Set the cause, as `raise ... from cause` does, for an error that a future will raise."""
@@ -132,7 +132,7 @@ class ChangeRefused(ProposalDropped):
         self.node_id = node_id
 
     @property
-    def retryable(self) -> bool:  # type: ignore[override] # one class, for the reason is a value
+    def retryable(self) -> bool:  # type: ignore[override] # depends on the instance's refusal
         return self.refusal in _TRANSIENT_REFUSALS
 
 

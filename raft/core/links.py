@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from raft.core.raft import Raft
 
 PROBES_PER_TIMEOUT: Final = 4
-"""Probes in each election timeout while a transfer is likely. One loss must not make a link look cut."""
+"""Probes per election timeout while a transfer is likely, so that one lost probe is not taken for an
+outage."""
 IDLE_PROBES_PER_TIMEOUT: Final = 2
 """Probes per election timeout at other times: the minimum at which no reply expires."""
 
@@ -47,7 +48,7 @@ class Links:
         """Handle a message of the current term."""
         core, sender = self._core, message.sender
         membership = core.configurations.newest.membership
-        if sender not in membership.members or core.is_recovering:  # a recovering member counts for nothing
+        if sender not in membership.members or core.is_recovering:  # a recovering member does not count
             return
         if isinstance(message, LinkProbe):
             core.send(LinkReport(core.node_id, sender, core.term, sorted(self._answer_left_ticks)))
@@ -61,7 +62,7 @@ class Links:
     def tick(self) -> None:
         core, leadership = self._core, self._core.leadership
         self._answer_left_ticks = {
-            member: left - 1 for member, left in self._answer_left_ticks.items() if left
+            member: remaining - 1 for member, remaining in self._answer_left_ticks.items() if remaining
         }
         if leadership is None or not (self.are_wanted or self._has_many_voters(leadership)):
             self._reports.clear()

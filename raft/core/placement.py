@@ -15,9 +15,9 @@ unfit, and a leader that cannot meet it hands over regardless of priorities (ack
     any, if it has chosen this voter before     30, doubled with each further transfer
 
 The last row keeps leadership from flapping, whatever the cause: a member that keeps crashing, a transfer that
-keeps failing, or a load that slows down whoever leads. Writes may fail while the ack policy is unmet, so only
-earlier transfers for the policy delay another one for it. After an operator has moved the leader, priorities
-are ignored for `OPERATOR_HOLD`.
+keeps failing, or a load that slows down whichever member leads. Writes may fail while the ack policy is
+unmet, so only earlier transfers for the policy delay another one for it. After an operator has moved the
+leader, priorities are ignored for `OPERATOR_HOLD`.
 
 A member of priority 0 also campaigns later than the others. Nothing here affects who may get a vote: that
 member may have the only surviving copy of a committed entry. Nothing here is durable.
@@ -41,7 +41,7 @@ SLOW_FACTOR: Final = 4
 
 # In election timeouts:
 SLOW_AFTER: Final = 3
-"""For how long a member must be slow before that has consequences."""
+"""How long a member must be slow before it loses its priority."""
 URGENT_HOLD: Final = 1
 ACK_POLICY_HOLD: Final = 3
 """A member that restarts may connect to another voter sooner than to the leader."""
@@ -210,11 +210,11 @@ class Placement:
         meets = self.meets_policy
         if any(meets.values()):
             fit = [member for member in fit if meets.get(member, True)]
-        meeting = (
+        satisfying = (
             [] if meets.get(self._config.node_id, True) else [voter for voter in fit if meets.get(voter)]
         )
         self._fit_ticks = {member: self._fit_ticks.get(member, 0) + 1 for member in fit}
-        self._policy_fit_ticks = {member: self._policy_fit_ticks.get(member, 0) + 1 for member in meeting}
+        self._policy_fit_ticks = {member: self._policy_fit_ticks.get(member, 0) + 1 for member in satisfying}
         if due := self._eligible(self._policy_fit_ticks, ACK_POLICY_HOLD, self._policy_transfers):
             return due, LeaderReason.ACK_POLICY
         own, is_slow = self.own_priority, self.speed.is_slow

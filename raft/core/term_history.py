@@ -3,8 +3,8 @@
 A leader begins its term with an entry that contains the id of its run. All entries of that term form one
 sequence, written by one process. So two logs are equal up to an index if the last term that began before it
 is the same in both. This stays true when a majority has forgotten a term and reuses its number, since each
-run has a different id. (A machine that was restored with its memory goes on under the same id. Nothing in the
-log shows that.)
+run has a different id. (A machine that was restored from a memory image continues under the same id. Nothing
+in the log shows that.)
 
 The history is not updated on each append, since the log has its own terms. Terms are recorded only when
 compaction is about to drop them (raft/storage/past_terms.py).

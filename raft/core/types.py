@@ -18,7 +18,7 @@ from zlib import crc32
 from raft.core.acks.types import NO_ACKS, AckPolicy, AckSettings
 
 NodeId = int
-"""Identifies a member for all time. Never 0, never used twice (known bug 47). 1 .. 2**64 - 1."""
+"""Identifies a member permanently. Never 0, never used twice (known bug 47). 1 .. 2**64 - 1."""
 
 type Labels = tuple[tuple[str, str], ...]
 """Labels of a member, e.g. (("zone", "dr"),): sorted by name, each name once."""
@@ -202,12 +202,12 @@ class MembershipChange:
     command_kinds: tuple[int, ...] = ()
     """Additional command kinds to allow in the log. Cannot be combined with other changes."""
     auto_leave: bool = True
-    """A joint configuration ends by itself as soon as it is committed."""
+    """Whether to leave a joint configuration automatically once it is committed."""
     leaves: bool = False
     is_strict: bool = True
     """Refuse the change if the recently active voters would not form a majority after it."""
     retires: frozenset[NodeId] = frozenset()
-    """Ids of non-members to add to the removed ones."""
+    """Ids of non-members to record as removed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,8 +223,9 @@ class SnapshotMeta:
 class LogReader(Protocol):
     """The core's view of the *stable* log: everything that was durable at the last publish.
 
-    Reads are synchronous, and may go to the disk: the core itself keeps recent entries in memory. It cannot
-    write here: writing is an effect, a `StorageAppend`. Etcd's Storage interface is divided in the same way.
+    Reads are synchronous, and may go to the disk: the core itself keeps recent entries in memory. The core
+    cannot write through this interface: writing is an effect, a `StorageAppend`. Etcd's Storage interface is
+    divided in the same way.
     """
 
     @property

@@ -2,7 +2,7 @@
 
 Each StateReport is self-contained, so reports may be lost. Members send their votes to the leader
 immediately, and the leader broadcasts its vote and decisions. Each member also broadcasts its report on every
-tick in which the report changes, and once per election timeout. A member judges only its own state:
+tick in which the report changes, and once per election timeout. A member evaluates only its own state:
 
     serving --an outcome contradicts a decision--> suspect ---its digest is a sound voter's--> serving
        |                                              '--it is not, and is overruled--> diverged

@@ -19,7 +19,7 @@ from threading import Lock
 from typing import Any, Final
 
 SEARCHED_VALUES_MAX: Final = 1024
-"""The most values to search before a read, which takes up to about 0.2 ms."""
+"""The limit on values searched before a read, which takes up to about 0.2 ms."""
 NEWEST_VALUES: Final = 32
 """How many values to search in a container that exceeds that limit."""
 RESTORED_PER_READ_MAX: Final = 1024
@@ -35,7 +35,7 @@ class Defaultdicts:
         self._lock = Lock()
         self._known: dict[int, defaultdict[Any, Any]] = {}
         self._sizes: dict[int, int] = {}
-        """By id: the size after the last command. Empty unless `_is_read`."""
+        """The size of each defaultdict after the last command, keyed by id. Empty unless `_is_read`."""
         self._is_read = self._is_applying = False
 
     def before_read(self, state: object) -> None:
@@ -44,7 +44,7 @@ class Defaultdicts:
                 return
             if not self._is_read:
                 self._known |= _search(state, SEARCHED_VALUES_MAX)
-                self._sizes = {key: len(each) for key, each in self._known.items()}
+                self._sizes = {key: len(mapping) for key, mapping in self._known.items()}
                 self._is_read = True
             elif len(self._sizes) <= RESTORED_PER_READ_MAX:
                 self._remove_added_keys()
@@ -62,9 +62,9 @@ class Defaultdicts:
 
     def _remove_added_keys(self) -> None:
         for key, size in self._sizes.items():
-            each = self._known[key]
-            while len(each) > size:
-                each.popitem()
+            mapping = self._known[key]
+            while len(mapping) > size:
+                mapping.popitem()
 
     def items_of(self, mapping: defaultdict[Any, Any]) -> Iterator[tuple[Any, Any]]:
         """Return the items that commands have put into `mapping`. Later lookups do not affect them."""
@@ -80,20 +80,20 @@ class Defaultdicts:
         with self._lock:
             self._known = found
             if self._is_read:
-                self._sizes = {key: self._sizes.get(key, len(each)) for key, each in found.items()}
+                self._sizes = {key: self._sizes.get(key, len(mapping)) for key, mapping in found.items()}
 
 
 def _search(state: object, values_max: int) -> dict[int, defaultdict[Any, Any]]:
     found: dict[int, defaultdict[Any, Any]] = {}
-    seen: set[int] = set()
+    visited: set[int] = set()
     queue: deque[Any] = deque([state] if type(state) in _CONTAINERS else ())
     while queue:
         container = queue.popleft()
         if type(container) is defaultdict:
             found[id(container)] = container
-        if values_max <= 0 or id(container) in seen:
+        if values_max <= 0 or id(container) in visited:
             continue
-        seen.add(id(container))
+        visited.add(id(container))
         is_whole = len(container) <= values_max
         if is_whole and type(container) is defaultdict:
             container = container.copy()  # a full search runs in a thread, while readers may add keys

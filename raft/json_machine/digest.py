@@ -2,8 +2,8 @@
 Members also compare digests during upgrades, so the formula must not change:
 
 * A state that JSON can represent is hashed as its JSON.
-* In any other state, each container is replaced by `[type, hash of its members]`, and a reference to a
-  container around it by `["ancestor", levels]`. Other values are tagged as in encoding.py.
+* In any other state, each container is replaced by `[type, hash of its members]`, and a reference to an
+  enclosing container by `["ancestor", levels]`. Other values are tagged as in encoding.py.
 
 Aliasing between containers is ignored, since it can differ between correct members: a container that was a
 constant of the program becomes a copy after a restart.
@@ -36,9 +36,9 @@ type Steps[T] = Generator[None, None, T]
 CHUNK_ITEMS: Final = 256
 """How many members of a large container are handled together."""
 STEP_VALUES_MAX: Final = 8192
-"""The most values that one step sorts, or writes as JSON."""
+"""The limit on values that one step sorts or serializes."""
 CHARS_PER_VALUE: Final = 32
-"""This many characters of a string take about as long as one value."""
+"""The number of string characters that cost about as much time as one value."""
 
 
 class _NotJson(Exception):
@@ -96,12 +96,12 @@ def _is_small(container: Any) -> bool:
             return False
         keys: list[Any] = []
         members: list[Any] = []
-        for each in level:
-            if type(each) is dict:
-                keys += each
-                members += each.values()
+        for nested in level:
+            if type(nested) is dict:
+                keys += nested
+                members += nested.values()
             else:
-                members += each
+                members += nested
         if set(map(type, keys)) - {str} or set(map(type, members)) - SCALARS - {dict, list}:
             raise _NotJson
         strings = [member for member in members if type(member) is str]
@@ -111,9 +111,11 @@ def _is_small(container: Any) -> bool:
 
 
 class _ContainerHasher:
+    """Hashes a state that JSON cannot represent, one container at a time."""
+
     def __init__(self, defaultdicts: Defaultdicts) -> None:
         self._defaultdicts = defaultdicts
-        self._seen: dict[int, int | str] = {}
+        self._visited: dict[int, int | str] = {}
         """By id: the hash of each mutable container, or its depth while it is being visited."""
         self._step_values = 0
 
@@ -121,10 +123,10 @@ class _ContainerHasher:
         check_depth(depth)
         kind = type(container)
         if kind in MUTABLE:
-            seen = self._seen.get(id(container))
-            if seen is not None:
-                return ["ancestor", depth - seen] if isinstance(seen, int) else [kind.__name__, seen]
-            self._seen[id(container)] = depth
+            visited = self._visited.get(id(container))
+            if visited is not None:
+                return ["ancestor", depth - visited] if isinstance(visited, int) else [kind.__name__, visited]
+            self._visited[id(container)] = depth
         if kind in SETS:
             members = yield from _sorted(container)
         else:
@@ -149,7 +151,7 @@ class _ContainerHasher:
         hasher.update(b"]")
         hashed = hasher.hexdigest()
         if kind in MUTABLE:
-            self._seen[id(container)] = hashed
+            self._visited[id(container)] = hashed
         return [kind.__name__, hashed]
 
 

@@ -28,6 +28,8 @@ TURN_S_MAX: Final = 0.005
 
 
 class DigestRounds:
+    """Decides when the next round starts, and computes this member's digest incrementally."""
+
     def __init__(
         self, replica: Replica[Any], applier: Applier, clock: Callable[[], float], period_s: float
     ) -> None:
@@ -36,7 +38,8 @@ class DigestRounds:
         self._clock = clock
         self._period_s = period_s
         self.last: tuple[LogIndex, str] = (0, "")
-        """The index and the digest of the latest round. The digest is empty if the state has none."""
+        """The index and the digest of the latest round. The digest is empty if the state could not be
+        hashed."""
         self._requested_index: LogIndex = 0
         self._steps: Steps[str] | None = None
         self._spent_s = self._duration_s = 0.0

@@ -163,12 +163,12 @@ def _untag(tagged: Any, containers: list[Any]) -> Any:
     if kind in _VALUES:
         return _VALUES[kind][1](contents[0])
     if kind in _FROZEN:
-        return kind([_untag(each, containers) for each in contents])
+        return kind([_untag(item, containers) for item in contents])
     value = deque(maxlen=contents.pop()) if kind is deque else kind()
     if isinstance(value, defaultdict):
         value.default_factory = _TYPES.get(contents.pop())
     containers.append(value)  # register it first, since its members may refer to it
-    members = [_untag(each, containers) for each in contents]
+    members = [_untag(item, containers) for item in contents]
     if kind in _MAPPINGS:
         for key, member in zip(members[::2], members[1::2], strict=True):
             value[key] = member

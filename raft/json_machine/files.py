@@ -2,7 +2,7 @@
 
     state.json        the *image*, a checkpoint of the state: a header line, then the encoded state
     failures.json     with failures.tail and `voted`: this member's vote (vote_files.py)
-    rebuild.json      exists while the state must be replaced by another member's, and says why
+    rebuild.json      exists while the state must be replaced by another member's, and holds the reason
     discarded         a marker that is written with rebuild.json if the state has diverged
     digests.json      whether the state is a copy, and who disputes it (digest_history.py)
     trusted           created by an operator: the state is served and sent despite a dispute
@@ -181,7 +181,7 @@ class Files:
         backups = [
             f"{self.path}/{name}" for name in self._disk.listdir(self.path) if name.startswith(f"{kind}-")
         ]
-        for oldest in sorted(backups, key=lambda each: os.stat(each).st_mtime_ns)[:-BACKUPS_MAX]:
+        for oldest in sorted(backups, key=lambda backup: os.stat(backup).st_mtime_ns)[:-BACKUPS_MAX]:
             logger.warning("removing %s, the oldest of the states that were set aside", oldest)
             self._disk.unlink(oldest)
 

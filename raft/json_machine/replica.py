@@ -244,7 +244,7 @@ class Replica[S]:
         try:
             return self._command_version is not None and self._command_version(command) > version
         except Exception:
-            return False  # a malformed command, which is for `apply` to judge
+            return False  # a malformed command, which is left for `apply` to reject
 
     def _roll_back(self, index: LogIndex) -> None:
         """Record that the command at `index` failed, and undo whatever it has changed."""

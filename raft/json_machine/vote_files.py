@@ -11,7 +11,7 @@ earlier outcomes change.
 
 State after a crash:
 
-    while failures.tail is written   the old vote. Nobody has counted the new one yet
+    while failures.tail is written   the old vote. The new one has not been counted yet
     while failures.json is written   either vote; or a torn sector, which startup restores from its copy
     before `voted` is updated        the vote up to the index in failures.json
 

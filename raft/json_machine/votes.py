@@ -22,9 +22,11 @@ from raft.json_machine.outcomes import Outcomes
 
 
 class Vote(NamedTuple):
+    """A member's record of command outcomes, and how much of it is decided."""
+
     outcomes: Outcomes = Outcomes()
     decided_index: LogIndex = 0
-    """The member knows that its outcomes are decided up to this index."""
+    """The outcomes are known to be decided up to this index."""
 
     def continued_by(self, outcomes: Outcomes) -> Vote:
         """Return the vote extended by `outcomes`, or unchanged if the two conflict."""
@@ -92,7 +94,9 @@ def follow_decisions(own: Vote, votes: Mapping[NodeId, Vote], membership: Member
 def copy_unanimous(own: Vote, records: Collection[Outcomes]) -> Vote:
     """Return `own` extended by the outcomes on which all `records` agree."""
     for record in records:
-        own = own.continued_by(record.through(min(record.compare(each).same_index for each in records)))
+        own = own.continued_by(
+            record.through(min(record.compare(peer_record).same_index for peer_record in records))
+        )
     return own
 
 

@@ -119,9 +119,9 @@ class Components:
         if not absent:
             return ""
         reasons = transport.stats.unreached
-        each = [f"{i:x} ({reasons[i]})" if i in reasons else f"{i:x}" for i in absent]
+        descriptions = [f"{i:x} ({reasons[i]})" if i in reasons else f"{i:x}" for i in absent]
         rule = " A new cluster begins when all its members have met." if self.parts.first_vote.missing else ""
-        return f".{rule} Not connected to member {', '.join(each)}"
+        return f".{rule} Not connected to member {', '.join(descriptions)}"
 
     def _state_index(self) -> LogIndex:
         """Return the state machine's applied index, or 0 while its state is lost."""

@@ -276,4 +276,4 @@ class NodeConfig:
 
 
 def _are_members(value: object) -> bool:
-    return isinstance(value, Mapping) and all(hasattr(each, "peer_urls") for each in value.values())
+    return isinstance(value, Mapping) and all(hasattr(member, "peer_urls") for member in value.values())

@@ -1,4 +1,4 @@
-"""Detects a disk that hangs. `quorumlog_server.member.process` watches the event loop.
+"""Detects a hung disk. (A hung event loop is detected by `quorumlog_server.member.process`.)
 
     healthy --one job takes `stall_ticks`--> stalled --it returns--> healthy
                                                 |

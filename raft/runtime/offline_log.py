@@ -45,9 +45,9 @@ def logged_commands(found: Inspection, *, after: LogIndex = 0) -> Iterator[Logge
 def _read_entries(found: Inspection, after: LogIndex) -> Iterator[LogEntry]:
     if found.scan is None:
         raise ValueError(f"the log of {found.path} cannot be read as a whole")
-    for facts, data in found.entries_with_data(after + 1):
-        if facts.is_current:
-            yield LogEntry(facts.index, facts.term, facts.kind, data)
+    for info, data in found.entries_with_data(after + 1):
+        if info.is_current:
+            yield LogEntry(info.index, info.term, info.kind, data)
 
 
 def _decode_commands(entries: list[LogEntry]) -> Iterator[Command]:

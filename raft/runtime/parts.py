@@ -85,7 +85,7 @@ class Parts:
     high_water_worker: Worker
     flush_worker: Worker
     snapshot_worker: Worker
-    """Its user is responsible for stopping it."""
+    """Unlike the other workers, it is added to `closing` by Shutdown."""
     log: LogStore
     core: RawNode
     members: Members
@@ -233,7 +233,7 @@ def _make_core(
     config: Config,
     directory: DataDirectory,
     log: LogStore,
-    found: startup.StartupState,
+    startup_state: startup.StartupState,
     factories: NodeFactories,
 ) -> RawNode:
     try:
@@ -242,9 +242,9 @@ def _make_core(
             log=log,
             hard_state=log.hard_state,
             membership=initial_membership(directory.members),
-            applied_index=found.applied_index,
+            applied_index=startup_state.applied_index,
             random=random.Random(factories.random_bits(64)),
-            is_recovering=found.is_recovering,
+            is_recovering=startup_state.is_recovering,
         )
     except InvariantViolation as error:
         raise StorageError(f"the log in {directory.log_path} is inconsistent: {error}") from error

@@ -122,7 +122,7 @@ class Shutdown:
     async def _close(self) -> None:
         if isinstance(self.fatal, LogStalled):
             # Closing anything else would block on the disk. The lock stays held, since the stuck write may
-            # yet reach the disk: nobody may use these files until this process has exited.
+            # yet reach the disk: no other process may use these files until this process has exited.
             await self._parts.transport.stop()
         else:
             await self._parts.closing.close()

@@ -56,8 +56,8 @@ class StateCheck(Plugin):
 
 
 class CheckedMachine(ABC):
-    """A state machine with a check of its own. Its callers wait until other members have applied their
-    commands."""
+    """A state machine that supplies its own StateCheck. Its callers wait until other members have applied
+    their commands."""
 
     @abstractmethod
     def make_check(self, components: Components) -> StateCheck:

@@ -111,8 +111,8 @@ class StateMachine(Protocol):
         may be compacted. This includes the state found at startup, which a killed process may have written
         without a sync.
 
-        This may block, and runs concurrently with `apply`. It is called when `flush_wanted` says so, before
-        the log is compacted, and at shutdown.
+        This may block, and runs concurrently with `apply`. It is called when `flush_wanted` returns True,
+        before the log is compacted, and at shutdown.
         """
 
     def close(self) -> None:

@@ -80,7 +80,7 @@ def status_of(parts: Parts, driver: Driver) -> NodeStatus:
         leader_reason=parts.core.view.leader_reason,
         missing=driver.first_vote.missing,
         log_sync_s=parts.log.syncs.recent_min_s,
-        member_delays_s={each: times.recent_min_s for each, times in timed.items() if each != status.node_id},
+        member_delays_s={peer: times.recent_min_s for peer, times in timed.items() if peer != status.node_id},
         unreached=dict(transport.stats.unreached),
         outpaced=snapshots.outpaced & transport.connected() if snapshots else frozenset(),
         mismatched=frozenset(components.state_check.mismatched),

@@ -3,7 +3,7 @@
 A future wakes its caller in the next event loop iteration. Any other waiter runs its own code, so a server
 can respond in the same turn that produces the result. That code may re-enter the node, or raise:
 
-    a result    is delivered at once, so the owner of the waiter must have finished its own bookkeeping
+    a result    is delivered synchronously, so the owner of the waiter must have finished its own bookkeeping
     an error    is delivered in the next iteration, since errors arise in the middle of loops over the queues
 
 An exception in that code is treated like one in any callback of the event loop. It does not stop the node.
@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 
 class Waiter[T](Protocol):
-    """Gets the outcome of one call, at most once. An asyncio.Future is a waiter."""
+    """Receives the outcome of one call, at most once. An asyncio.Future is a waiter."""
 
     def done(self) -> bool:
         """Return whether the caller has stopped waiting. The node then drops the call if it still can. Must
@@ -46,14 +46,14 @@ def as_future(waiter: Waiter[Any]) -> asyncio.Future[Any]:
     if isinstance(waiter, asyncio.Future):
         return waiter
 
-    def relay(ended: asyncio.Future[Any]) -> None:
-        error = ended.exception()
+    def relay(completed: asyncio.Future[Any]) -> None:
+        error = completed.exception()
         if waiter.done():
             return
         if isinstance(error, Exception):
             waiter.set_exception(error)
         else:
-            waiter.set_result(ended.result())
+            waiter.set_result(completed.result())
 
     future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     future.add_done_callback(relay)

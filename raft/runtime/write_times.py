@@ -90,7 +90,7 @@ class WriteSampler(Plugin):
         self._plugins.set_active(self, is_due or self.times.is_sampling)
 
     def on_ready(self, ready: Ready) -> None:
-        """Note a commit before it is applied, or sample the entry that the leader has just appended."""
+        """Record a commit before it is applied, or sample the entry that the leader has just appended."""
         if self.times.is_sampling:
             self._update()
         elif ready.append and ready.append.entries and self._core.view.role is Role.LEADER:

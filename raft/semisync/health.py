@@ -17,7 +17,7 @@ from collections.abc import Mapping, Set
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from raft.core.acks.policy import AckView, indexes, judge, next_write, suffice, unmet_rules
+from raft.core.acks.policy import AckView, indexes, judge, next_write, satisfies_policy, unmet_rules
 from raft.core.changes import counting
 from raft.core.types import LogIndex, NodeId
 
@@ -96,10 +96,10 @@ class AckMonitor:
         delays_s = {node_id: delay.seconds(now_s) for node_id, delay in self._delays.items()}
         heard = {node_id for node_id, member in view.members.items() if member.is_heard}
         timely = {node_id for node_id in heard if delays_s.get(node_id, 0) * 1000 < policy.wait_timeout_ms}
-        if suffice(timely, view):
+        if satisfies_policy(timely, view):
             # A new leader counts a member as heard before it has answered.
             answered = {node_id for node_id in timely if view.members[node_id].persisted_index}
-            return AckHealth(suffice(answered, view) or None, delays_s=delays_s)
+            return AckHealth(satisfies_policy(answered, view) or None, delays_s=delays_s)
         needed = _needed_members(timely, view)
         return AckHealth(False, needed - heard, needed & heard, delays_s)
 

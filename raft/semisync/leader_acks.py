@@ -95,8 +95,8 @@ class _Write:
 
 
 class LeaderAcks(Plugin):
-    """Tracks leader-acknowledged writes until their fate is known. Owned by the driver, and used only on the
-    event loop's thread. Every write is in either `_fresh` or `_appended`, and the limits apply to both
+    """Tracks leader-acknowledged writes until they are committed or lost. Owned by the driver, and used only
+    on the event loop's thread. Every write is in either `_fresh` or `_appended`, and the limits apply to both
     combined. `wake` makes the driver call `feed` soon."""
 
     def __init__(
@@ -121,12 +121,12 @@ class LeaderAcks(Plugin):
         """Called before writes are proposed. They wait if it returns False."""
         self._fresh: list[_Write] = []
         self._appended: deque[_Write] = deque()
-        """Appended writes in the order of their entries, until their fate is known."""
+        """Appended writes in the order of their entries, until their outcome is known."""
         self._bytes = 0
 
     @property
     def count(self) -> int:
-        """Writes whose fate is not known."""
+        """The number of writes whose outcome is not known yet."""
         return len(self._appended) + len(self._fresh)
 
     @property
@@ -299,7 +299,7 @@ class LeaderAcks(Plugin):
 
 
 def write_fate(core: RaftView, term: Term, index: LogIndex) -> WriteFate:
-    """Return the fate of the entry of `term` at `index`, according to the local commit index. After a read
+    """Return the outcome of the entry of `term` at `index`, according to the local commit index. After a read
     barrier the result holds for the whole cluster."""
     commit_index = core.commit_index
     if index <= commit_index:

@@ -71,8 +71,8 @@ class SemiSync(Plugin):
         self.waits.record_applied(index)
 
     def end_turn(self) -> None:
-        if self.waits.needs_judging:
-            self.waits.judge()
+        if self.waits.needs_evaluation:
+            self.waits.evaluate()
 
     def on_restored(self, index: LogIndex) -> None:
         self.waits.record_applied(index)

@@ -59,7 +59,7 @@ class AckCounters:
     leader_ack_lost: int = 0
     """Leader-acknowledged writes known to be lost."""
     leader_ack_unknown: int = 0
-    """Leader-acknowledged writes whose fate is unknown, because the log was compacted past them."""
+    """Leader-acknowledged writes whose outcome is unknown, because the log was compacted past them."""
 
     def waited(self, wait_s: float) -> None:
         """Count a write that was subject to a policy and has ended."""
@@ -113,7 +113,7 @@ def collect_stats(
     log_spans: Sequence[SegmentSpan],
     tick_ms: float,
 ) -> AckStats:
-    """Return a copy of the counters, and each member's lag. `log_spans`: the segments of the log."""
+    """Return a copy of the counters, and each member's lag. `log_spans` are the log's segments."""
     view, settings, counts = core.acks.view, waits.settings, core.acks.counts
     counters = deepcopy(waits.counters)
     counters.wait_pos_backtraverse += counts.late_acks
@@ -145,8 +145,8 @@ def _lags(
             for peer in status.peers
             if peer.node_id != status.node_id
         }
-    leading = view.members.get(view.leader)
-    end_index = leading.persisted_index if leading is not None else 0
+    leader_acks = view.members.get(view.leader)
+    end_index = leader_acks.persisted_index if leader_acks is not None else 0
     return {
         node_id: MemberLag(
             match_lag_entries=max(end_index - member.persisted_index, 0),

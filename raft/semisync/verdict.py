@@ -1,9 +1,9 @@
 """Decides whether writes that share one ack request still have to wait.
 
     MET       enough members have the write
-    LIFTED    they do not, but a committed entry has degraded the policy to a majority; the response says so
-    UNMET     they do not, and the time is up, or it cannot happen any more
-    UNKNOWN   the same after a change of the leader, which may not know yet who has the write
+    LIFTED    too few do, but a committed entry has degraded the policy to a majority, as the response reports
+    UNMET     too few do, and the wait has timed out or can no longer succeed
+    UNKNOWN   like UNMET, but after a leader change: the new leader may not know yet which members have it
 
 A caller's own request is never lifted. An applied entry is in every later leader's log, so a write keeps
 waiting across leader changes. Only reports from the newest term's leader count, because an earlier leader may
@@ -42,9 +42,9 @@ class Verdict(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Ruling:
-    """The thresholds that decide the verdict for all writes with the same ack request. `rule` makes a new one
-    whenever its inputs change."""
+class Thresholds:
+    """The thresholds that decide the verdict for all writes with the same ack request. They are recomputed
+    whenever an input changes."""
 
     request: AckRequest | None
     settings: AckSettings
@@ -78,14 +78,16 @@ class Ruling:
         degrades = self.policy.is_on and self.policy.on_timeout is OnTimeout.DEGRADE
         if index <= self.met_index:
             return Verdict.MET
-        is_hopeless = is_overdue or (self.possible_index is not None and index > self.possible_index)
+        cannot_be_met = is_overdue or (self.possible_index is not None and index > self.possible_index)
         is_own_met = self.own_index is None or index <= self.own_index
-        if is_own_met and self._is_lifted(is_hopeless=is_hopeless):
+        if is_own_met and self._is_lifted(cannot_be_met=cannot_be_met):
             return Verdict.LIFTED if degrades else self.failure(term)
-        if not is_hopeless:
+        if not cannot_be_met:
             return None
-        has_own_demand = not is_own_met or (self.request is not None and self.request.timeout_ms is not None)
-        if degrades and not has_own_demand and index > self.base_index:
+        has_own_requirement = not is_own_met or (
+            self.request is not None and self.request.timeout_ms is not None
+        )
+        if degrades and not has_own_requirement and index > self.base_index:
             # Keep waiting for the leader's entry that degrades the policy, which takes effect only once
             # committed. The leader considers only the cluster's requirement, so no such entry comes if only
             # the combination with the caller's request is unmet.
@@ -104,21 +106,21 @@ class Ruling:
         """Return which label rules the entry at `index` does not meet, as far as is known here."""
         return self.full.rules if self.view is None else unmet_rules(self.full, self.view, index)
 
-    def _is_lifted(self, *, is_hopeless: bool) -> bool:
+    def _is_lifted(self, *, cannot_be_met: bool) -> bool:
         # RECOVERING: members are catching up, so it is worth waiting until the timeout, but no longer.
         state = self.state
-        return state is AckState.DEGRADED or (state is AckState.RECOVERING and is_hopeless)
+        return state is AckState.DEGRADED or (state is AckState.RECOVERING and cannot_be_met)
 
 
-def rule(
+def compute_thresholds(
     request: AckRequest | None,
     settings: AckSettings,
     view: AckView | None,
     term: Term,
     own_id: NodeId,
     applied_index: LogIndex,
-) -> Ruling:
-    """Make the ruling for writes with `request`.
+) -> Thresholds:
+    """Compute the thresholds for writes with `request`.
 
     `settings` must be committed: an uncommitted policy could be rolled back after releasing a write.
     `applied_index` is the local applied index, which may be ahead of the leader's report.
@@ -140,14 +142,14 @@ def rule(
     if known is not None and full.stage is AckStage.APPLIED:
         known = _with_applied_index(known, own_id, applied_index)
     if known is None:
-        return Ruling(request, settings, term, None, full, 0, 0, None if own is None else 0, None)
+        return Thresholds(request, settings, term, None, full, 0, 0, None if own is None else 0, None)
     possible_index = None
     if not settings.policy.wait_no_replica and known.members:
         possible_index = policy_index(full, _best_case_view(known))
     base_index = policy_index(base, known)
     own_index = None if own is None else policy_index(own, known)
     met_index = base_index if full is base else policy_index(full, known)
-    return Ruling(request, settings, term, known, full, met_index, base_index, own_index, possible_index)
+    return Thresholds(request, settings, term, known, full, met_index, base_index, own_index, possible_index)
 
 
 def _best_case_view(view: AckView) -> AckView:

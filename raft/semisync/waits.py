@@ -35,7 +35,7 @@ from raft.core.errors import RaftError
 from raft.core.types import NO_NODE, LogIndex, NodeId, Term
 from raft.semisync.requests import AckedResult, AckRequest, PolicyUnmet
 from raft.semisync.stats import AckCounters
-from raft.semisync.verdict import Ruling, Verdict, rule
+from raft.semisync.verdict import Thresholds, Verdict, compute_thresholds
 
 logger = logging.getLogger(__name__)
 
@@ -50,25 +50,25 @@ class LogPosition(Protocol):
 
 
 class _GroupKey(NamedTuple):
-    """The key by which waiting writes are grouped. A group shares one ruling."""
+    """The key by which waiting writes are grouped. A group shares one `Thresholds`."""
 
     request: AckRequest | None
     """The write's request, with its timeout, if any, normalized to 1 ms."""
-    is_free: bool
+    is_exempt: bool
     """The write is exempt from the cluster's policy."""
     is_barrier: bool = False
     """Barriers form a separate group, since they may be ahead of writes that are not yet applied."""
 
 
-_BARRIER: Final = _GroupKey(AckRequest(), is_free=False, is_barrier=True)
+_BARRIER: Final = _GroupKey(AckRequest(), is_exempt=False, is_barrier=True)
 _TIMEOUT_ONLY_REQUEST: Final = AckRequest(timeout_ms=1)
 
 
-def _group_key(request: AckRequest | None, *, is_free: bool) -> _GroupKey:
+def _group_key(request: AckRequest | None, *, is_exempt: bool) -> _GroupKey:
     if request is not None and request.timeout_ms is not None:
         asks = request.asks
         request = AckRequest(request.replicas, request.stage, 1) if asks else _TIMEOUT_ONLY_REQUEST
-    return _GroupKey(request, is_free)
+    return _GroupKey(request, is_exempt)
 
 
 class _Waiter:
@@ -155,15 +155,15 @@ class AckWaits:
         self.view: AckView | None = None
         self.seen_s: dict[NodeId, float] = {}
         """When each member last made progress, as seen here."""
-        self.needs_judging = False
+        self.needs_evaluation = False
         self._waiters: dict[int, _Waiter] = {}
         self._groups: dict[_GroupKey, dict[int, _Waiter]] = {}
-        """Writes that share a ruling. Their timeouts may differ."""
+        """Writes that share their thresholds. Their timeouts may differ."""
         self._overdue: dict[int, _Waiter] = {}
         """Writes that have timed out, but still wait for the entry that declares the cluster degraded."""
         self._fresh: list[_Waiter] = []
-        self._rulings: dict[_GroupKey, Ruling] = {}
-        """A cache, cleared whenever an input of the rulings changes."""
+        self._thresholds: dict[_GroupKey, Thresholds] = {}
+        """A cache, cleared whenever an input of the thresholds changes."""
         self.count = 0
         """The number of waiting writes."""
         self.bytes = 0
@@ -206,11 +206,11 @@ class AckWaits:
     ) -> None:
         """Start the wait for a locally applied write. If `request` is None, the caller gets only `result`.
         `due_s` is the proposal's deadline, at which the owner calls `expired`."""
-        is_free = not self.is_on or command.index <= self._policy_begin_index
-        if is_free and (request is None or not request.asks):
+        is_exempt = not self.is_on or command.index <= self._policy_begin_index
+        if is_exempt and (request is None or not request.asks):
             future.set_result(self._reply_without_policy(command, result, request))
             return
-        kind = _group_key(request, is_free=is_free)
+        kind = _group_key(request, is_exempt=is_exempt)
         self._add(_Waiter(sequence, future, command, result, request, size, self._clock(), due_s, kind))
 
     def begin_barrier(
@@ -221,8 +221,8 @@ class AckWaits:
             sequence, future, committed, None, _BARRIER.request, 0, self._clock(), due_s, _BARRIER
         )
         self._add(waiter)
-        ruling = self._rule(_BARRIER)
-        if ruling.view is not None and ruling.met_index < self._timed_out_barrier_index:
+        thresholds = self._thresholds_for(_BARRIER)
+        if thresholds.view is not None and thresholds.met_index < self._timed_out_barrier_index:
             waiter.is_overdue = True
             self._overdue[sequence] = waiter
 
@@ -234,7 +234,7 @@ class AckWaits:
         self.bytes += waiter.size
         if waiter.request is not None:
             self._count_request(waiter.request, 1)
-        self.needs_judging = True
+        self.needs_evaluation = True
 
     def _reply_without_policy(
         self, command: LogPosition, result: object, request: AckRequest | None
@@ -259,7 +259,7 @@ class AckWaits:
             # id its own copy would count as an acknowledgement. Members or labels may have changed since.
             if self.view is not None:
                 self.view = self.view._replace(membership=view.membership)
-                self._invalidate_rulings()
+                self._invalidate_thresholds()
             return
         now_s = self._clock()
         self.is_needed = True
@@ -277,7 +277,7 @@ class AckWaits:
             self.counters.net_waits += 1
             self.counters.net_wait_time_us += max(int((now_s - self._net_since_s) * 1e6), 0)
             self._net_since_s = now_s
-        self._invalidate_rulings()
+        self._invalidate_thresholds()
 
     def policy_committed(self, settings: AckSettings, index: LogIndex) -> None:
         """Adopt the policy and its state, which the entry at `index` committed."""
@@ -299,28 +299,28 @@ class AckWaits:
         if settings.state is not before.state:
             level = logging.WARNING if settings.state is AckState.DEGRADED else logging.INFO
             logger.log(level, "the ack policy's state is %s", settings.state.value)
-        self._invalidate_rulings()
+        self._invalidate_thresholds()
 
     def term_began(self, term: Term) -> None:
         if term > self._term:
             self._term = term
-            self._invalidate_rulings()
+            self._invalidate_thresholds()
 
-    def judge(self) -> None:
-        """Complete all writes whose wait is over. Call this after each turn in which `needs_judging` is
+    def evaluate(self) -> None:
+        """Complete all writes whose wait is over. Call this after each turn in which `needs_evaluation` is
         set."""
-        self.needs_judging = False
+        self.needs_evaluation = False
         for kind, waiters in list(self._groups.items()):
-            ruling = self._rule(kind)
-            ended = _finished_prefix(ruling, waiters.values())
-            if len(ended) < len(waiters) and ruling.possible_index is not None:
+            thresholds = self._thresholds_for(kind)
+            ended = _finished_prefix(thresholds, waiters.values())
+            if len(ended) < len(waiters) and thresholds.possible_index is not None:
                 # The newest writes may be unable to meet the policy, so also scan from the end.
-                ended += reversed(_finished_prefix(ruling, reversed(waiters.values())))
+                ended += reversed(_finished_prefix(thresholds, reversed(waiters.values())))
             if ended:
-                self._end_all(ruling, ended)
+                self._end_all(thresholds, ended)
         # A write with a shorter timeout may be queued behind others that are still waiting.
         for waiter in list(self._overdue.values()):
-            self._judge_one(waiter)
+            self._evaluate_one(waiter)
         fresh, self._fresh = self._fresh, []
         for waiter in fresh:
             if waiter.sequence in self._waiters:
@@ -330,7 +330,7 @@ class AckWaits:
         """Record the local applied index, which matters only for the APPLIED stage."""
         self._applied_index = index
         if self._applied_request_count or self.settings.policy.requirement.stage is AckStage.APPLIED:
-            self._invalidate_rulings()
+            self._invalidate_thresholds()
 
     def seen_ago_ms(self, node_id: NodeId) -> int | None:
         """Return how long ago a member last made progress; None if it has made none yet."""
@@ -365,7 +365,7 @@ class AckWaits:
             waiter.is_overdue = True
             self._overdue[sequence] = waiter
             self._record_timeout(waiter)
-            self._judge_one(waiter)
+            self._evaluate_one(waiter)
 
     def expired(self, sequence: int) -> None:
         """End a write at the deadline of its proposal."""
@@ -374,15 +374,15 @@ class AckWaits:
             return
         if not waiter.is_overdue:
             self._record_timeout(waiter)
-        ruling = self._rule(waiter.kind)
-        verdict = ruling.of(waiter.index, waiter.term, is_overdue=True) or ruling.failure(waiter.term)
-        self._end_all(ruling, [(waiter, verdict)])
+        thresholds = self._thresholds_for(waiter.kind)
+        verdict = thresholds.of(waiter.index, waiter.term, is_overdue=True) or thresholds.failure(waiter.term)
+        self._end_all(thresholds, [(waiter, verdict)])
 
     def fail_all(self) -> None:
         """End all waits because this node is stopping. The writes are committed, but their replication is
         unknown."""
         for waiter in list(self._waiters.values()):
-            self._end(waiter, Verdict.UNKNOWN, self._rule(waiter.kind), 0)
+            self._end(waiter, Verdict.UNKNOWN, self._thresholds_for(waiter.kind), 0)
 
     # Internals
 
@@ -398,29 +398,29 @@ class AckWaits:
             if request.wants_applied:
                 self._applied_request_count += count
 
-    def _invalidate_rulings(self) -> None:
-        self._rulings.clear()
-        self.needs_judging = bool(self._waiters)
+    def _invalidate_thresholds(self) -> None:
+        self._thresholds.clear()
+        self.needs_evaluation = bool(self._waiters)
 
-    def _rule(self, kind: _GroupKey) -> Ruling:
-        ruling = self._rulings.get(kind)
-        if ruling is None:
+    def _thresholds_for(self, kind: _GroupKey) -> Thresholds:
+        thresholds = self._thresholds.get(kind)
+        if thresholds is None:
             settings = self.settings
-            if kind.is_free:
+            if kind.is_exempt:
                 # Only the caller's request applies, but the cluster's settings still decide which members
                 # count, even if the policy is off. The server validates requests by the same rule.
                 requirement = AckRequirement(counts_learners=settings.policy.requirement.counts_learners)
                 settings = AckSettings(AckPolicy(requirement))
-            ruling = self._rulings[kind] = rule(
+            thresholds = self._thresholds[kind] = compute_thresholds(
                 kind.request, settings, self.view, self._term, self._own_id, self._applied_index
             )
-        return ruling
+        return thresholds
 
-    def _judge_one(self, waiter: _Waiter) -> None:
-        ruling = self._rule(waiter.kind)
-        verdict = ruling.of(waiter.index, waiter.term, is_overdue=waiter.is_overdue)
+    def _evaluate_one(self, waiter: _Waiter) -> None:
+        thresholds = self._thresholds_for(waiter.kind)
+        verdict = thresholds.of(waiter.index, waiter.term, is_overdue=waiter.is_overdue)
         if verdict is not None:
-            self._end_all(ruling, [(waiter, verdict)])
+            self._end_all(thresholds, [(waiter, verdict)])
 
     def _add_deadline(self, overdue_s: float, waiter: _Waiter) -> None:
         # Skip a deadline later than the proposal's own. It is not needed, and could occupy memory for up to a
@@ -435,16 +435,16 @@ class AckWaits:
         if len(self._waiters) == 1 or self._net_since_s < waiter.begin_s:
             self._net_since_s = waiter.begin_s
 
-    def _end_all(self, ruling: Ruling, ended: Sequence[tuple[_Waiter, Verdict]]) -> None:
+    def _end_all(self, thresholds: Thresholds, ended: Sequence[tuple[_Waiter, Verdict]]) -> None:
         """Complete writes, given in log order. If the first and last have the same ack count, so do those in
         between."""
-        first = ruling.acked(ended[0][0].index)
-        last = first if len(ended) == 1 else ruling.acked(ended[-1][0].index)
+        first = thresholds.acked(ended[0][0].index)
+        last = first if len(ended) == 1 else thresholds.acked(ended[-1][0].index)
         for waiter, verdict in ended:
-            acked = first if first == last else ruling.acked(waiter.index)
-            self._end(waiter, verdict, ruling, acked)
+            acked = first if first == last else thresholds.acked(waiter.index)
+            self._end(waiter, verdict, thresholds, acked)
 
-    def _end(self, waiter: _Waiter, verdict: Verdict, ruling: Ruling, acked: int) -> None:
+    def _end(self, waiter: _Waiter, verdict: Verdict, thresholds: Thresholds, acked: int) -> None:
         self._forget(waiter)
         counters = self.counters
         counters.waited(self._clock() - waiter.begin_s)
@@ -456,7 +456,7 @@ class AckWaits:
         if verdict in (Verdict.UNMET, Verdict.UNKNOWN):
             counters.policy_failed_tx += 1
             if not future.done():
-                future.set_exception(_unmet_error(waiter, verdict, ruling, acked))
+                future.set_exception(_unmet_error(waiter, verdict, thresholds, acked))
         elif not future.done():
             future.set_result(
                 waiter.result
@@ -467,8 +467,8 @@ class AckWaits:
                     waiter.term,
                     verdict is Verdict.MET,
                     acked,
-                    ruling.full.replicas,
-                    ruling.state,
+                    thresholds.full.replicas,
+                    thresholds.state,
                 )
             )
 
@@ -485,12 +485,12 @@ class AckWaits:
             self.request_ended(waiter.request)
 
 
-def _finished_prefix(ruling: Ruling, waiters: Iterable[_Waiter]) -> list[tuple[_Waiter, Verdict]]:
+def _finished_prefix(thresholds: Thresholds, waiters: Iterable[_Waiter]) -> list[tuple[_Waiter, Verdict]]:
     """Return the finished writes up to the first that must still wait. Later writes started later, and cannot
     have more acknowledgements."""
     ended: list[tuple[_Waiter, Verdict]] = []
     for waiter in waiters:
-        verdict = ruling.of(waiter.index, waiter.term, is_overdue=waiter.is_overdue)
+        verdict = thresholds.of(waiter.index, waiter.term, is_overdue=waiter.is_overdue)
         if verdict is not None:
             ended.append((waiter, verdict))
         else:
@@ -498,13 +498,13 @@ def _finished_prefix(ruling: Ruling, waiters: Iterable[_Waiter]) -> list[tuple[_
     return ended
 
 
-def _unmet_error(waiter: _Waiter, verdict: Verdict, ruling: Ruling, acked: int) -> RaftError:
+def _unmet_error(waiter: _Waiter, verdict: Verdict, thresholds: Thresholds, acked: int) -> RaftError:
     return PolicyUnmet(
         waiter.result,
         waiter.index,
         acked=acked,
-        needed=ruling.full.replicas,
-        unmet_rules=ruling.unmet_rules(waiter.index),
-        state=ruling.state,
+        needed=thresholds.full.replicas,
+        unmet_rules=thresholds.unmet_rules(waiter.index),
+        state=thresholds.state,
         is_known=verdict is Verdict.UNMET,
     )

@@ -17,7 +17,7 @@ from raft.storage.sync import sync_path
 
 
 def is_blank(directory: DataDirectory) -> bool:
-    """Whether the directory is certainly blank. The caller must know that its state did not come from a
+    """Whether the directory is certainly blank. The caller must ensure that its state did not come from a
     backup. Fast for a directory that is in use. Raises OSError."""
     try:
         high_water = find_high_water(directory.disk, directory.log_path)

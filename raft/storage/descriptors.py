@@ -51,7 +51,7 @@ def hold_spares() -> Callable[[], None]:
 
 
 def refill_spares() -> None:
-    """Replace the spare descriptors that were used, as far as the limit allows."""
+    """Replace the spare descriptors that were used, up to the process's limit."""
     with suppress(OSError):
         while _loop_threads and len(_spares) < SPARES:
             _spares.append(os.open(os.devnull, os.O_RDONLY))

@@ -61,7 +61,7 @@ INSTALLING_NAME = "installing.json"
 REMOVED_NAME = "removed.json"
 COPY_NAME = "copy.json"
 PEERS_MAX = 1024
-"""The most peer incarnations that are stored. Clusters have few members; the limit protects the disk from a
+"""The limit on stored peer incarnations. Clusters have few members; the limit protects the disk from a
 flood of handshakes."""
 
 _ID_MAX = (1 << 64) - 1
@@ -78,8 +78,10 @@ def members_at(*addresses: str) -> dict[NodeId, InitialMember]:
     """Return a member for each address (host:port, or a URL), with the ids 1, 2, 3 and so on. All members
     must be given the same addresses in the same order. Raises ConfigError."""
     urls = [address if "://" in address else f"http://{address}" for address in addresses]
-    if twice := sorted({url for url in urls if urls.count(url) > 1}):
-        raise ConfigError([f"{url} is given twice: each member needs an address of its own" for url in twice])
+    if duplicates := sorted({url for url in urls if urls.count(url) > 1}):
+        raise ConfigError(
+            [f"{url} is given twice: each member needs an address of its own" for url in duplicates]
+        )
     return {i: InitialMember(url.partition("://")[2], (url,)) for i, url in enumerate(urls, 1)}
 
 
@@ -122,7 +124,7 @@ class DataDirectory:
         self._incarnations = incarnations
         self.starts = Starts.read(disk, path)
         self.terms = PastTerms(disk, path)
-        self._has_state_without_log = (  # now, before a state machine creates its files
+        self._has_state_without_log = (  # before a state machine creates its files
             not disk.exists(f"{self.log_path}/{HIGH_WATER_NAME}")
             and disk.exists(self.state_path)
             and bool(disk.listdir(self.state_path))

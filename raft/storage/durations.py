@@ -14,7 +14,7 @@ _LATEST: Final = 4
 
 
 class LatestDurations(deque[float]):
-    """The last few durations that were appended, in seconds."""
+    """A sliding window of the most recent durations, in seconds."""
 
     def __init__(self, durations_s: Iterable[float] = (), maxlen: int = _LATEST) -> None:
         super().__init__(durations_s, maxlen)  # copy and pickle pass these arguments

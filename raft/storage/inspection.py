@@ -1,8 +1,8 @@
 """Read-only inspection of a data directory.
 
 The verdict comes from recovery.py: `scan_log` and `check_complete` give the same results here as at startup.
-In addition, each segment is read by itself, record by record until the checksum chain breaks. This locates
-the corruption in a log that startup rejects.
+In addition, each segment is read independently, record by record until the checksum chain breaks. This
+locates the corruption in a log that startup rejects.
 
 Values are never shown, because a log holds everything that was ever written. An entry is shown with index,
 term, kind and size; a configuration with its ids.
@@ -254,7 +254,7 @@ def inspect_directory(path: str, *, disk: Disk | None = None, holder: int | None
 def _lock_holder(path: str) -> int | None:
     """Return the process id of the node that holds the lock, 0 if it cannot be read, or None if no node does.
 
-    The lock is released at once. Keeping it could prevent a node from starting, which would be worse than
+    The lock is released immediately. Keeping it could prevent a node from starting, which would be worse than
     reading a log that changes.
     """
     try:
@@ -343,7 +343,7 @@ def _check_log(disk: Disk, inspection: Inspection) -> None:
         inspection.findings.append(Finding(path, scan.end_offset, "LostDurableData", text))
         inspection.worsen(Verdict.RECOVERING)
     if inspection.holder is not None:
-        return  # what looks torn is being written
+        return  # an apparently torn tail is a write in progress
     for torn in scan.torn:
         path = segment_path(log, torn.generation)
         text = (

@@ -32,7 +32,8 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 Operation = Literal["write", "sync", "truncate", "open", "rename", "unlink", "read", "any"]
-"""The operations that `fail_next` can fail. "sync" covers files and directories, "any" all but "read"."""
+"""The operations that `fail_next` can make fail. "sync" covers files and directories, "any" all but
+"read"."""
 
 _PIECE_BYTES = (4096, 512)
 """The granularities of a torn write: a page, or a disk sector."""

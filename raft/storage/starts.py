@@ -33,7 +33,7 @@ _RANDOM_BITS = 32
 LOST_STARTS_MAX = 1 << 16
 """An upper bound on the starts that a stale copy can have lost after the last one that a peer remembers."""
 _NUMBER_MAX = 1 << 31
-"""The highest valid start number. Counting on from a corrupt id could overflow 64 bits."""
+"""The highest valid start number. Incrementing a corrupt id could overflow 64 bits."""
 
 
 class _StartsState(NamedTuple):

@@ -27,7 +27,7 @@ class PlantedBug:
     its consequences, since the next unknown bug will have no dedicated invariant."""
     node: type[Node] = Node
     traps: tuple[int, ...] = ()
-    """Numbers in tests/raft/known-bugs.md."""
+    """The entries of tests/raft/known-bugs.md that this bug reproduces."""
     conditions: Conditions | None = None
     tracker: type[AckTracker] = AckTracker
     raw_node: type[RawNode] = RawNode

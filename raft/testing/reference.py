@@ -75,8 +75,8 @@ def deep_copy(value: object) -> object:
         raise TypeError(f"a digest or result of type {name} cannot be copied: {error}") from error
 
 
-def is_same(one: object, other: object) -> bool:
+def is_same(first: object, second: object) -> bool:
     """Return whether two results are equal. Exceptions are compared by their type and arguments."""
-    if isinstance(one, BaseException) and isinstance(other, BaseException):
-        return type(one) is type(other) and one.args == other.args
-    return one == other
+    if isinstance(first, BaseException) and isinstance(second, BaseException):
+        return type(first) is type(second) and first.args == second.args
+    return first == second

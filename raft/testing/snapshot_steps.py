@@ -45,6 +45,8 @@ def check_snapshot_steps(factory: Factory, digest: Digest | None, log: Sequence[
 
 
 class _Installation:
+    """Installs one snapshot repeatedly, and checks a restart after each step."""
+
     def __init__(self, factory: Factory, digest: Digest | None, log: Sequence[Applied], root: Path) -> None:
         self._factory = factory
         self._digest = digest

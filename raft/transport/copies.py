@@ -131,7 +131,7 @@ class CopyCheck:
     """Returns this member's addresses in the peers' newest configuration, if they are this process's."""
 
     async def run(self, run_id: int, identify: Callable[[str], Awaitable[int]]) -> None:
-        """Raise CopyOfMember if another process than `run_id` answers at this member's address."""
+        """Raise CopyOfMember if a process other than `run_id` answers at this member's address."""
         answer = await first_answer(self.configured(), identify)
         if answer is not None and answer.run_id != run_id and self.listed_here is not None:
             listed = await self.listed_here()

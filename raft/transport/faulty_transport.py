@@ -339,7 +339,7 @@ class FaultyTransport:
         self.fault_stats.dropped_overflow += 1
         return False
 
-    def learned(self, node_id: NodeId, incarnation: int) -> None:
+    def defer_handshake(self, node_id: NodeId, incarnation: int) -> None:
         """Save the incarnation from a handshake on a cut link, to report once it heals."""
         self._hidden_handshakes[node_id] = incarnation
 
@@ -435,7 +435,7 @@ class _InboundHandler:
 
     def on_greeted(self, node_id: NodeId, incarnation: int) -> None:
         if self._faults.is_cut(node_id):
-            self._faults.learned(node_id, incarnation)
+            self._faults.defer_handshake(node_id, incarnation)
         else:
             self._handler.on_greeted(node_id, incarnation)
 

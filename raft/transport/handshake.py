@@ -4,8 +4,9 @@ Identity is checked once, when a stream opens, and holds for its lifetime. Refus
 
     protocol version    The two sides speak different versions of the peer protocol.
     cluster id          The peer's address belongs to another cluster.
-    fingerprint         The two clusters have the same id, but different bootstrap fingerprints. Nobody can
-                        tell which has the real data, so neither stops, except as in unlisted_peers.py.
+    fingerprint         The two clusters have the same id, but different bootstrap fingerprints. It is
+                        unknown which has the real data, so neither stops, except as described in
+                        unlisted_peers.py.
     wrong receiver      The address belongs to another member of this cluster. Fatal to a receiver that
                         has bootstrapped the cluster again: see `check_second_cluster`.
     removed             The sender was a member, and its removal is committed. Fatal to the sender,
@@ -123,7 +124,7 @@ class FingerprintMismatch(StreamFailed):
 
 
 class RefusedAsCopy(StreamFailed):
-    """The peer says that another process is this member."""
+    """The peer reports that another process is this member."""
 
 
 class Unreachable(StreamFailed):
@@ -300,8 +301,8 @@ class Admission:
 
     def refusal(self, hello: codec.Handshake) -> HandshakeReply | None:
         """Return the refusal for `hello`, or None if it is accepted. Raises StorageError."""
-        if check_destination := self.check_destination(hello):
-            return check_destination
+        if misdirected := self.check_destination(hello):
+            return misdirected
         if hello.sender in self.removed:
             return HandshakeReply(pb.REFUSAL_REMOVED, f"{hello.sender:x} was removed from the cluster")
         if hello.sender not in self.peers:
@@ -312,11 +313,11 @@ class Admission:
             if fault is not None:
                 text = f"{hello.sender:x} is not a member of this cluster, {fault}"
                 return HandshakeReply(pb.REFUSAL_UNKNOWN_SENDER, text)
-        who, release = f"member {hello.name or format(hello.sender, 'x')}", hello.release
+        sender_name, release = f"member {hello.name or format(hello.sender, 'x')}", hello.release
         if not release and hello.sender in self._outdated:
-            who, release = f"according to what it last published, {who}", OUTDATED
-        if why := why_incompatible(who, release):
-            return HandshakeReply(pb.REFUSAL_PROTOCOL_VERSION, f"{why}. {UPGRADE_TOGETHER}")
+            sender_name, release = f"according to what it last published, {sender_name}", OUTDATED
+        if incompatibility := why_incompatible(sender_name, release):
+            return HandshakeReply(pb.REFUSAL_PROTOCOL_VERSION, f"{incompatibility}. {UPGRADE_TOGETHER}")
         if not self._check_peer(hello.sender, hello.incarnation):
             return HandshakeReply(pb.REFUSAL_INCARNATION, _OTHER_DISK_ADVICE)
         return None

@@ -78,7 +78,7 @@ class Outsiders:
     def recent(self) -> list[Outsider]:
         """Return the outsiders seen recently."""
         now_s = self._clock_s()
-        self._listed_until_s = {each: end_s for each, end_s in self._listed_until_s.items() if end_s > now_s}
+        self._listed_until_s = {key: end_s for key, end_s in self._listed_until_s.items() if end_s > now_s}
         return list(self._listed_until_s)
 
     def record(self, kind: OutsiderKind, node_id: NodeId, address: str) -> None:

@@ -15,6 +15,8 @@ _WRONG_PURPOSE: Final = "unsuitable certificate purpose"
 
 
 class OwnCertificate(NamedTuple):
+    """The result of testing this member's certificate."""
+
     fault: str | None
     """Why the certificate is unusable or would be rejected, or None. The peer URL's host is not checked."""
     expires_s: float
@@ -44,9 +46,9 @@ def _shake_hands(certificate: str, key: str, authorities: str, restrictions: Res
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         restrictions.apply(context)
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    near = client.wrap_bio(to_client, to_server)
-    far = server.wrap_bio(to_server, to_client, server_side=True)
-    unfinished = [near, far]
+    client_end = client.wrap_bio(to_client, to_server)
+    server_end = server.wrap_bio(to_server, to_client, server_side=True)
+    unfinished = [client_end, server_end]
     while unfinished:
         for end in tuple(unfinished):
             try:
@@ -54,6 +56,6 @@ def _shake_hands(certificate: str, key: str, authorities: str, restrictions: Res
             except ssl.SSLWantReadError:
                 continue
             unfinished.remove(end)
-    presented = near.getpeercert()
+    presented = client_end.getpeercert()
     assert presented is not None
     return OwnCertificate(None, ssl.cert_time_to_seconds(str(presented["notAfter"])))

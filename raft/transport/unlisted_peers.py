@@ -9,8 +9,8 @@ grace period afterwards.
                              |--its last stream ends, and no new one comes in time--> forgotten
                              '--it has no stream, and another one needs its slot--> forgotten
 
-The handshake does not authenticate the sender. Use a network that only members can reach. Somebody who
-reaches the peer port and knows the cluster's id can
+The handshake does not authenticate the sender. Use a network that only members can reach. Anyone who reaches
+the peer port and knows the cluster's id can
 
 * act as an unlisted peer, or impersonate any member that is not connected. The core counts only votes of
   voters and acknowledgements of members, and an unlisted peer is neither.
@@ -18,7 +18,7 @@ reaches the peer port and knows the cluster's id can
   addresses at a time, each once in `reconnect_max_s`.
 * take all UNLISTED_PEERS_MAX slots. Members that are not listed here yet then get no answers until slots are
   free. Listed members are not affected.
-* say that this member was rolled back (raft/runtime/membership/first_vote.py). It then has no vote until it
+* claim that this member was rolled back (raft/runtime/membership/first_vote.py). It then has no vote until it
   has caught up with a leader.
 
 A refusal from an unlisted peer is not fatal, because anyone could send one. The exception is a member that

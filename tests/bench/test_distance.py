@@ -16,7 +16,7 @@ from kvstore.pb import rpc_pb2 as pb
 from quorumlog_cli.bench.driver import DriverError
 from quorumlog_cli.bench.histogram import Histogram
 from quorumlog_cli.bench.workload import PUT
-from raft.transport.peer_sender import Verdict, probe
+from raft.transport.peer_sender import ProbeResult, probe
 from tests.support.bench_fields import undocumented
 from tests.support.cluster.cluster import ETCD_VARIABLE, command_of, wait_until
 from tests.support.ports import free_port
@@ -44,7 +44,7 @@ def test_data_in_flight_does_not_lengthen_the_delay_of_later_data() -> None:
 
 
 async def test_a_relay_refuses_connections_while_its_target_does() -> None:
-    async def until_verdict(verdict: Verdict) -> None:
+    async def until_verdict(verdict: ProbeResult) -> None:
         async def is_reached() -> bool:
             return await probe([f"127.0.0.1:{relay.port}"], timeout_s=60) is verdict
 
@@ -57,9 +57,9 @@ async def test_a_relay_refuses_connections_while_its_target_does() -> None:
         _, client = await asyncio.open_connection("127.0.0.1", relay.port)
         for each in await accepted.get(), target, client:
             each.close()
-        await until_verdict(Verdict.REFUSED)
+        await until_verdict(ProbeResult.REFUSED)
         with socket.create_server(("127.0.0.1", port)):
-            await until_verdict(Verdict.CONNECTED)
+            await until_verdict(ProbeResult.CONNECTED)
             await relay.stop_listening()
             mirroring.cancel()
 

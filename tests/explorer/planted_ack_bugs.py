@@ -69,8 +69,8 @@ class KeepsLabelsWithoutLeader(AckTracker):
 
 class IgnoresRequests(AckTracker):
     class _Waits(AckWaits):
-        def _rule(self, kind):
-            return super()._rule(kind._replace(request=None) if self.is_on else kind)
+        def _thresholds_for(self, kind):
+            return super()._thresholds_for(kind._replace(request=None) if self.is_on else kind)
 
     planted_waits = _Waits
 

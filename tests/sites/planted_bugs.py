@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from kvstore.tasks.lease_expiry import Stopwatch
 from raft import AckSettings, AckState, Node, PolicyUnmet
-from raft.semisync.verdict import Ruling, Verdict
+from raft.semisync.verdict import Thresholds, Verdict
 from tests.support.kvstore.replicas import command_of
 
 
@@ -48,8 +48,8 @@ async def _drops_labels(node, change, timeout_s, removed=0, make=Node._change):
     await make(node, replace(change, labels=()) if removed else change, timeout_s, removed)
 
 
-def _needs_its_leader(ruling, index, term, *, is_overdue, of=Ruling.of):
-    return Verdict.UNKNOWN if term < ruling.term else of(ruling, index, term, is_overdue=is_overdue)
+def _needs_its_leader(thresholds, index, term, *, is_overdue, of=Thresholds.of):
+    return Verdict.UNKNOWN if term < thresholds.term else of(thresholds, index, term, is_overdue=is_overdue)
 
 
 def _gates_only_in_sync(settings, gates=AckSettings.gates_commits.fget):
@@ -84,7 +84,7 @@ PLANTED_BUGS = {
         "raft.Node._change", _drops_labels, "fail", "replacement", "ack policy"
     ),
     "only its own leader confirms a write": PlantedBug(
-        "raft.semisync.verdict.Ruling.of", _needs_its_leader, "fail", "leader_moves", "a write failed"
+        "raft.semisync.verdict.Thresholds.of", _needs_its_leader, "fail", "leader_moves", "a write failed"
     ),
     "a request times out before the policy": PlantedBug(
         "raft.Node.ack_wait_s", 0.0, "mysql", "outage", "a write failed"
@@ -93,7 +93,7 @@ PLANTED_BUGS = {
         "quorumlog_server.backup.report.policy_flags", lambda _: "", "fail", "lost_site", "status is wrong"
     ),
     "the status misses an unmet policy": PlantedBug(
-        _HEALTH + "suffice", lambda *_: True, "fail", "outage", "status is wrong"
+        _HEALTH + "satisfies_policy", lambda *_: True, "fail", "outage", "status is wrong"
     ),
     "the status misses a slow replica": PlantedBug(
         _HEALTH + "_Delay.seconds", lambda *_: 0, "fail", "slow_replica", "status is wrong"

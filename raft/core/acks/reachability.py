@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Set
 
-from raft.core.acks.policy import AckView, suffice
+from raft.core.acks.policy import AckView, satisfies_policy
 from raft.core.raft import Raft
 from raft.core.types import NodeId
 
@@ -20,7 +20,7 @@ def survey_successors(core: Raft, view: AckView | None) -> None:
     if view is None or core.leadership is None or not view.settings.policy.is_on:
         return
     heard = {member for member, acks in view.members.items() if acks.is_heard}
-    is_met = suffice(heard, view)
+    is_met = satisfies_policy(heard, view)
     voters = heard & view.membership.voters
     if is_met and not core.placement.may_yield_to(voters):
         return
@@ -33,4 +33,4 @@ def survey_successors(core: Raft, view: AckView | None) -> None:
 
 
 def _could_lead(voter: NodeId, reached: Set[NodeId], view: AckView) -> bool:
-    return view.membership.has_quorum(reached) and suffice(reached, view._replace(leader=voter))
+    return view.membership.has_quorum(reached) and satisfies_policy(reached, view._replace(leader=voter))

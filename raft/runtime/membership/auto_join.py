@@ -81,7 +81,7 @@ class Discovery:
     def _learn_members(self, cluster: ClusterDescription) -> None:
         """Add the members of `cluster` to future rounds, accepting only responses for that cluster. The
         member list may be stale: a cluster created from a copy still lists the original's addresses."""
-        for address in sorted(addresses_of(url for each in cluster.members for url in each.peer_urls)):
+        for address in sorted(addresses_of(url for member in cluster.members for url in member.peer_urls)):
             if address in self._expected_cluster_ids or address not in self._addresses:
                 self.learn([address])
                 if address in self._addresses:
@@ -111,7 +111,9 @@ class Discovery:
     async def _ask_leader(self, described: Answers) -> Place | Decision:
         own = self._own
         self.incarnation = join_rules.usable_incarnation(self.incarnation, own.name, described)
-        running_cluster = next(each for each in described_clusters(described) if not each.is_founding)
+        running_cluster = next(
+            cluster for cluster in described_clusters(described) if not cluster.is_founding
+        )
         cluster_id, digest = (
             running_cluster.cluster_id,
             join_rules.token_digest(own.cluster_token, running_cluster),
@@ -123,8 +125,10 @@ class Discovery:
             for member in cluster.members:
                 if member.incarnation == self.incarnation:
                     return Place(cluster, member.node_id)
-        failures = [each for each in {**described, **answers}.values() if isinstance(each, DescribeFailed)]
-        if refusals := [str(each) for each in failures if isinstance(each, JoinRefused)]:
+        failures = [
+            answer for answer in {**described, **answers}.values() if isinstance(answer, DescribeFailed)
+        ]
+        if refusals := [str(failure) for failure in failures if isinstance(failure, JoinRefused)]:
             return Decision(Step.ASK_LEADER, refusals[0])
         reasons = "; ".join(map(str, failures))
         return Decision(Step.WAIT, f"no leader of cluster {cluster_id:x} answers ({reasons})")

@@ -1,9 +1,9 @@
 """Pending membership changes that were requested at this node.
 
-    waiting    No leader is known, or another change, an election or a transfer is in the way. Retried at each
+    waiting    No leader is known, or another change, an election or a transfer blocks it. Retried at each
                tick.
     asked      The leader was asked. It replies with the change's position in the log, or why it refuses.
-    appended   The change has an index and a term. What is committed at that index decides. If it is the same
+    appended   The change has an index and a term. The entry committed there settles it. If it is the same
                entry, the change is done, or half done if it led into a joint configuration. If it is another
                entry, the change never happens, and is retried.
     leaving    The joint configuration is committed, and has yet to be left.

@@ -1,4 +1,4 @@
-"""Removes dead or displaced voters beyond `target_voters`. `removal` in join_rules.py decides.
+"""Removes dead or displaced voters beyond `target_voters`. `removal` in join_rules.py selects them.
 
 A removal is an ordinary membership change, so a majority of the old voters must commit it. Nothing else is
 persisted: after a crash or an election, the leader decides again.

@@ -3,7 +3,7 @@
 An eviction also adds a marker to the configuration's removed ids, which the core treats as an ordinary id.
 Markers are persisted, so their formula must never change.
 
-    40 bits   a hash of the member's id, by which anybody recognizes the marker
+    40 bits   a hash of the member's id, by which any member can recognize the marker
     24 bits   a hash of its incarnation, by which its data directory recognizes the cluster
 """
 
@@ -33,14 +33,14 @@ def with_markers(change: MembershipChange, current: Membership) -> MembershipCha
 
 def are_evicted(node_ids: Iterable[NodeId], removed: Sequence[NodeId]) -> bool:
     """Whether `removed` has a marker for each of these members."""
-    prefixes = {each >> _INCARNATION_BITS for each in removed}
+    prefixes = {removed_id >> _INCARNATION_BITS for removed_id in removed}
     return all(_hash(node_id, _ID_BITS) in prefixes for node_id in node_ids)
 
 
 def former_members(membership: Membership) -> tuple[NodeId, ...]:
     """Return the removed ids without the markers."""
     prefixes = {_hash(node_id, _ID_BITS) for node_id in (*membership.removed, *membership.voters_outgoing)}
-    return tuple(each for each in membership.removed if each >> _INCARNATION_BITS not in prefixes)
+    return tuple(node_id for node_id in membership.removed if node_id >> _INCARNATION_BITS not in prefixes)
 
 
 def _hash(number: int, bits: int) -> int:

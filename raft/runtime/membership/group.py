@@ -54,7 +54,7 @@ class TransferWaiters:
         self._waiting.append(_Waiter(future, target, term))
         return future
 
-    def answer_ended(self, state: SoftState, transfer_target: NodeId, own_id: NodeId) -> None:
+    def resolve_finished(self, state: SoftState, transfer_target: NodeId, own_id: NodeId) -> None:
         """Resolve finished transfers, given the known leader and the current transfer's target."""
         if not self._waiting:
             return
@@ -122,7 +122,7 @@ class Group:
         self.leader_changes = LeaderChanges(LeaderChange(core.view.term, core.view.leader))
         self.role_changes: deque[RoleChange] = deque(maxlen=ROLE_CHANGES_MAX)
         self._was_slow = False
-        self._greeted: dict[NodeId, int] = {}
+        self._handshake_incarnations: dict[NodeId, int] = {}
         self._logged_members = ""
         self._check_in_ticks = config.election_timeout_ticks
 
@@ -165,7 +165,7 @@ class Group:
     def record_incarnation(self, node_id: NodeId, incarnation: int) -> None:
         """Record the incarnation that a member reported in its handshake."""
         if node_id in self.members.effective:
-            self._greeted[node_id] = incarnation
+            self._handshake_incarnations[node_id] = incarnation
 
     # Events from the core
 
@@ -198,8 +198,8 @@ class Group:
         self.leader_changes.publish(LeaderChange(state.term, state.leader))
         vote, reason = self._core.view.voted_for, self._core.view.leader_reason
         self.role_changes.append(RoleChange(time.time(), state.term, state.role, state.leader, vote, reason))
-        if state.role is Role.LEADER and (why := self._core.view.leader_reason.explanation):
-            logger.info("this member leads because %s", why)
+        if state.role is Role.LEADER and (explanation := self._core.view.leader_reason.explanation):
+            logger.info("this member leads because %s", explanation)
         if self.members.view.committed.removed:
             self._connect()
         self._stop_if_removed()
@@ -233,7 +233,7 @@ class Group:
         self._was_slow = speed.is_slow
 
     def _check_transfers(self) -> None:
-        self._transfers.answer_ended(
+        self._transfers.resolve_finished(
             self._soft_state, self._core.view.transfer_target, self._core.view.node_id
         )
 
@@ -251,7 +251,7 @@ class Group:
         is_quiet = view.effective_index == view.committed_index and not view.effective.is_joint
         if self._core.view.role is not Role.LEADER or not is_quiet:
             return
-        seen = {**self._incarnations(), **self._greeted}
+        seen = {**self._incarnations(), **self._handshake_incarnations}
         details = tuple(
             (node_id, encode_details(info.peer_urls, seen[node_id]))
             for node_id, info in self.members.effective.items()

@@ -24,11 +24,11 @@ With a target number of voters, a new member can replace a dead voter. `admissio
 rules:
 
     a dead member has this name or one of these URLs              replace it, under a new id
-    a member of this name was removed, but a voter is needed      go on, provisionally (spares.py)
+    a member of this name was removed, but a voter is needed      admit provisionally (spares.py)
     a dead voter is in another zone than this member              likewise
     a stand-in should give its vote back to this member           likewise
     the target is reached, and a voter may turn out to be dead    change nothing until that is known
-    a learner that joined by itself is dead                       remove it with the same change
+    a learner that joined on its own is dead                      remove it with the same change
 
 `removal` removes a dead voter whenever there are more voters than the target, provided that a majority is
 responding and the ack policy remains satisfiable. If all voters respond, it removes the stand-in that a
@@ -140,14 +140,16 @@ def decide(own: EmptyMember, answers: Answers) -> Place | Decision:
 
 def is_obsolete(identity: Identity, own: EmptyMember, answers: Answers) -> bool:
     """Whether the peers contradict the identity in a data directory that has never voted or held an entry."""
-    same = [each for each in described_clusters(answers) if each.cluster_id == identity.cluster_id]
-    others = [each for each in described_clusters(answers) if each not in same and not each.is_founding]
-    known = {m.incarnation for each in same for m in each.members if m.node_id == identity.node_id}
+    same = [cluster for cluster in described_clusters(answers) if cluster.cluster_id == identity.cluster_id]
+    others = [
+        cluster for cluster in described_clusters(answers) if cluster not in same and not cluster.is_founding
+    ]
+    known = {m.incarnation for cluster in same for m in cluster.members if m.node_id == identity.node_id}
     return (
-        any(identity.node_id in each.removed for each in same)
+        any(identity.node_id in cluster.removed for cluster in same)
         or not known <= {0, identity.incarnation}
         or (
-            all(each.is_founding for each in same)
+            all(cluster.is_founding for cluster in same)
             and bool(others if own.auto_join else _find_added_place(own, others))
         )
     )
@@ -157,8 +159,8 @@ def usable_incarnation(incarnation: int, name: str, answers: Answers) -> int:
     """Return `incarnation`, or a new one if the member was added with it and evicted before learning so. The
     member's id derives from its incarnation, and removed ids are rejected."""
     ids = {_joined_id(name, incarnation, promotes=promotes) for promotes in (False, True)}
-    is_spent = any(not ids.isdisjoint(cluster.removed) for cluster in described_clusters(answers))
-    return (_hash(f"{incarnation:x}") or 1) if is_spent else incarnation
+    is_used = any(not ids.isdisjoint(cluster.removed) for cluster in described_clusters(answers))
+    return (_hash(f"{incarnation:x}") or 1) if is_used else incarnation
 
 
 def described_clusters(answers: Answers) -> list[ClusterDescription]:
@@ -172,27 +174,27 @@ def addresses_of(urls: Iterable[str]) -> set[str]:
 def _reason_to_wait(own: EmptyMember, answers: Answers) -> str | None:
     """Return a reason to suspect that a response came from another cluster, or None."""
     running_clusters = {
-        at: each
-        for at, each in answers.items()
-        if isinstance(each, ClusterDescription) and not each.is_founding
+        at: answer
+        for at, answer in answers.items()
+        if isinstance(answer, ClusterDescription) and not answer.is_founding
     }
     members = [member for cluster in running_clusters.values() for member in cluster.members]
-    disks = {(each.node_id, each.incarnation) for each in members if each.incarnation}
+    disks = {(member.node_id, member.incarnation) for member in members if member.incarnation}
     ids = {cluster.cluster_id for cluster in running_clusters.values()}
     if len(ids) > 1 or len(disks) > len(dict(disks)):
         return "its peers belong to different clusters"
     if ids - {own.cluster_id} and not any(
-        addresses_of(each.peer_urls) & running_clusters.keys() for each in members
+        addresses_of(member.peer_urls) & running_clusters.keys() for member in members
     ):
         return f"{min(running_clusters)} leads to a cluster that has no member with this address"  # stale DNS
     return None
 
 
 def _find_added_place(own: EmptyMember, clusters: Sequence[ClusterDescription]) -> Place | None:
-    for cluster_id in sorted({each.cluster_id for each in clusters}):
+    for cluster_id in sorted({cluster.cluster_id for cluster in clusters}):
         try:
             return find_unstarted_member(
-                own.peer_urls, [each for each in clusters if each.cluster_id == cluster_id]
+                own.peer_urls, [cluster for cluster in clusters if cluster.cluster_id == cluster_id]
             )
         except NotYet:
             continue
@@ -202,14 +204,18 @@ def _find_added_place(own: EmptyMember, clusters: Sequence[ClusterDescription]) 
 def _is_confirmed(place: Place, answers: Answers) -> bool:
     """Whether a majority of the other voters lists the added member. A single voter may have missed that the
     member has already run."""
-    others = [each for each in place.cluster.members if not each.is_learner and each.node_id != place.node_id]
+    others = [
+        member
+        for member in place.cluster.members
+        if not member.is_learner and member.node_id != place.node_id
+    ]
     answered = {
         address
         for address, answer in answers.items()
         if isinstance(answer, ClusterDescription)
-        and any(each.node_id == place.node_id for each in answer.members)
+        and any(member.node_id == place.node_id for member in answer.members)
     }
-    return 2 * sum(bool(addresses_of(each.peer_urls) & answered) for each in others) > len(others)
+    return 2 * sum(bool(addresses_of(member.peer_urls) & answered) for member in others) > len(others)
 
 
 def _decide_by_settings(own: EmptyMember, answers: Answers) -> Place | Decision:
@@ -232,7 +238,9 @@ def _decide_by_settings(own: EmptyMember, answers: Answers) -> Place | Decision:
             is_late_initial_member = is_founder and member.node_id not in started and not cluster.application
             if is_late_initial_member and (not cluster.is_founding or (is_own and not own.may_found)):
                 return Place(cluster, member.node_id)
-    is_removed = any(each.cluster_id == own.cluster_id and own.node_id in each.removed for each in clusters)
+    is_removed = any(
+        cluster.cluster_id == own.cluster_id and own.node_id in cluster.removed for cluster in clusters
+    )
     if own.may_found and not is_removed:
         return Decision(Step.FOUND)
     if clusters:
@@ -281,9 +289,9 @@ def admission(
     not heard from for SILENCE_ELECTION_TIMEOUTS.
     """
     name, members = request.name, member_infos(current).values()
-    old = next((each for each in members if overlap(each.peer_urls, request.peer_urls)), None)
+    old = next((member for member in members if overlap(member.peer_urls, request.peer_urls)), None)
     if old is None:
-        if any(has_name(each.node_id, name, names) for each in members):
+        if any(has_name(member.node_id, name, names) for member in members):
             raise NotYet(f"the cluster has a member called {name} at other peer URLs")
         if any(has_name(node_id, name, names) for node_id in current.removed):
             raise NotYet(f"{name} was removed from the cluster, and returns only after `member add`")
@@ -310,7 +318,7 @@ def admission_with_target(
     """Like `admission`, for a cluster with a target number of voters."""
     members, dead = member_infos(current), _dead_members(current, liveness)
     named = {node_id for node_id in members if has_name(node_id, request.name, names)}
-    located = {node_id for node_id, each in members.items() if overlap(each.peer_urls, request.peer_urls)}
+    located = {node_id for node_id, member in members.items() if overlap(member.peer_urls, request.peer_urls)}
     if len(named | located) > 1:
         raise NotYet("its name and its peer URLs belong to different members: remove one of them")
     for node_id in named | located:
@@ -324,14 +332,14 @@ def admission_with_target(
         inherited = old.labels if named else ()
         labels = inherited if request.labels is None else request.labels
         return _with_status(_addition_change(request, old, labels), status)
-    joining = {node_id for node_id, each in members.items() if _is_auto_joined(each)}
+    joining = {node_id for node_id, member in members.items() if _is_auto_joined(member)}
     dead_voters, labels = current.voters.intersection(dead), request.labels or ()
     is_needed = bool(dead_voters) or len(current.voters | joining.difference(dead)) < target_voters
-    is_elsewhere = not all(spares.shares_zones(current, voter, labels) for voter in dead_voters)
+    is_in_other_zone = not all(spares.shares_zones(current, voter, labels) for voter in dead_voters)
     change = _addition_change(request, None, labels)
     change = replace(change, removes=frozenset(joining.intersection(dead)))
     namesakes = [node_id for node_id in current.removed if has_name(node_id, request.name, names)]
-    if (namesakes and is_needed) or is_elsewhere or _displaces(change, current, namesakes, liveness):
+    if (namesakes and is_needed) or is_in_other_zone or _displaces(change, current, namesakes, liveness):
         return _with_status(change, spares.SpareStatus(is_provisional=True))
     if namesakes:
         raise NotYet(f"{request.name} was removed from the cluster, and returns once that needs a voter")
@@ -391,8 +399,8 @@ def _dead_voter_removal(
         for spare in provisional
         if spare not in dead and voter not in provisional
     ]
-    successions.sort(key=lambda each: each[1].stands_in_for is not None)
-    for change in (*changes, *(_confirmation_change(current, *each) for each in successions)):
+    successions.sort(key=lambda succession: succession[1].stands_in_for is not None)
+    for change in (*changes, *(_confirmation_change(current, *succession) for succession in successions)):
         with suppress(ChangeRefused):
             apply_change(current, change, len(current.learners))
             return change
@@ -461,7 +469,7 @@ def founder_id(peer_urls: Iterable[str], token: str) -> NodeId:
 def token_digest(token: str, cluster: ClusterDescription) -> int:
     """Return the id that the first initial member of `cluster` would have with `token`, or 0 for no token.
     The digest can be compared with the real id, and reveals no more about the token than that id does."""
-    first = min(cluster.initial, key=lambda each: each.node_id, default=None)
+    first = min(cluster.initial, key=lambda member: member.node_id, default=None)
     return founder_id(first.peer_urls, token) if token and first else 0
 
 
@@ -471,7 +479,7 @@ def check_token(request: JoinRequest, cluster: ClusterDescription, own_token: st
     A restore assigns new ids to the initial members, possibly without knowing the token. A restored cluster
     therefore rejects a token only if the leader has one of its own.
     """
-    accepted = {0, token_digest(own_token, cluster), *(each.node_id for each in cluster.initial)}
+    accepted = {0, token_digest(own_token, cluster), *(member.node_id for member in cluster.initial)}
     if request.token_digest not in accepted and (own_token or not cluster.application):
         raise NotYet(
             f"cluster {cluster.cluster_id:x} has another cluster token, and has not added this member. What "
@@ -497,7 +505,7 @@ def may_return(node_id: NodeId, name: str, removed: Sequence[NodeId]) -> bool:
     """Whether the leader evicted this member, and no operator has since removed a member of the same name.
     The eviction marker suffices: it is committed one configuration before the id appears in `removed`."""
     later = removed[removed.index(node_id) :] if node_id in removed else ()
-    return evictions.are_evicted([node_id, *(each for each in later if has_name(each, name, {}))], removed)
+    return evictions.are_evicted([node_id, *(other for other in later if has_name(other, name, {}))], removed)
 
 
 def retirement(node_id: NodeId, name: str) -> MembershipChange:
@@ -510,5 +518,5 @@ def _joined_id(name: str, incarnation: int, *, promotes: bool) -> NodeId:
 
 
 def _hash(text: str) -> int:
-    """Ids are stored, so this formula can never change."""
+    """Return a 64-bit hash of `text`. Ids are stored, so this formula can never change."""
     return int.from_bytes(hashlib.sha256(text.encode(errors="replace")).digest()[:8])

@@ -94,7 +94,7 @@ async def admit(node: Node, urls: Sequence[str], *, is_learner: bool, due_s: flo
 
     async def attempt(timeout_s: float) -> NodeId:
         await membership_barrier(node, timeout_s)
-        member = next((each for each in node.members.values() if overlap(each.peer_urls, urls)), None)
+        member = next((member for member in node.members.values() if overlap(member.peer_urls, urls)), None)
         if member is None:
             # Concurrent calls derive the same id, so they cannot add one address twice.
             seed = json.dumps([node.cluster_id, sorted(map(address_of, urls)), node.removed_members])
@@ -121,7 +121,7 @@ async def _add_learner(node: Node, node_id: NodeId, urls: Sequence[str], timeout
         if error.refusal is not ChangeRefusal.TOO_MANY_LEARNERS:
             raise
         # Waiting helps if a learner is about to be promoted.
-        learners = ", ".join(f"{each.node_id:#x}" for each in node.members.values() if each.is_learner)
+        learners = ", ".join(f"{member.node_id:#x}" for member in node.members.values() if member.is_learner)
         raise NotYet(
             f"it was not added, because a new member begins as a learner, and the cluster has as many as the "
             f"leader's `learners_max` allows ({learners}). Raise `learners_max` in the NodeConfig of every "
@@ -160,7 +160,7 @@ async def _find_place(config: NodeConfig, seeds: Sequence[str], timeout_s: float
 
 
 async def ask_seeds(config: NodeConfig, seeds: Sequence[str], timeout_s: float) -> Answers:
-    """Ask all seeds at once to describe their cluster."""
+    """Ask all seeds concurrently to describe their cluster."""
 
     async def ask(seed: str) -> ClusterDescription | DescribeFailed:
         try:
@@ -224,7 +224,9 @@ async def _seeds_include_self(seeds: Sequence[str], config: NodeConfig, director
     if overlap(to_urls(seeds), config.own_peer_urls):
         return True
     answers = (await ask_seeds(config, seeds, SEED_TIMEOUT_S)).values()
-    return any(isinstance(each, ClusterDescription) and _is_same_cluster(each, directory) for each in answers)
+    return any(
+        isinstance(answer, ClusterDescription) and _is_same_cluster(answer, directory) for answer in answers
+    )
 
 
 def _wrong_cluster_error(directory: DataDirectory, is_alone: bool, conflict: str) -> WrongIdentity:
@@ -281,7 +283,7 @@ def overlap(urls: Iterable[str], others: Iterable[str]) -> bool:
 
 async def _retry[T](attempt: Callable[[float], Awaitable[T]], due_s: float, failure: str) -> T:
     """Call the idempotent `attempt` with a timeout until it succeeds. Raises JoinTimeout with the last
-    reason, and any permanent error at once."""
+    reason, and any permanent error immediately."""
     loop = asyncio.get_running_loop()
     while True:
         try:

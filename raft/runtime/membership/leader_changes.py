@@ -22,7 +22,7 @@ class LeaderChange(NamedTuple):
 
 
 class LeaderChanges:
-    """Keeps only the latest change, so a slow consumer needs no queue."""
+    """Broadcasts leader changes. Only the latest is kept, so a slow consumer needs no queue."""
 
     def __init__(self, first: LeaderChange) -> None:
         self._latest = first
@@ -39,12 +39,12 @@ class LeaderChanges:
         self._changed.set()
 
     async def follow(self) -> AsyncIterator[LeaderChange]:
-        seen = None
+        delivered = None
         while not self._is_closed:
-            if seen == self._latest:
+            if delivered == self._latest:
                 await self._changed.wait()
             else:
-                yield (seen := self._latest)
+                yield (delivered := self._latest)
 
 
 class RoleChange(NamedTuple):

@@ -33,10 +33,10 @@ async def listed_here(config: NodeConfig, directory: DataDirectory, members: Mem
     own = members.effective.get(identity.node_id)
     lists = [(members.view.effective_index, own.peer_urls if own else ())]
     lists += [
-        (cluster.applied_index, each.peer_urls)
+        (cluster.applied_index, member.peer_urls)
         for cluster in clusters
-        for each in cluster.members
-        if (cluster.cluster_id, each.node_id, each.incarnation) == identity
+        for member in cluster.members
+        if (cluster.cluster_id, member.node_id, member.incarnation) == identity
     ]
     _, urls = max(lists)
     return list(map(stored_address_of, urls)) if overlap(urls, config.own_peer_urls) else []

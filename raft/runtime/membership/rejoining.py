@@ -126,15 +126,17 @@ class Rejoining(Discovery):
 
 def _is_evicted(old_id: NodeId, name: str, clusters: Sequence[ClusterDescription]) -> bool:
     """Whether the old member may rejoin automatically, according to the newest description."""
-    removed = max(clusters, key=lambda each: (len(each.removed), each.applied_index)).removed
+    removed = max(clusters, key=lambda cluster: (len(cluster.removed), cluster.applied_index)).removed
     return may_return(old_id, name, removed)
 
 
 def _matches_incarnations(cluster: ClusterDescription, incarnations: Mapping[NodeId, int]) -> bool:
     """Whether a running cluster lists at least one of these incarnations and contradicts none. Ids are not
     proof: a cluster bootstrapped again with the same settings has the same ids."""
-    common_members = [each for each in cluster.members if each.incarnation and each.node_id in incarnations]
-    matches = {each.incarnation == incarnations[each.node_id] for each in common_members}
+    common_members = [
+        member for member in cluster.members if member.incarnation and member.node_id in incarnations
+    ]
+    matches = {member.incarnation == incarnations[member.node_id] for member in common_members}
     return matches == {True} and not cluster.is_founding
 
 

@@ -78,16 +78,16 @@ def displaced(current: Membership, spare: NodeId, leader: NodeId) -> Displaced |
     """
     joining = provisional(current) | {spare}
     voters = current.voters - joining
-    lacking = Counter(_wanted_labels(current, i) for i in voters)
-    lacking.subtract(member_labels(current, i) for i in voters)
-    if lacking[member_labels(current, spare)] <= 0:
+    deficit = Counter(_wanted_labels(current, i) for i in voters)
+    deficit.subtract(member_labels(current, i) for i in voters)
+    if deficit[member_labels(current, spare)] <= 0:
         return None
     before = replace(current, voters=voters, learners=current.learners - joining)
     required = current.ack.policy.requirement
     for voter in sorted(voters, key=lambda i: (i == leader, i)):
         if (
             spare_status(current, voter).stands_in_for is not None
-            and lacking[member_labels(current, voter)] < 0
+            and deficit[member_labels(current, voter)] < 0
         ):
             after = replace(before, voters=voters - {voter} | {spare})
             if not unsatisfiable_reasons(required, after) and not survives_more(before, after):

@@ -28,9 +28,9 @@ def fault_tolerance(membership: Membership, lost: Set[NodeId] = frozenset()) -> 
     """Return how many more failures the majority and the ack policy survive, once `lost` have failed."""
     majority = len(membership.voters - lost) - (len(membership.voters) // 2 + 1)
     required = membership.ack.policy.requirement
-    left = counting(required, membership) - lost
-    labels = [label for node_id, labels in membership.labels if node_id in left for label in labels]
-    margins = [majority, len(left) - 1 - required.replicas]
+    surviving = counting(required, membership) - lost
+    labels = [label for node_id, labels in membership.labels if node_id in surviving for label in labels]
+    margins = [majority, len(surviving) - 1 - required.replicas]
     for rule in required.rules:
         sizes = Counter(value for name, value in labels if name == rule.label)
         if rule.value:
@@ -65,7 +65,10 @@ def survives_more(one: Membership, other: Membership) -> bool:
 
     def margins(membership: Membership) -> list[int]:
         without_zone = [fault_tolerance(membership, zone) for by_value in zones for zone in by_value.values()]
-        return [*fault_tolerance(membership), *(min(margin, 0) for each in without_zone for margin in each)]
+        return [
+            *fault_tolerance(membership),
+            *(min(margin, 0) for tolerance in without_zone for margin in tolerance),
+        ]
 
     gains = [a - b for a, b in zip(margins(one), margins(other), strict=True)]
     return any(gains) and min(gains) >= 0

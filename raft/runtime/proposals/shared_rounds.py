@@ -5,7 +5,7 @@ batch and wait for it before proposing the next would take turns, using one roun
 holds a batch until all members of the last round have proposed again, up to the batch's maximum delay
 (`patience_s` of Node.propose). Those members then get their results together and stay in step.
 
-    no batch --one arrives--> gathering --all have come, or a delay expires--> the core gets all, in order
+    no batch --one arrives--> gathering --all have arrived, or a delay expires--> the core gets all, in order
 
 Most batches allow no delay, and start the round immediately along with any held batches. After a wait times
 out, the next round does not wait. Otherwise two members could keep missing each other by the same margin

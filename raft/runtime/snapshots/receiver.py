@@ -179,13 +179,13 @@ class SnapshotReceiver:
                 return part
             self._discard()
 
-        def begun(sink: SnapshotSink) -> None:
+        def on_begun(sink: SnapshotSink) -> None:
             # Set in the callback, not after the await, for the same reason as in _write.
             self._part = _PartialSnapshot(header, sink)
             if self._stopped or not self._serving:
                 self._keep_for_resume()
 
-        await self._call(self._machine.begin_restore, begun)
+        await self._call(self._machine.begin_restore, on_begun)
         if self._part is None:
             raise _Refused(Outcome.FAILED, "this member is stopping")
         return self._part

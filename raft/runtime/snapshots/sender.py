@@ -214,7 +214,7 @@ class SnapshotSender:
         self.unpin_delivered()
 
     async def _send(self, node_id: NodeId, index: LogIndex) -> None:
-        has_index: LogIndex = 0
+        reached_index: LogIndex = 0
         try:
             outcome, text = await self._attempt(node_id, index)
             if outcome in _REFUSED and self._use_checkpoint(node_id):
@@ -224,8 +224,8 @@ class SnapshotSender:
                 outcome, text = await self._attempt(node_id, index)
             if outcome in _FINAL:
                 self._checkpoint_failed.discard(node_id)
-                has_index = self._held[node_id].meta.index
-                self._keep_log(node_id, self._held[node_id].pin, has_index)
+                reached_index = self._held[node_id].meta.index
+                self._keep_log(node_id, self._held[node_id].pin, reached_index)
                 self._failures.pop(node_id, None)
                 self._last_failure.pop(node_id, None)
                 self._release(node_id)
@@ -242,7 +242,7 @@ class SnapshotSender:
                 )
         finally:
             del self._tasks[node_id]
-        self._ended(node_id, has_index)
+        self._ended(node_id, reached_index)
 
     def _use_checkpoint(self, node_id: NodeId) -> bool:
         return has_checkpoints(self._machine) and node_id not in self._checkpoint_failed
@@ -411,21 +411,23 @@ class SnapshotSender:
                 # The attempt must still end normally, or the core would wait for it forever.
                 logger.warning("an outgoing snapshot could not be released: %s", type(error).__name__)
 
-    def _keep_log(self, node_id: NodeId, pin: Pin, has_index: LogIndex) -> None:
-        """Keep the log for a member that has it up to `has_index`, and check its progress after a while."""
+    def _keep_log(self, node_id: NodeId, pin: Pin, reached_index: LogIndex) -> None:
+        """Keep the log for a member that has it up to `reached_index`, and check its progress later."""
         self._unpin(node_id)
-        check = partial(self._check_progress, node_id, pin, has_index, self._log.last_index)
+        check = partial(self._check_progress, node_id, pin, reached_index, self._log.last_index)
         self._catching_up[node_id] = (
             pin,
             asyncio.get_running_loop().call_later(self._config.snapshot_keep_s, check),
         )
 
-    def _check_progress(self, node_id: NodeId, pin: Pin, had_index: LogIndex, goal_index: LogIndex) -> None:
-        """Keep the pin while the member advances from `had_index` but has not reached `goal_index`, the end
-        of the log at the last check."""
-        has_index = self._match_index_of(node_id)
-        if had_index < has_index < goal_index:
-            self._keep_log(node_id, pin, has_index)
+    def _check_progress(
+        self, node_id: NodeId, pin: Pin, previous_index: LogIndex, goal_index: LogIndex
+    ) -> None:
+        """Keep the pin while the member advances from `previous_index` but has not reached `goal_index`, the
+        end of the log at the last check."""
+        reached_index = self._match_index_of(node_id)
+        if previous_index < reached_index < goal_index:
+            self._keep_log(node_id, pin, reached_index)
             return
         self._unpin(node_id)
         if node_id not in self._held:
@@ -441,9 +443,9 @@ class SnapshotSender:
         )
 
     def _unpin(self, node_id: NodeId) -> None:
-        arrived = self._catching_up.pop(node_id, None)
-        if arrived is not None:
-            arrived[1].cancel()
+        entry = self._catching_up.pop(node_id, None)
+        if entry is not None:
+            entry[1].cancel()
 
     def _record_failure(self, node_id: NodeId, text: str) -> float:
         """Count a failure, log it if it differs from the last one, and return the backoff."""

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 
 class AckOperator:
-    """Sets policies until the faults stop, and counts the outcomes."""
+    """Sets random ack policies until the faults stop, and counts the outcomes."""
 
     def __init__(self, world: World, seed: int) -> None:
         self._world = world

@@ -86,7 +86,7 @@ class Client:
 
     def write_returned(self, operation: Operation, result: object) -> None:
         if operation is not self._open:
-            return  # The call had timed out.
+            return  # the call has already timed out
         world = self._world
         world.answers.write_returned(operation, result)
         world.counts["writes_acknowledged"] += 1
@@ -177,7 +177,7 @@ class Probe(Client):
         return PROBE_ELECTIONS * self._world.profile.core.election_timeout_ticks
 
     def _switch_node(self) -> None:
-        """Stay with the member."""
+        """Do nothing: a probe never changes its member."""
 
     def _draw_call(self, number: int) -> tuple[Operation, bytes, str]:
         world, key = self._world, self._random.randrange(self._world.profile.keys)

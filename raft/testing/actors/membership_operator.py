@@ -31,7 +31,7 @@ from raft.testing.world.interface import World
 if TYPE_CHECKING:
     from raft.testing.nodes.node import SimNode
 
-NOBODY: NodeId = 999
+UNKNOWN_ID: NodeId = 999
 """An id that no member has."""
 
 VOTERS_MAX = 6
@@ -170,30 +170,30 @@ class Operator:
         """Draw the new voters, the new learners, and the members to remove."""
         random = self._random
         voters, learners = sorted(view.voters), sorted(view.learners)
-        fresh = self._unused_ids(view)
+        unused = self._unused_ids(view)
         random.shuffle(voters)
         random.shuffle(learners)
         none = frozenset[NodeId]()
         # A large cluster shrinks, and a small one grows while there are spares.
-        grows = bool(fresh) and len(voters) < random.randrange(2, VOTERS_MAX)
+        grows = bool(unused) and len(voters) < random.randrange(2, VOTERS_MAX)
         match random.choice(("size", "size", "replace", "learn", "learn", "several", "nonsense")):
-            case "replace" if fresh:
-                return frozenset(fresh[:1]), none, frozenset(voters[:1])
+            case "replace" if unused:
+                return frozenset(unused[:1]), none, frozenset(voters[:1])
             case "learn" if learners:
                 candidates = frozenset(learners[:1])
                 return random.choice(
                     ((candidates, none, none), (candidates, none, none), (none, none, candidates))
                 )
-            case "learn" if fresh and random.random() < 0.7:
-                return none, frozenset(fresh[:1]), none
+            case "learn" if unused and random.random() < 0.7:
+                return none, frozenset(unused[:1]), none
             case "learn" if len(voters) > 1:
                 return none, frozenset(voters[:1]), none
             case "several":
                 count = random.randrange(3)
                 departed = frozenset(voters[1:][: random.randrange(1 + len(voters))])
-                new_learners = frozenset(random.choice(([], fresh[count : count + 1], voters[:1])))
+                new_learners = frozenset(random.choice(([], unused[count : count + 1], voters[:1])))
                 return (
-                    frozenset(fresh[:count]) | frozenset(learners[:1]),
+                    frozenset(unused[:count]) | frozenset(learners[:1]),
                     new_learners,
                     departed - new_learners,
                 )
@@ -201,9 +201,11 @@ class Operator:
                 removed = frozenset(view.removed[:1])
                 existing = frozenset(voters[:1])
                 joins = ((removed, none, none), (none, removed, none), (existing, none, none))
-                return random.choice((*joins, (none, none, frozenset({NOBODY})), (none, none, view.voters)))
+                return random.choice(
+                    (*joins, (none, none, frozenset({UNKNOWN_ID})), (none, none, view.voters))
+                )
             case _ if grows:
-                return frozenset(fresh[:1]), none, none
+                return frozenset(unused[:1]), none, none
             case _:
                 return none, none, frozenset(voters[:1]) if len(voters) > 1 else none
 
@@ -220,7 +222,7 @@ class Operator:
             return
         world, random = self._world, self._random
         view = node.core.membership.effective
-        all_targets = sorted({*view.members, *view.removed[-1:], NO_NODE, NOBODY})
+        all_targets = sorted({*view.members, *view.removed[-1:], NO_NODE, UNKNOWN_ID})
         targets = sorted(view.voters) if random.random() < 0.7 else all_targets
         target = random.choice(targets)
         world.counts["transfers_asked"] += 1

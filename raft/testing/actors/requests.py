@@ -34,14 +34,14 @@ class PendingRequests:
         self,
         node: SimNode,
         change: MembershipChange,
-        count: str,
+        counter: str,
         is_fulfilled: Callable[[Membership], bool],
     ) -> None:
-        """Request `change`, and check that it is committed if it succeeds. `count` names the refusal
+        """Request `change`, and check that it is committed if it succeeds. `counter` names the refusal
         counter."""
         self.begin(
             node,
-            count,
+            counter,
             lambda: node.node._running().change_membership(change, self.timeout_s()),
             partial(self._check_change_committed, node, change, is_fulfilled),
         )
@@ -49,35 +49,35 @@ class PendingRequests:
     def begin(
         self,
         node: SimNode,
-        count: str,
+        counter: str,
         call: Callable[[], asyncio.Future[Any]],
-        done: Callable[[], None],
+        on_success: Callable[[], None],
     ) -> None:
-        """Make a call inside `node`'s process, and run `done` if it succeeds."""
+        """Make a call inside `node`'s process, and run `on_success` if it succeeds."""
         try:
             future = call()
         except EXPECTED_ERRORS as error:
-            self._record_refusal(count, node, error)
+            self._record_refusal(counter, node, error)
         else:
             if self._random.random() < 0.1:
                 node.loop.call_later(self._random.random() * self.timeout_s(), future.cancel)
-            future.add_done_callback(partial(self._on_answer, node, count, done))
+            future.add_done_callback(partial(self._on_answer, node, counter, on_success))
 
     def _on_answer(
-        self, node: SimNode, count: str, done: Callable[[], None], future: asyncio.Future[Any]
+        self, node: SimNode, counter: str, on_success: Callable[[], None], future: asyncio.Future[Any]
     ) -> None:
         if future.cancelled() or node.loop.is_dead:
             return
         error = future.exception()
         if error is None:
-            done()
+            on_success()
         elif isinstance(error, EXPECTED_ERRORS):
-            self._record_refusal(count, node, error)
+            self._record_refusal(counter, node, error)
         else:
             raise error
 
-    def _record_refusal(self, count: str, node: SimNode, error: Exception) -> None:
-        self._world.counts[count] += 1
+    def _record_refusal(self, counter: str, node: SimNode, error: Exception) -> None:
+        self._world.counts[counter] += 1
         self._world.note(node.node_id, "refuses: {}", error)
 
     def _check_change_committed(

@@ -101,9 +101,11 @@ class AckChecker:
         if answer.acked > len(others):
             raise self._violation(entry, f"is reported on {answer.acked} members, but is on {sorted(others)}")
         # If the policy is not met, `acked` still counts at the policy's stage, which may be APPLIED.
-        got = answer.acked if answer.is_met else len(others)
-        if answer.needed < ack_request.replicas or got < ack_request.replicas:
-            raise self._violation(entry, f"needed {ack_request.replicas}, and got {got} of {answer.needed}")
+        received = answer.acked if answer.is_met else len(others)
+        if answer.needed < ack_request.replicas or received < ack_request.replicas:
+            raise self._violation(
+                entry, f"needed {ack_request.replicas}, and got {received} of {answer.needed}"
+            )
         if answer.is_met and not self._is_met(entry, ack_request):
             raise self._violation(
                 entry, f"is reported as met by {answer.acked} of {answer.needed}, and is not"
@@ -115,9 +117,9 @@ class AckChecker:
         others = self._other_holders(entry)
         if answer.acked > len(others):
             raise self._violation(entry, f"is reported on {answer.acked} members, but is on {sorted(others)}")
-        asks = ack_request.asks or any(policy.is_on for policy, _ in self._policies(entry))
-        if not asks:
-            raise self._violation(entry, "is said not to be where nobody wanted it")
+        is_required = ack_request.asks or any(policy.is_on for policy, _ in self._policies(entry))
+        if not is_required:
+            raise self._violation(entry, "is reported as unmet, but no acknowledgement was required")
 
     def _violation(self, entry: Entry, text: str) -> Violation:
         leader = self._world.cluster.leaders[entry.term]

@@ -227,10 +227,10 @@ class Cluster:
         """Check the membership that a core reports at the end of a step."""
         record = self.nodes[node_id]
         history = record.configurations
-        seen = (view, history.newest, history.at(record.commit_index))
-        if any(new is not old for new, old in zip(seen, record.believed, strict=True)):
+        current = (view, history.newest, history.at(record.commit_index))
+        if any(new is not old for new, old in zip(current, record.believed, strict=True)):
             self._run(newest_configuration_counts, record, view)
-            record.believed = seen
+            record.believed = current
 
     def acks_reported(self, node_id: NodeId, view: AckView) -> None:
         """Check the replication progress that a core reports at the end of a step."""

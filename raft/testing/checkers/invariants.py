@@ -169,7 +169,7 @@ def commit_by_configuration(
     """A committed entry is durable on a quorum of the newest configuration in the leader's log, in both
     halves if it is joint (dissertation 4.1 to 4.3; known bug 43).
 
-    A leader processes several inputs per step, so any configuration in `counting` may have been the newest.
+    A leader processes several inputs per step, so any configuration in `candidates` may have been the newest.
     """
     match = cluster.durable_match_index
     if all(quorum_value(membership, match) < index for membership in candidates):

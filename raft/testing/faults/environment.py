@@ -17,6 +17,7 @@ STALL_TICKS_MIN, STALL_TICKS_MAX = 0.2, 60.0
 """The duration range of a stalled write or sync."""
 
 GARBLE = 0.3
+"""The value of `EnvironmentFaults.garble` in seeds that have these faults."""
 
 SPEED_MAX = 2.0
 """Clocks run from 1 / SPEED_MAX to SPEED_MAX times as fast as the others."""
@@ -27,7 +28,7 @@ LASTING = ("down", "paused", "cut_off", "deaf", "mute", "few_links", "slow", "st
 
 @dataclass(frozen=True, slots=True)
 class EnvironmentFaults:
-    """Rates are mean intervals in ticks; 0 disables a fault."""
+    """The environment faults of one seed. Rates are mean intervals in ticks; 0 disables a fault."""
 
     stall_ticks: float = 0.0
     """Mean interval between disk stalls."""

@@ -4,7 +4,7 @@ Raft guarantees progress as long as a majority is up and connected. Repairing ev
 phase would be a weaker test, which a cluster that needs every member would pass. In some seeds faults
 therefore stop only for a quorum, as in TigerBeetle's simulator. The other nodes stay in one of these states:
 
-    down, paused        stopped for good, or hung.
+    down, paused        stopped permanently, or hung.
     cut_off             isolated from all other nodes.
     mute                receives messages, but none that it sends arrive.
     deaf                sends messages, but receives none: it keeps requesting votes (known bug 24, 25 c).
@@ -59,7 +59,7 @@ def draw_lasting_faults(world: World, random: Random) -> LastingFaults:
     if not kinds or not profile.membership.is_fixed:
         return lasting
     if any(record.is_recovering for record in world.cluster.nodes.values()):
-        # The quorum must do without the recovering member, so it may need all the others.
+        # The recovering member does not count towards a quorum, which may need all the others.
         return lasting
     voters = sorted(membership.voters)
     minority = (len(voters) - 1) // 2

@@ -25,9 +25,9 @@ type Plan = list[tuple[float, list[Link]]]
 """A sequence of phases: the share of the plan's duration, and the links to cut."""
 
 
-def isolating_links(one: NodeId, ids: Sequence[NodeId]) -> list[Link]:
+def isolating_links(member: NodeId, ids: Sequence[NodeId]) -> list[Link]:
     """Return the links that isolate one member."""
-    return [link for other in ids if other != one for link in ((one, other), (other, one))]
+    return [link for other in ids if other != member for link in ((member, other), (other, member))]
 
 
 def links_except(kept: set[frozenset[NodeId]], ids: Sequence[NodeId]) -> list[Link]:

@@ -20,7 +20,7 @@ from raft.testing.world.interface import World
 if TYPE_CHECKING:
     from raft.testing.nodes.node import SimNode
 
-SHARE = 0.4
+REFUSALS_SHARE = 0.4
 """Share of the seeds that have refusals."""
 
 LATE_TICKS_MAX = 3
@@ -32,15 +32,15 @@ class Refusals:
     def __init__(self, world: World, seed: int) -> None:
         self._world = world
         self._random = random = Random(f"refusals of {seed}")
-        is_on = random.random() < SHARE and world.profile.refusals
+        is_on = random.random() < REFUSALS_SHARE and world.profile.refusals
         self._report_probability = random.choice((0.5, 1.0)) if is_on else 0.0
         """Probability that a linked member notices a process exit."""
-        self._wrong_ticks = random.choice((0.0, 20.0, 60.0)) if is_on else 0.0
+        self._false_positive_ticks = random.choice((0.0, 20.0, 60.0)) if is_on else 0.0
         self._suspicions: dict[NodeId, tuple[Term, NodeId, int]] = {}
         """Members that suspect their leader: the term, the leader, and the leader's `life`."""
 
     def start(self) -> None:
-        repeat(self._world, self._random, self._wrong_ticks, self._report_false_positive)
+        repeat(self._world, self._random, self._false_positive_ticks, self._report_false_positive)
 
     def process_ended(self, node_id: NodeId) -> None:
         """Schedule the reports by which other members notice that a process exited."""

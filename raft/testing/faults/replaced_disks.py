@@ -51,7 +51,7 @@ def cut_off(world: World, node_id: NodeId, ticks: float) -> None:
     """Isolate a node for a while."""
 
     def heal() -> None:
-        # In the liveness phase some links may be cut for good.
+        # In the liveness phase some links may be cut permanently.
         if not world.faults_stopped:
             world.network.heal()
 
@@ -90,7 +90,7 @@ class ReplacedDisks:
         self._should_restore = False
         """Whether the node gets its own disk back at the next start."""
         self.history: SecondHistory | None = None
-        """The history that the node writes alone."""
+        """The divergent history that the node is writing alone, if any."""
         self.place = 1
         """A stand-in for the disk's inode numbers, which differ in a copy."""
 

@@ -236,6 +236,8 @@ def watched_machine(node: SimNode) -> StateMachine:
 
 
 class _WatchedMachine:
+    """A proxy that checks each call to a node's state machine, and injects delays and crashes."""
+
     def __init__(self, node: SimNode) -> None:
         self._node = node
 
@@ -302,8 +304,8 @@ class _WatchedMachine:
         node.world.counts["flushes"] += 1
         if not is_lost:
             # A graceful stop may flush while a mark is still being written to the log.
-            noted = node.directory.installing()
-            is_noted = noted is not None and noted[0] == index
+            intent = node.directory.installing()
+            is_noted = intent is not None and intent[0] == index
             node.check(cluster.state_flushed, node.node_id, index, is_noted=is_noted)
         node.maybe_kill("flush")
         return index
@@ -405,14 +407,14 @@ class _WatchedSink:
 
     def commit(self) -> None:
         node, cluster = self._node, self._node.world.cluster
-        noted = node.directory.installing()
-        if noted is not None:
+        intent = node.directory.installing()
+        if intent is not None:
             node.maybe_kill("note")
         was_lost = cluster.nodes[node.node_id].is_state_lost
         node.check(self.inner.commit)
         node.world.counts["states_mended"] += was_lost
         index = cluster.nodes[node.node_id].offered_index
-        node.check(cluster.state_flushed, node.node_id, index, is_noted=noted is not None)
+        node.check(cluster.state_flushed, node.node_id, index, is_noted=intent is not None)
         node.maybe_kill("commit")
 
     def discard(self) -> None:

@@ -130,7 +130,7 @@ class KeyValueMachine:
 
     def restore(self, sink: SnapshotSink, index: LogIndex) -> None:
         if self._durable_state.index != index:
-            raise AssertionError(f"a state at {self._durable_state.index} was restored, {index} was said")
+            raise AssertionError(f"restored a state at {self._durable_state.index}, expected {index}")
         self.state = dict(self._durable_state.state)
         self._applied_index = index
 
@@ -167,7 +167,7 @@ class KeyValueSink:
 
     def finish(self) -> None:
         if len(self._data) < _STATE.size:
-            raise ValueError("no whole state")
+            raise ValueError("the snapshot is truncated")
         index, count = _STATE.unpack_from(self._data)
         if len(self._data) != _STATE.size + count * _PAIR.size:
             raise ValueError(f"{len(self._data)} bytes for {count} keys")
@@ -175,7 +175,7 @@ class KeyValueSink:
 
     def commit(self) -> None:
         if self._built is None:
-            raise AssertionError("a state is committed that was not finished")
+            raise AssertionError("commit was called before finish")
         self._durable_state.put(*self._built)
 
     def discard(self) -> None:

@@ -72,7 +72,7 @@ class VirtualTransport:
         self._peers: frozenset[NodeId] = frozenset()
         self.waiting: list[Message] = []
         """Messages that were received but not yet handled."""
-        self._greeted: dict[NodeId, int] = {}
+        self._peer_incarnations: dict[NodeId, int] = {}
         self._peer_starts: dict[NodeId, int] = {}
         """For each peer, the start id under which it last reported this member's recorded start."""
         self._is_refused = False
@@ -167,8 +167,8 @@ class VirtualTransport:
         other = self.find(sender)
         if other is None or self.handler is None:
             return
-        if self._greeted.get(sender) != other.process.incarnation:
-            self._greeted[sender] = other.process.incarnation
+        if self._peer_incarnations.get(sender) != other.process.incarnation:
+            self._peer_incarnations[sender] = other.process.incarnation
             self.handler.on_greeted(sender, other.process.incarnation)
         self._exchange_starts(other)
 
@@ -375,8 +375,8 @@ class VirtualLink:
         if self.is_closed:
             return
         world = self._world
-        one, other = self.ids
-        is_cut = world.network.is_cut(one, other) or world.network.is_cut(other, one)
+        dialler, other = self.ids
+        is_cut = world.network.is_cut(dialler, other) or world.network.is_cut(other, dialler)
         if is_cut or (
             not world.faults_stopped and self._random.random() < world.profile.snapshots.break_piece
         ):

@@ -13,7 +13,7 @@ class PowerCutDisk:
     """Delegates to another Disk until the power is cut.
 
     `arm(n)` allows n more operations. After that, every operation that would modify the disk raises PowerCut.
-    The fate of unsynced writes is up to the underlying disk (MemoryDisk.crash).
+    The underlying disk decides which unsynced writes survive (MemoryDisk.crash).
     """
 
     def __init__(self, disk: Disk) -> None:

@@ -318,7 +318,7 @@ class VirtualWorker:
         self._loop.finish_callback()
         if self._loop.is_dead:
             return
-        # Never before the report of the previous job.
+        # Completions are reported in submission order.
         self._report_at = max(self._clock.now + after, self._report_at)
         self._clock.call_later(self._report_at - self._clock.now, self._report, done, result, error)
         self._is_busy = False

@@ -78,8 +78,8 @@ def check_verdicts(
     """End the waits that are over. Each answer must be true of a configuration that `member` has committed:
     that of its write, or a later one. Raises Violation."""
     member.ever_applied_index = max(member.ever_applied_index, len(member.applied))
-    if member.waits.needs_judging and not member.is_batching:
-        member.waits.judge()
+    if member.waits.needs_evaluation and not member.is_batching:
+        member.waits.evaluate()
     while member.answers:
         answer = member.answers.pop()
         entry = answer.result

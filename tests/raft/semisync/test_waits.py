@@ -28,7 +28,7 @@ from raft.core.messages import MemberAcks
 from raft.core.types import NO_NODE, Membership, NodeId
 from raft.runtime.state_machine import Command
 from raft.semisync.requests import AckedResult, AckRequest, PolicyUnmet
-from raft.semisync.verdict import Verdict, rule
+from raft.semisync.verdict import Verdict, compute_thresholds
 from raft.semisync.waits import AckWaits
 
 LEADER, OWN, OTHER, LEARNER = 1, 2, 3, 4
@@ -92,8 +92,8 @@ class Table:
         self.judge()
 
     def judge(self) -> None:
-        if self.waits.needs_judging:
-            self.waits.judge()
+        if self.waits.needs_evaluation:
+            self.waits.evaluate()
 
     def pass_ms(self, ms: float) -> None:
         self.now_s += ms / 1000
@@ -559,7 +559,7 @@ async def test_a_clock_that_goes_back_is_counted() -> None:
     assert t.waits.counters.timefunc_failures == 1
 
 
-# The ruling against a plain reading -------------------------------------------------------------------
+# The thresholds against a plain reading ---------------------------------------------------------------
 
 _requirements = st.builds(
     AckRequirement,
@@ -607,15 +607,15 @@ def test_the_verdict_equals_a_plain_reading_of_the_rules(
     members = {i: MemberAcks(i, *facts) for i, facts in enumerate(has, 1)}
     members[LEADER] = members[LEADER]._replace(is_heard=True)  # a leader always hears itself
     seen = AckView(view_term, LEADER, _LABELED, members)
-    ruling = rule(request, settings, seen, 3, OWN, 0)
+    thresholds = compute_thresholds(request, settings, seen, 3, OWN, 0)
     has_wish = request is not None and request.asks
     is_free = on_timeout is OnTimeout.DEGRADE and not requirement.is_nothing and not has_wish
     is_free &= state is AckState.DEGRADED or (state is AckState.RECOVERING and is_overdue)
     for index, term in product((1, 2, 3, 4), (2, 3)):
-        verdict = ruling.of(index, term, is_overdue=is_overdue)
-        is_there = view_term == 3 and judge(ruling.full, seen, index).is_met
-        with _explained(ruling, index, term):
-            if ruling.full.is_nothing:
+        verdict = thresholds.of(index, term, is_overdue=is_overdue)
+        is_there = view_term == 3 and judge(thresholds.full, seen, index).is_met
+        with _explained(thresholds, index, term):
+            if thresholds.full.is_nothing:
                 assert verdict is Verdict.MET
             else:
                 assert (verdict is Verdict.MET) == is_there
@@ -631,7 +631,7 @@ def test_the_verdict_equals_a_plain_reading_of_the_rules(
                 assert not has_wish or (request is not None and request.replicas)
             if verdict is Verdict.UNMET and not is_overdue and wait_no_replica:
                 assert state is AckState.DEGRADED and on_timeout is OnTimeout.FAIL
-            may_be_met = view_term < 3 or judge(ruling.full, seen, index).is_possible
+            may_be_met = view_term < 3 or judge(thresholds.full, seen, index).is_possible
             is_lifted = state is AckState.DEGRADED and not requirement.is_nothing
             if verdict is Verdict.UNMET and not is_overdue:
                 assert is_lifted or not (wait_no_replica or may_be_met)

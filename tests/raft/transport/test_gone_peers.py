@@ -12,7 +12,7 @@ from raft.core import messages as m
 from raft.core.types import NodeId
 from raft.transport import peer_sender
 from raft.transport.memory_network import MemoryNetwork
-from raft.transport.peer_sender import Backoff, Verdict
+from raft.transport.peer_sender import Backoff, ProbeResult
 from tests.raft.transport.cable import Cable
 from tests.raft.transport.members import End, GrpcEnd
 from tests.support.ports import free_ports
@@ -39,12 +39,12 @@ async def joined(a: GrpcEnd, b: GrpcEnd) -> None:
 
 
 @pytest.fixture
-def looks(monkeypatch: pytest.MonkeyPatch) -> list[Verdict]:
+def looks(monkeypatch: pytest.MonkeyPatch) -> list[ProbeResult]:
     """The result of each probe."""
-    found: list[Verdict] = []
+    found: list[ProbeResult] = []
     probe = peer_sender.probe
 
-    async def remember(addresses: Any, timeout_s: float) -> Verdict:
+    async def remember(addresses: Any, timeout_s: float) -> ProbeResult:
         found.append(await probe(addresses, timeout_s))
         return found[-1]
 
@@ -70,7 +70,9 @@ async def test_a_process_that_is_gone_is_reported_once_after_its_last_messages(s
     assert b.handler.gone == []
 
 
-async def test_a_peer_that_was_never_connected_is_not_reported(start: Start, looks: list[Verdict]) -> None:
+async def test_a_peer_that_was_never_connected_is_not_reported(
+    start: Start, looks: list[ProbeResult]
+) -> None:
     a = await start(1)
     dials = 0
     backoff = a.grpc._senders[2]._backoff
@@ -87,7 +89,7 @@ async def test_a_peer_that_was_never_connected_is_not_reported(start: Start, loo
 
 
 async def test_a_reset_connection_is_dialled_without_a_pause(
-    start: Start, ports: dict[NodeId, int], looks: list[Verdict], monkeypatch: pytest.MonkeyPatch
+    start: Start, ports: dict[NodeId, int], looks: list[ProbeResult], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A middlebox resets the connection, and the member behind it is alive."""
     b = await start(2)
@@ -108,7 +110,7 @@ async def test_a_reset_connection_is_dialled_without_a_pause(
         monkeypatch.setattr(Backoff, "next_s", remember)
         cable.abort()
         await until(lambda: a.transport.stats.connects == 2, "a second stream")
-        assert looks == [Verdict.CONNECTED] and a.handler.gone == []
+        assert looks == [ProbeResult.CONNECTED] and a.handler.gone == []
         assert a.grpc._senders[2]._backoff not in pauses
         # A stream that ends at once is dialled after a pause, so that this cannot go on for ever.
         cable.abort()
@@ -117,7 +119,7 @@ async def test_a_reset_connection_is_dialled_without_a_pause(
 
 
 async def test_a_peer_that_is_still_heard_is_not_gone(
-    start: Start, ports: dict[NodeId, int], looks: list[Verdict]
+    start: Start, ports: dict[NodeId, int], looks: list[ProbeResult]
 ) -> None:
     """Something refuses connections in its place, only to this member."""
     b = await start(2)
@@ -128,12 +130,12 @@ async def test_a_peer_that_is_still_heard_is_not_gone(
         cable.abort()
         await until(lambda: len(looks) >= len(a.grpc._options.probe_pauses_s), "all looks")
         await until(lambda: not a.grpc._senders[2]._probe_delays, "no more looks")
-        assert set(looks) == {Verdict.REFUSED} and a.handler.gone == []
+        assert set(looks) == {ProbeResult.REFUSED} and a.handler.gone == []
         assert b.transport.connected() == {1}
 
 
 async def test_the_end_of_the_other_stream_is_waited_for(
-    start: Start, ports: dict[NodeId, int], looks: list[Verdict]
+    start: Start, ports: dict[NodeId, int], looks: list[ProbeResult]
 ) -> None:
     """If two streams end together, one end is noticed first, and the next probe may be far away."""
     b = await start(2)
@@ -151,21 +153,21 @@ async def test_the_end_of_the_other_stream_is_waited_for(
 @pytest.mark.parametrize(
     ("found", "told"),
     [
-        ([Verdict.UNKNOWN, Verdict.REFUSED], False),
-        ([Verdict.REFUSED], True),
+        ([ProbeResult.UNKNOWN, ProbeResult.REFUSED], False),
+        ([ProbeResult.REFUSED], True),
         # The process is about to end: it accepts one more connection, and refuses the next.
-        ([Verdict.CONNECTED, Verdict.CONNECTED, Verdict.REFUSED], True),
-        ([Verdict.CONNECTED, Verdict.UNKNOWN, Verdict.REFUSED], False),
-        ([Verdict.CONNECTED] * 10, False),
+        ([ProbeResult.CONNECTED, ProbeResult.CONNECTED, ProbeResult.REFUSED], True),
+        ([ProbeResult.CONNECTED, ProbeResult.UNKNOWN, ProbeResult.REFUSED], False),
+        ([ProbeResult.CONNECTED] * 10, False),
     ],
 )
 async def test_what_follows_from_each_result_of_a_probe(
-    found: list[Verdict], told: bool, start: Start, monkeypatch: pytest.MonkeyPatch
+    found: list[ProbeResult], told: bool, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In reality nobody listens, so each attempt to dial fails."""
     left = found.copy()
 
-    async def say(addresses: Any, timeout_s: float) -> Verdict:
+    async def say(addresses: Any, timeout_s: float) -> ProbeResult:
         return left.pop(0)
 
     a, b = await start(1), await start(2)

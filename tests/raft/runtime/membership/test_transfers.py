@@ -24,15 +24,15 @@ async def test_each_waits_for_its_own_target() -> None:
     B."""
     waiters, loop = TransferWaiters(), asyncio.get_running_loop()
     to_b = waiters.wait(B, TERM, loop)
-    waiters.answer_ended(leads(OWN, TERM), B, OWN)
+    waiters.resolve_finished(leads(OWN, TERM), B, OWN)
     assert not to_b.done()
     to_c = waiters.wait(C, TERM, loop)
-    waiters.answer_ended(leads(OWN, TERM), C, OWN)
+    waiters.resolve_finished(leads(OWN, TERM), C, OWN)
     with pytest.raises(TransferFailed, match="2 did not take over"):
         to_b.result()
-    waiters.answer_ended(leads(NO_NODE, TERM + 1), NO_NODE, OWN)
+    waiters.resolve_finished(leads(NO_NODE, TERM + 1), NO_NODE, OWN)
     assert not to_c.done()
-    waiters.answer_ended(leads(C, TERM + 1), NO_NODE, OWN)
+    waiters.resolve_finished(leads(C, TERM + 1), NO_NODE, OWN)
     assert to_c.result() is None
 
 
@@ -40,7 +40,7 @@ async def test_why_a_transfer_fails() -> None:
     waiters, loop = TransferWaiters(), asyncio.get_running_loop()
     for leader, words in ((C, "3 leads now"), (OWN, "this member leads again")):
         waiting = waiters.wait(B, TERM, loop)
-        waiters.answer_ended(leads(leader, TERM + 1), NO_NODE, OWN)
+        waiters.resolve_finished(leads(leader, TERM + 1), NO_NODE, OWN)
         with pytest.raises(TransferFailed, match=words):
             waiting.result()
     stopped, gone = (waiters.wait(B, TERM, loop) for _ in range(2))
