@@ -1,4 +1,4 @@
-"""The format of the commands that carry several small writes, and which writes may join one.
+"""Batch commands, which carry several small writes: their encoding, and which writes are eligible.
 
     PUTS      plain puts: a key and a value, without options (`validation.is_plain_put`)
     TXNS      plain txns, which compare, put and delete single keys (`txn.is_plain`)

@@ -1,19 +1,19 @@
 """The format of the store's log commands: one byte for the kind of command, then a protobuf message.
 
-The message is the client's own request, byte for byte. It is parsed once by the server, to be checked, and
-once on every member, to be applied.
+The message is the client's original request, byte for byte. The receiving server parses it for validation,
+and every member parses it again to apply it.
 
 Invariant: the effect of a kind of command never changes. Logs and archives hold raw commands for years, and a
-replay must give the state that the members had, down to which commands fail. Any change of behaviour, even a
+replay must reproduce the members' state exactly, including which commands fail. Any behaviour change, even a
 bug fix, needs a new kind (ADR 0018).
 
 To add a kind of command:
 
 1. Give it the next number in `CommandKind`. Define its message in command.proto, and run proto/generate.
 2. Write its handler, add that to `Interpreter._handlers`, and list its result in kvstore.results.
-3. Propose it with `ApiContext.propose`, which first makes sure that all members know it. From then on the
+3. Propose it with `ApiContext.propose`, which first checks that all members support it. From then on the
    cluster cannot be downgraded (server/requests/command_kinds.py). If it enables an optional feature that
-   members turn on by themselves, list it in tasks/features.py. A new RPC needs an entry in
+   members turn on automatically, list it in tasks/features.py. A new RPC needs an entry in
    server/requests/access_rules.py.
 4. If it changes keys, extend the pre-proposal checks, which handle only puts, deletes, txns and leases:
    alarms.py, reserved.py and disk_admission.py in server/requests, and `txn.value_reads`.
@@ -65,14 +65,14 @@ class CommandKind(IntEnum):
 KIND_BYTES = 1
 
 FIRST_KINDS_MAX = 5
-"""Every log may hold the kinds up to this one. The others must be allowed in the configuration first."""
+"""The highest kind that is always allowed. Higher kinds must first be enabled in the configuration."""
 
 COMMON_KINDS_MAX = 15
-"""Every member that passes the peer handshake knows the kinds up to this one. Raise it only to a kind that
-the previous release knows."""
+"""The highest kind supported by every member that passes the peer handshake. Raise it only to a kind that the
+previous release supports."""
 
 KINDS_MAX = 127
-"""No release has a command with a larger number."""
+"""The upper bound on command kinds in any release."""
 
 
 def later_kinds() -> bytes:

@@ -4,7 +4,7 @@
 
 etcd's Go package client/v3/naming uses the same format, so its gRPC resolver can resolve these services.
 
-Each key is attached to the lease of whoever registered the address last, so an address is never listed twice.
+Each key is attached to the lease of its most recent registration, so an address is never listed twice.
 A service that restarts before its old lease expires takes the key over, and the expiry deletes nothing.
 """
 

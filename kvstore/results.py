@@ -1,9 +1,9 @@
-"""The results of commands: what kvstore.interpreter returns, and Raft hands to the proposer.
+"""The result types of commands, which kvstore.interpreter returns and Raft passes to the proposer.
 
     command            result
     PUT                its `Revision`, or a `PutResponse` if that has a previous value
     DELETE_RANGE       `DeleteRangeResponse`, or `DeferredDelete` for many keys
-    TXN                `TxnResponse`; so does OVERLAPPING_TXN
+    TXN                `TxnResponse`; likewise for OVERLAPPING_TXN
     PUTS               `FirstRevision`
     TXNS               a list with a `PlainOutcome` for each txn
     WRITES             a list with the result of each write
@@ -13,7 +13,7 @@
     ALARM              `AlarmResponse`
     any other          the store's `Revision`
 
-A command that fails, or one request of a batch, has an `ApiError` instead, and has changed no key.
+A failed command, or a failed request in a batch, changes no keys and has an `ApiError` as its result.
 A caller that waits only for the leader's disk gets `LeaderAcked`.
 """
 
@@ -111,7 +111,7 @@ type Result = (
 
 
 def split_result(result: Result) -> Iterable[Result]:
-    """Return the result of each request in a command, in order. The iterable may be endless."""
+    """Return the result of each request in a command, in order. The iterable may be infinite."""
     if isinstance(result, FirstRevision):
         return count(result)
     return result if isinstance(result, list) else repeat(result)

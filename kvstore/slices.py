@@ -50,7 +50,7 @@ class Idleness:
     """Detects whether clients may be waiting for the event loop."""
 
     def __init__(self, activity: Callable[[], int]) -> None:
-        """`activity` returns a number that changes while clients are being served."""
+        """Track `activity`, which returns a number that changes while clients are being served."""
         self._activity = activity
         self._last = activity()
         self._changed_s = -inf
@@ -126,6 +126,7 @@ def run_at_once[T](work: Sliced[T]) -> T:
 
 
 async def run_in_background[T](work: Sliced[T], share: float = BACKGROUND_SHARE) -> T:
+    """Run `work` in short bursts, sleeping in between so that it uses about `share` of the loop's time."""
     quantum_s = QUANTUM_SECONDS
     try:
         while True:

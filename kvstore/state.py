@@ -358,7 +358,7 @@ class State(ABC):
         if self._published is None:
             with _Reading(self) as view:
                 self._published = [value for _, value in view.items(*prefix_range(META_MEMBER))]
-        return {each.member_id: each for each in map(PublishRequest.FromString, self._published)}
+        return {record.member_id: record for record in map(PublishRequest.FromString, self._published)}
 
     async def hash_revisions(self, revision: int) -> tuple[int, int, int]:
         """Return (hash of the retained history up to `revision`, current revision, compact revision).

@@ -132,7 +132,7 @@ def _check_ops(request: TxnRequest, ops_max: int) -> None:
 
 
 def is_known(compare: Compare) -> bool:
-    """Whether this release understands the comparison.
+    """Whether this release supports the comparison's operator and target.
 
     etcd treats an unknown comparison as true. Refusing it is safer than writing on a condition that is not
     understood.

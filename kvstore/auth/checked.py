@@ -1,4 +1,4 @@
-"""The format of CHECKED commands, which are skipped if their permission check is stale.
+"""The encoding of CHECKED commands, which are skipped if their permission check is stale.
 
 This lets a member authorize a write against its own state, however far it lags behind the log (ADR 0035).
 """

@@ -27,7 +27,7 @@ PASSWORD_BYTES_MAX: Final = 72
 """bcrypt's limit."""
 
 WAITING_MAX: Final = 64
-"""How many logins may wait for the thread: about as many as it can verify before their clients time out.
+"""Queue limit for logins: about as many as the bcrypt thread can verify before their clients time out.
 Further logins get a retryable error."""
 NEW_PASSWORDS_WAITING_MAX: Final = 4096
 """Queue limit for new passwords. Only administrators set them, and their clients do not retry."""
@@ -47,9 +47,9 @@ INVALID_HASH: Final = Fault(
 CACHED_MAX: Final = 20_000
 """Size of the result cache: enough for a current and an outdated password for every user."""
 NAMES_MAX: Final = 1024
-"""How many user names may have logins waiting."""
+"""The maximum number of user names with pending logins."""
 PASSWORDS_PER_NAME_MAX: Final = 16
-"""How many different passwords may wait for one name."""
+"""The maximum number of distinct pending passwords per user name."""
 OVERLOAD_LOCK_S: Final = 0.1
 """How long a login holds its name's lock when the bcrypt queue is full."""
 
@@ -59,7 +59,7 @@ def is_valid_hash(password_hash: bytes) -> bool:
 
 
 def decode_hash(hashed_password: str) -> bytes:
-    """Return the hash that a client has computed itself. Raises ApiError."""
+    """Decode and validate a client-supplied password hash. Raises ApiError."""
     with suppress(ValueError):
         if is_valid_hash(decoded := base64.b64decode(hashed_password, validate=True)):
             return decoded
@@ -143,7 +143,7 @@ class Logins:
         self._queues: dict[str, _Queue] = {}
 
     async def verify(self, name: str, password: str, password_hash: bytes) -> bool:
-        """Return whether `password` matches the hash of the user `name`. Raises ApiError if too many wait."""
+        """Return whether `password` matches the user's hash. Raises ApiError if the queue is full."""
         if len(name) > NAME_BYTES_MAX or len(password) > PASSWORD_BYTES_MAX:
             return False
         queue = self._admit(name)

@@ -1,4 +1,4 @@
-"""Which keys a user may read and write: the union of the permissions of all its roles."""
+"""Key-range permissions. A user's permissions are the union of those of all its roles."""
 
 from __future__ import annotations
 
@@ -48,6 +48,8 @@ class KeySet:
 
 @dataclass(frozen=True, slots=True)
 class Permissions:
+    """The effective permissions of a user."""
+
     is_root: bool = False
     """Grants full access, regardless of the other fields."""
     readable: KeySet = KeySet()

@@ -1,8 +1,8 @@
-"""The tokens that clients get for a password, and send with each request.
+"""Authentication tokens, which clients obtain by logging in and send with each request.
 
     token = hex(user's name) "." issue time, in seconds since 1970 "." hex(HMAC-SHA256)
 
-The key of the signature is in the replicated state, so every member accepts a token, and a login writes
+The signing key is part of the replicated state, so every member accepts a token, and a login writes
 nothing. The signature also covers the revision at which the user's password was set. So changing the
 password, deleting the user or disabling authentication invalidates a token.
 
@@ -40,6 +40,8 @@ class _LastUse(NamedTuple):
 
 
 class Tokens:
+    """Issues and verifies tokens, and tracks when each was last used on this member."""
+
     def __init__(self, ttl_s: float, now_s: Callable[[], float] = time.time) -> None:
         self._ttl_s = ttl_s
         self._now_s = now_s
@@ -49,7 +51,7 @@ class Tokens:
         return _sign(key, user, int(self._now_s()))
 
     def user_of(self, token: str, auth: Auth, *, may_have_expired: bool = False) -> str:
-        """Return the name of the user of a valid token, and restart its time to live. Raises ApiError.
+        """Validate a token, reset its time to live, and return its user's name. Raises ApiError.
 
         With `may_have_expired`, an expired token is accepted but not refreshed. This is for long-running
         calls, which can outlast their token, and for lease renewals.

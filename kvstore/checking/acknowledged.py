@@ -41,7 +41,7 @@ WriteStatus = Literal["taken", "possible", "refused", "not-taken"]
 
 
 class State(NamedTuple):
-    """All keys after the run, from one source."""
+    """The final contents of the store, according to one member or file."""
 
     name: str
     revision: int
@@ -81,6 +81,8 @@ def check_acknowledged(history: History, states: Sequence[State] = ()) -> list[V
 
 
 class _Check:
+    """An index of a history's writes, against which reads and final states are checked."""
+
     def __init__(self, history: History) -> None:
         self._history = history
         self._writers: dict[tuple[bytes, bytes], _Writers] = defaultdict(_Writers)
@@ -92,7 +94,7 @@ class _Check:
         """The revision at which each value was first read, and the call that read it (None for a state)."""
         for operation in history.operations:
             self._record(operation)
-        self._range_deletes.sort(key=lambda one: -one[2])
+        self._range_deletes.sort(key=lambda entry: -entry[2])
 
     def run(self, states: Sequence[State]) -> Iterator[Violation]:
         for operation in self._history.operations:
@@ -190,7 +192,7 @@ class _Check:
                 return _LastWrite(revision, operation, None)
         return last
 
-    def _check_writer(self, kv: Kv, reader: Operation | None, who: str) -> Iterator[Violation]:
+    def _check_writer(self, kv: Kv, reader: Operation | None, source: str) -> Iterator[Violation]:
         key_value = (kv.key, kv.value)
         initial = self._history.initial.get(kv.key)
         readers = (reader,) if reader is not None else ()
@@ -198,35 +200,35 @@ class _Check:
         if writers is None or not writers.count:
             if initial is not None and initial.value == kv.value:
                 return
-            yield self._phantom_violation(kv, writers, readers, who)
+            yield self._phantom_violation(kv, writers, readers, source)
             return
         if writers.count > 1 or (initial is not None and initial.value == kv.value):
             return  # not unique: the value does not identify its writer
         writer = writers.by_status.get("taken")
         if writer is not None and kv.mod_revision != writer.revision:
             text = (
-                f"{who} the value of {data_text(kv.key)} of revision {writer.revision} as written by "
+                f"{source} the value of {data_text(kv.key)} of revision {writer.revision} as written by "
                 f"revision {kv.mod_revision}, too"
             )
             yield Violation("doubled-write", text, (writer, *readers))
             return
         first, earlier = self._first_reads.setdefault(key_value, (kv.mod_revision, reader))
         if first != kv.mod_revision:
-            text = f"{who} one write of {data_text(kv.key)} at revision {kv.mod_revision} and at {first}"
+            text = f"{source} one write of {data_text(kv.key)} at revision {kv.mod_revision} and at {first}"
             culprits = (writers.by_status.get("possible"), earlier, reader)
-            yield Violation("doubled-write", text, tuple(one for one in culprits if one is not None))
+            yield Violation("doubled-write", text, tuple(entry for entry in culprits if entry is not None))
 
     def _phantom_violation(
-        self, kv: Kv, writers: _Writers | None, readers: tuple[Operation, ...], who: str
+        self, kv: Kv, writers: _Writers | None, readers: tuple[Operation, ...], source: str
     ) -> Violation:
         by_status = writers.by_status if writers is not None else {}
         if "refused" in by_status:
-            text = f"{who} a value of {data_text(kv.key)} whose write was definitely refused"
+            text = f"{source} a value of {data_text(kv.key)} whose write was definitely refused"
             return Violation("refused-but-applied", text, (by_status["refused"], *readers))
         if "not-taken" in by_status:
-            text = f"{who} a value of {data_text(kv.key)} from the branch that was not taken"
+            text = f"{source} a value of {data_text(kv.key)} from the branch that was not taken"
             return Violation("wrong-branch", text, (by_status["not-taken"], *readers))
-        text = f"{who} a value of {data_text(kv.key)} at revision {kv.mod_revision} that nobody wrote"
+        text = f"{source} a value of {data_text(kv.key)} at revision {kv.mod_revision} that nobody wrote"
         return Violation("phantom", text, readers)
 
 

@@ -29,13 +29,13 @@ def check_hashes(hashes: Sequence[NodeHash]) -> list[Violation]:
     A hash covers the history between two revisions. Members that compacted at different revisions hash
     different spans, even if their data is equal.
     """
-    spans = {(one.revision, one.compact_revision) for one in hashes}
+    spans = {(member.revision, member.compact_revision) for member in hashes}
     if len(spans) > 1:
-        listing = ", ".join(f"{one.name}: {one.compact_revision} to {one.revision}" for one in hashes)
+        listing = ", ".join(f"{m.name}: {m.compact_revision} to {m.revision}" for m in hashes)
         raise Undecided(f"the members hashed different revisions ({listing})")
-    if len({one.hash for one in hashes}) <= 1:
+    if len({member.hash for member in hashes}) <= 1:
         return []
-    listing = ", ".join(f"{one.name} {one.hash:08x}" for one in hashes)
+    listing = ", ".join(f"{member.name} {member.hash:08x}" for member in hashes)
     return [Violation("nodes-differ", f"the hashes at revision {hashes[0].revision} are {listing}")]
 
 

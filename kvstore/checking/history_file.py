@@ -115,7 +115,7 @@ def save_history(history: History, path: Path) -> None:
     first = {reply.id: reply for reply in reversed(history.replies)}
     events += [(reply.call_ns, 0, _watch_event(reply)) for reply in first.values()]
     events += [(reply.call_ns, 1, _reply_event(reply)) for reply in history.replies]
-    events.sort(key=lambda one: one[:2])
+    events.sort(key=lambda item: item[:2])
     with path.open("wb") as out:
         HistoryWriter(out, first_revision=history.first_revision, initial=history.initial)
         out.writelines(_line(event) for _, _, event in events)
@@ -301,6 +301,8 @@ def _lines(file: BinaryIO, name: str) -> Iterator[tuple[int, str]]:
 
 
 class _Reader:
+    """Builds a History from a file, line by line."""
+
     def __init__(self, name: str) -> None:
         self._name = name
         self._history = History()
@@ -397,7 +399,7 @@ class _Reader:
             raise Fault("id", f"there is no watch {number} before this")
         if len(self._history.replies) >= OPERATIONS_MAX:
             raise Fault("", f"more than {OPERATIONS_MAX} replies to watches")
-        changes = tuple(_parse_change(one) for one in fields.objects("events", OPERATIONS_MAX))
+        changes = tuple(_parse_change(item) for item in fields.objects("events", OPERATIONS_MAX))
         last = changes[-1].revision if changes else None
         revision = fields.number("revision", low=last or 1, default=last)
         at_ns = fields.number("t", low=_NUMBER_MIN)
@@ -460,7 +462,7 @@ def _parse_request(kind: str, fields: Fields) -> Request:
         return request
     if kind != "txn":
         return _parse_op(kind, fields, "f")
-    compares = tuple(_parse_compare(one) for one in fields.objects("compares", TXN_OPS_MAX))
+    compares = tuple(_parse_compare(item) for item in fields.objects("compares", TXN_OPS_MAX))
     branches: list[tuple[Put | Delete | Range, ...]] = []
     for name in ("success", "failure"):
         ops = fields.objects(name, TXN_OPS_MAX)

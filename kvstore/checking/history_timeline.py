@@ -38,15 +38,15 @@ def draw(report: Report, name: str) -> str:
     drawn, hint = _select_operations(report)
     lanes, lane_by_process = _lanes(drawn)
     characters_max = TRUNCATED_CHARACTERS if len(drawn) > TRUNCATION_THRESHOLD else None
-    spans = [_span(one, lane_by_process[one.process], characters_max) for one in drawn]
-    positions = {(one.id, one.call_ns): number for number, one in enumerate(drawn)}
-    origin_ns = min((one.call_ns for one in report.history.operations), default=0)
+    spans = [_span(op, lane_by_process[op.process], characters_max) for op in drawn]
+    positions = {(op.id, op.call_ns): number for number, op in enumerate(drawn)}
+    origin_ns = min((op.call_ns for op in report.history.operations), default=0)
     faults = [
         Fault(
             violation.kind,
             shown(violation.text),
-            [positions[call] for one in violation.operations if (call := (one.id, one.call_ns)) in positions],
-            [operation_text(one, origin_ns) for one in violation.operations],
+            [positions[call] for op in violation.operations if (call := (op.id, op.call_ns)) in positions],
+            [operation_text(op, origin_ns) for op in violation.operations],
             _gap_interval(violation, origin_ns),
         )
         for violation in report.violations[:FAULTS_SHOWN]
@@ -86,20 +86,20 @@ def _mark_text(text: str, node: str) -> str:
 def _facts(report: Report) -> list[tuple[str, str]]:
     operations = report.history.operations
     counts = [(OUTCOMES[outcome], report.history.count(outcome)) for outcome in ("ok", "fail", "info")]
-    facts = [("calls", len(operations)), *counts, ("clients", len({one.process for one in operations}))]
-    times = [one.call_ns for one in operations]
-    ends = [one.return_ns for one in operations if one.return_ns is not None]
+    facts = [("calls", len(operations)), *counts, ("clients", len({op.process for op in operations}))]
+    times = [op.call_ns for op in operations]
+    ends = [op.return_ns for op in operations if op.return_ns is not None]
     duration_s = (max((*times, *ends), default=0) - min(times, default=0)) / 1e9
     return [*((name, f"{count:,}") for name, count in facts), ("seconds", f"{duration_s:.1f}")]
 
 
 def _select_operations(report: Report) -> tuple[list[Operation], str]:
     history = report.history
-    operations = sorted((*history.operations, *history.replies), key=lambda one: one.call_ns)
+    operations = sorted((*history.operations, *history.replies), key=lambda op: op.call_ns)
     if len(operations) <= OPERATIONS_DRAWN_MAX:
         return operations, ""
-    marked = [one.call_ns for violation in report.violations for one in violation.operations]
-    around = next((i for i, one in enumerate(operations) if marked and one.call_ns >= marked[0]), 0)
+    marked = [op.call_ns for violation in report.violations for op in violation.operations]
+    around = next((i for i, op in enumerate(operations) if marked and op.call_ns >= marked[0]), 0)
     start = max(0, min(around - OPERATIONS_DRAWN_MAX // 2, len(operations) - OPERATIONS_DRAWN_MAX))
     hint = f"{OPERATIONS_DRAWN_MAX:,} of {len(operations):,} calls are drawn, from number {start + 1:,} on."
     return operations[start : start + OPERATIONS_DRAWN_MAX], hint
@@ -118,11 +118,11 @@ def _lanes(operations: Sequence[Operation]) -> tuple[list[str], dict[int, int]]:
     first: dict[int, int] = {}
     last: dict[int, int] = {}
     nodes: dict[int, set[str]] = defaultdict(set)
-    for one in operations:
-        first[one.process] = min(first.get(one.process, one.call_ns), one.call_ns)
-        last[one.process] = max(last.get(one.process, one.call_ns), _end_ns(one))
-        nodes[one.process].add(one.node)
-    watches = {one.process for one in operations if isinstance(one.request, Watch)}
+    for op in operations:
+        first[op.process] = min(first.get(op.process, op.call_ns), op.call_ns)
+        last[op.process] = max(last.get(op.process, op.call_ns), _end_ns(op))
+        nodes[op.process].add(op.node)
+    watches = {op.process for op in operations if isinstance(op.request, Watch)}
     # If each client uses a single member, order the lanes by member and name them after it.
     is_pinned = all(len(used) == 1 for process, used in nodes.items() if process not in watches)
     group = {
@@ -161,15 +161,15 @@ def _span(operation: Operation, lane: int, characters_max: int | None) -> Span:
     if characters_max is not None:
         request, answer = shown(request, characters_max), shown(answer, characters_max)
     is_watch = isinstance(operation.request, Watch)
-    who = [] if is_watch else [f"client {operation.process}"]
-    who += [shown(operation.node, 40)] if operation.node else []
+    labels = [] if is_watch else [f"client {operation.process}"]
+    labels += [shown(operation.node, 40)] if operation.node else []
     outcome = "told" if is_watch else OUTCOMES[operation.outcome]
     return Span(
         lane,
         operation.call_ns,
         _end_ns(operation),
         _KINDS[operation.outcome],
-        f"#{operation.id} {outcome} ({', '.join(who)})" if who else f"#{operation.id} {outcome}",
+        f"#{operation.id} {outcome} ({', '.join(labels)})" if labels else f"#{operation.id} {outcome}",
         f"{request}\n{answer}",
         is_watch or isinstance(operation.request, Range),
     )

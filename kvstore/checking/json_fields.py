@@ -88,7 +88,7 @@ class Fields:
             raise Fault(path, "is not a list")
         if len(value) > count_max:
             raise Fault(path, f"has more than {count_max}")
-        return [Fields(one, f"{path}[{i}]") for i, one in enumerate(value)]
+        return [Fields(item, f"{path}[{i}]") for i, item in enumerate(value)]
 
     def end(self) -> None:
         for name in self._unread:

@@ -40,7 +40,7 @@ LEASE_END_ID_MAX: Final = -(2**61)
 def lease_ends(operations: Sequence[Operation], initial: Iterable[Kv]) -> list[Operation]:
     """Return a write with an unknown outcome for the end of each lease that has keys. `check_leases` decides
     whether the end came too early."""
-    begin_ns = min((one.call_ns for one in operations), default=0)
+    begin_ns = min((call.call_ns for call in operations), default=0)
     first_ns = {kv.lease: begin_ns for kv in initial if kv.lease}
     for operation in operations:
         for lease in attached_leases(operation.request):
@@ -53,7 +53,7 @@ def lease_ends(operations: Sequence[Operation], initial: Iterable[Kv]) -> list[O
 
 def key_ends(operations: Sequence[Operation], initial: Iterable[Kv]) -> list[Operation]:
     """Like `lease_ends`, but with one delete per leased key, for checkers that examine keys separately."""
-    begin_ns = min((one.call_ns for one in operations), default=0)
+    begin_ns = min((call.call_ns for call in operations), default=0)
     leased = [(kv.key, begin_ns) for kv in initial if kv.lease]
     for operation in operations:
         request = operation.request
@@ -103,7 +103,7 @@ def check_leases(operations: Sequence[Operation], replies: Sequence[Operation]) 
     violations: list[Violation] = []
     for end in ends:
         observed_ns = end.evidence.return_ns or 0
-        until_ns, renewal = max(renewals[end.lease], key=lambda one: one[0], default=(0, end.evidence))
+        until_ns, renewal = max(renewals[end.lease], key=lambda pair: pair[0], default=(0, end.evidence))
         if observed_ns < until_ns and revoked_ns.get(end.lease, until_ns) > observed_ns:
             early_s = (until_ns - observed_ns) / SECOND_NS
             text = f"the lease {end.lease} ended at least {early_s:.3f} s early"
@@ -117,8 +117,8 @@ def check_leases(operations: Sequence[Operation], replies: Sequence[Operation]) 
 
 def _ends_seen_by_watches(operations: Sequence[Operation], replies: Sequence[Operation]) -> Iterator[_End]:
     """Yield the lease ends that watches observed: deletes of leased keys that no call could have made."""
-    writers = {one.revision for one in operations if one.outcome == "ok" and one.is_applied_write}
-    unknown = [(one, op) for one in operations if one.outcome == "info" for op in _deletes(one.request)]
+    writers = {call.revision for call in operations if call.outcome == "ok" and call.is_applied_write}
+    unknown = [(call, op) for call in operations if call.outcome == "info" for op in _deletes(call.request)]
     for watch_replies in group_by_watch(replies):
         leased: dict[bytes, tuple[int, Operation]] = {}
         for reply in watch_replies:
@@ -128,7 +128,8 @@ def _ends_seen_by_watches(operations: Sequence[Operation], replies: Sequence[Ope
                 if change.value is not None:
                     leased[change.key] = change.lease, reply
                 elif lease and change.revision not in writers:
-                    if not any(one.call_ns < reply.call_ns and covers(op, change.key) for one, op in unknown):
+                    earlier = (delete for call, delete in unknown if call.call_ns < reply.call_ns)
+                    if not any(covers(delete, change.key) for delete in earlier):
                         ended[lease] = change.revision
             for lease, revision in ended.items():
                 survivor = next(((key, put) for key, (other, put) in leased.items() if other == lease), None)

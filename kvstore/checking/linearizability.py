@@ -319,18 +319,18 @@ def _memoize(seen: dict[tuple[int, Value], list[int]], done: int, unknown: int, 
 
 
 def _unlink(node: _Node) -> None:
-    for one in (node, node.match):
-        if one is not None:
-            assert one.prev is not None
-            one.prev.next = one.next
-            if one.next is not None:
-                one.next.prev = one.prev
+    for endpoint in (node, node.match):
+        if endpoint is not None:
+            assert endpoint.prev is not None
+            endpoint.prev.next = endpoint.next
+            if endpoint.next is not None:
+                endpoint.next.prev = endpoint.prev
 
 
 def _relink(node: _Node) -> None:
-    for one in (node.match, node):
-        if one is not None:
-            assert one.prev is not None
-            one.prev.next = one
-            if one.next is not None:
-                one.next.prev = one
+    for endpoint in (node.match, node):
+        if endpoint is not None:
+            assert endpoint.prev is not None
+            endpoint.prev.next = endpoint
+            if endpoint.next is not None:
+                endpoint.next.prev = endpoint

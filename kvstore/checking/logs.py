@@ -70,6 +70,8 @@ class NodeLog:
 
 @dataclass(slots=True)
 class Resolution:
+    """The result of looking up a history's writes in the members' logs."""
+
     found: dict[int, Found] = field(default_factory=dict)
     """The resolution of each write with an unknown outcome, by operation id."""
     violations: list[Violation] = field(default_factory=list)
@@ -84,15 +86,15 @@ class Resolution:
     """The number of committed writes that match no call in the history."""
 
     def count(self, found: Found) -> int:
-        return sum(one == found for one in self.found.values())
+        return sum(value == found for value in self.found.values())
 
     def apply(self, operations: Sequence[Operation]) -> list[Operation]:
         """Return the operations, with each write that the logs prove absent marked as failed."""
         return [
-            replace(one, outcome="fail", error=f"{one.error} (it is in no log)")
-            if self.found.get(one.id) == "absent"
-            else one
-            for one in operations
+            replace(op, outcome="fail", error=f"{op.error} (it is in no log)")
+            if self.found.get(op.id) == "absent"
+            else op
+            for op in operations
         ]
 
 
@@ -176,7 +178,7 @@ def resolve(
         if is_from_empty or written_values((request,)):
             _resolve_group(group, logged[request], pending[request], resolution, has_acknowledged)
         else:
-            resolution.found.update((one.id, "unresolved") for one in group if one.outcome == "info")
+            resolution.found.update((op.id, "unresolved") for op in group if op.outcome == "info")
     resolution.others = sum(count for request, count in logged.items() if request not in groups)
     resolution.others += sum(e.request is None and e.is_write for e in resolution.committed)
     return resolution
@@ -187,11 +189,11 @@ def _resolve_group(
 ) -> None:
     """Resolve a group of calls with the same request, which occurs `logged` times in the logs. With
     `has_acknowledged`, the logs must contain every acknowledged write."""
-    acknowledged = [one for one in group if one.outcome == "ok"]
-    unknown = [one for one in group if one.outcome == "info"]
-    refused = [one for one in group if one.outcome == "fail"]
+    acknowledged = [op for op in group if op.outcome == "ok"]
+    unknown = [op for op in group if op.outcome == "info"]
+    refused = [op for op in group if op.outcome == "fail"]
     # A call that changed nothing need not be in the log.
-    required = [one for one in acknowledged if one.is_applied_write]
+    required = [op for op in acknowledged if op.is_applied_write]
     if logged > len(acknowledged) + len(unknown):
         if refused and logged <= len(group):
             text = "was definitely refused, but is in the log"
@@ -218,7 +220,7 @@ def _last_common_index(logs: Sequence[NodeLog]) -> int:
     """Return the highest index at which all logs hold the same entry. By the log matching property, they also
     agree on all earlier entries."""
     terms = [{entry.index: entry.term for entry in log.entries} for log in logs]
-    common = set.intersection(*(set(one.items()) for one in terms))
+    common = set.intersection(*(set(by_index.items()) for by_index in terms))
     return max((index for index, _ in common), default=0)
 
 

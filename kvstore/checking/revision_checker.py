@@ -192,6 +192,8 @@ class _Choice:
 
 @dataclass(slots=True)
 class _Search:
+    """Replays the revisions in order, backtracking over the unknown writes that could fill each gap."""
+
     known: Sequence[Operation]
     unknown: Sequence[Operation]
     writers: Mapping[int, Operation]
@@ -421,18 +423,16 @@ def stale_reads(operations: Sequence[Operation], others: Mapping[int, Effects]) 
 
     The history must have passed `check_revisions`. `others` holds the changes that no response shows.
     """
-    known = sorted(
-        (each for each in operations if each.outcome == "ok"), key=lambda each: each.return_ns or 0
-    )
-    returns = [each.return_ns or 0 for each in known]
-    newest = [0, *accumulate((each.revision for each in known), max)]
+    known = sorted((op for op in operations if op.outcome == "ok"), key=lambda op: op.return_ns or 0)
+    returns = [op.return_ns or 0 for op in known]
+    newest = [0, *accumulate((op.revision for op in known), max)]
     lagging: dict[int, list[Operation]] = defaultdict(list)
     for read in known:
         if may_be_stale(read.request) and read.revision < (
             floor := newest[bisect_left(returns, read.call_ns)]
         ):
             lagging[floor].append(read)
-    writes = {each.revision: each.request for each in known if each.is_applied_write}
+    writes = {op.revision: op.request for op in known if op.is_applied_write}
     state: dict[bytes, Kv] = {}
     stale = []
     for revision in range(1, max(lagging, default=0) + 1):

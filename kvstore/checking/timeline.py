@@ -72,6 +72,8 @@ class Note(NamedTuple):
 
 @dataclass(slots=True)
 class Timeline:
+    """The contents of one page."""
+
     title: str
     verdict: Verdict
     lead: str = ""
@@ -196,7 +198,7 @@ def _render_data(timeline: Timeline) -> str:
             "title": [span.title for span in spans],
             "text": [span.text for span in spans],
         },
-        "marks": [{"at": one.at_ns - origin_ns, "text": one.text} for one in timeline.moments],
+        "marks": [{"at": moment.at_ns - origin_ns, "text": moment.text} for moment in timeline.moments],
         "faults": faults,
     }
     text = json.dumps(data, separators=(",", ":"))  # ASCII only: parsers disagree on Unicode separators

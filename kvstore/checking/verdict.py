@@ -60,6 +60,8 @@ class Evidence:
 
 @dataclass(slots=True)
 class Report:
+    """The results of all checks on one history."""
+
     history: History
     checks: list[Check] = field(default_factory=list)
     resolution: Resolution | None = None
@@ -109,13 +111,13 @@ def check_history(
         text = "no call was acknowledged: there is nothing that could be right or wrong"
         report.checks.append(Check("calls", "not decided", text))
     operations: Sequence[Operation] = [
-        one for one in history.operations if _can_be_replayed(one, history.first_revision)
+        op for op in history.operations if _can_be_replayed(op, history.first_revision)
     ]
     records: Mapping[int, Mapping[bytes, bytes | None]] | None = None
     if evidence.logs:
         announce("looking for each write in the logs")
         report.resolution = resolve(
-            [one for one in operations if not attached_leases(one.request)],  # log readers omit leased writes
+            [op for op in operations if not attached_leases(op.request)],  # log readers omit leased writes
             evidence.logs,
             has_all_voters=evidence.has_all_voters,
             has_quorum=evidence.has_quorum,
@@ -161,12 +163,12 @@ def _can_be_replayed(operation: Operation, first_revision: int) -> bool:
 def _watch_and_lease_checks(history: History) -> Iterator[Check]:
     operations, replies = history.operations, history.replies
     if replies:
-        written = written_values(one.request for one in operations)
+        written = written_values(op.request for op in operations)
         written |= {kv.value for kv in history.initial.values()}
-        summary = f"{len({one.id for one in replies})} watches, {len(replies)} replies"
+        summary = f"{len({reply.id for reply in replies})} watches, {len(replies)} replies"
         yield _make_check("watches", summary, check_watches(replies, operations, written))
-    count = sum(isinstance(one.request, LeaseRequest) for one in operations)
-    if count or any(attached_leases(one.request) for one in operations):
+    count = sum(isinstance(op.request, LeaseRequest) for op in operations)
+    if count or any(attached_leases(op.request) for op in operations):
         yield _make_check("leases", f"{count} grants, renewals and ends", check_leases(operations, replies))
 
 
@@ -186,7 +188,7 @@ def _logs_check(history: History, resolution: Resolution, evidence: Evidence) ->
         text += "; the logs do not reach back to the first entry"
     if resolution.missing:
         text += f"; {resolution.missing} acknowledged writes are in none of them"
-        writes = sum(one.outcome == "ok" and one.is_applied_write for one in history.operations)
+        writes = sum(op.outcome == "ok" and op.is_applied_write for op in history.operations)
         # Missing writes may be in compacted or later entries. If every write is missing, the logs belong to
         # another store.
         if not resolution.violations and (not evidence.has_all_voters or resolution.missing == writes):
@@ -199,7 +201,7 @@ def _revisions_check(
     operations: Sequence[Operation],
     records: Mapping[int, Mapping[bytes, bytes | None]] | None,
 ) -> Check:
-    last = max((one.revision for one in operations if one.outcome == "ok"), default=history.first_revision)
+    last = max((op.revision for op in operations if op.outcome == "ok"), default=history.first_revision)
     text = f"revisions {history.first_revision} to {last}, every answer replayed"
     try:
         violations = check_revisions(
@@ -241,9 +243,9 @@ def _final_reads(
 ) -> Iterator[Operation]:
     """Yield the final states as reads of all keys, which the replay must also reproduce. If the history has
     no leases, the leases of these keys are ignored."""
-    has_leases = any(kv.lease for kv in initial) or any(attached_leases(one.request) for one in operations)
-    times = [one.call_ns for one in operations]
-    times += [one.return_ns for one in operations if one.return_ns is not None]
+    has_leases = any(kv.lease for kv in initial) or any(attached_leases(op.request) for op in operations)
+    times = [op.call_ns for op in operations]
+    times += [op.return_ns for op in operations if op.return_ns is not None]
     end_ns = max(times, default=0) + 1
     for number, state in enumerate(states):
         kvs = tuple(state.kvs[key] for key in sorted(state.kvs))

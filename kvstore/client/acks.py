@@ -52,13 +52,13 @@ _MET_VALUES: Final[dict[str, Literal["yes", "no", "unknown"]]] = {
 }
 
 
-def parse_fate(message: ack_pb2.ConfirmWriteResponse) -> Fate:
-    fates: dict[int, Fate] = {
+def parse_write_outcome(message: ack_pb2.ConfirmWriteResponse) -> Fate:
+    outcomes: dict[int, Fate] = {
         ack_pb2.ConfirmWriteResponse.COMMITTED: "committed",
         ack_pb2.ConfirmWriteResponse.LOST: "lost",
         ack_pb2.ConfirmWriteResponse.PENDING: "pending",
     }
-    return fates.get(message.fate, "unknown")
+    return outcomes.get(message.fate, "unknown")
 
 
 def parse_ack_report(trailers: Mapping[str, str]) -> AckReport | None:

@@ -69,8 +69,10 @@ leases simply expire."""
 
 
 class Failover:
-    """The connections of a client. `timeout_s` limits each call as a whole, including failover and retries;
-    None means the client's default."""
+    """Routes a client's calls over its connections, with failover and retries.
+
+    A method's `timeout_s` limits the call as a whole; None means the client's default.
+    """
 
     def __init__(
         self,
@@ -111,8 +113,8 @@ class Failover:
         # Never reuse sessions from an earlier `open`: the process may have forked since.
         self._sessions = Sessions()
         self._watchdogs = [
-            Watchdog(each, self._connect_timeout_s, self._ranked_connections, self._prefer)
-            for each in self._connections.values()
+            Watchdog(conn, self._connect_timeout_s, self._ranked_connections, self._prefer)
+            for conn in self._connections.values()
         ]
         candidates = [*self._connections.values()][: None if self._chooses_nearest else 1]
         self._nearest = NearestEndpoint(candidates, self._connect_timeout_s, self._prefer)
@@ -184,7 +186,7 @@ class Failover:
                 )
             method = replace(method, on_failover=OnFailover.WAIT)
         return await self._write(
-            lambda each: each.call_with_trailers(method, request, deadline, metadata), deadline
+            lambda conn: conn.call_with_trailers(method, request, deadline, metadata), deadline
         )
 
     async def write_exactly_once[Response: Message](
@@ -226,7 +228,7 @@ class Failover:
                     if isinstance(write, SessionWrite) and connection.can_send_early:
                         connecting = write.prepare_while(connecting, connection)
                     await connecting
-                    answer = await attempt(connection)
+                    result = await attempt(connection)
                 except Unavailable as error:
                     errors.append(error)
                     if write is not None and write.unknown is not None:
@@ -236,7 +238,7 @@ class Failover:
                     raise
                 else:
                     self._record_success(connection, moves)
-                    return answer
+                    return result
             is_in_doubt = write is not None and write.unknown is not None
             backoff_s = await _back_off_or_raise(
                 errors, deadline, backoff_s, is_write=True, is_in_doubt=is_in_doubt
@@ -333,7 +335,7 @@ class Failover:
         timeout_s: float | None = None,
         more: Callable[[Connection], AsyncIterator[Message]] | None = None,
     ) -> AsyncGenerator[Response | None]:
-        """Yield the responses of an endless stream, such as a watch, and None whenever the stream breaks.
+        """Yield the responses of a long-lived stream, such as a watch, and None whenever it breaks.
         Then resume at another endpoint with the result of `next_request`, retrying indefinitely. `timeout_s`
         applies until the first response. `more` generates further requests for each stream."""
         deadline = self.deadline(timeout_s)
@@ -423,10 +425,10 @@ class Failover:
                     failed[connection] = failure
                 if not (finished or waiting) and deadline.left_s > _ROUND_S_MIN:
                     waiting = [
-                        each
-                        for each, error in failed.items()
-                        if each not in running.values()
-                        and not (isinstance(error, NoConnection) and each.has_failed)
+                        conn
+                        for conn, error in failed.items()
+                        if conn not in running.values()
+                        and not (isinstance(error, NoConnection) and conn.has_failed)
                     ]
             errors += failed.values()
             self._redial_sole_responder(errors)
@@ -439,7 +441,7 @@ class Failover:
     def _iter_round(self, errors: Sequence[Unavailable]) -> Iterator[Connection]:
         """Yield each connection once, re-ranking the untried ones each time. The caller fills `errors`."""
         tried: list[Connection] = []
-        while untried := [each for each in self._ranked_connections() if each not in tried]:
+        while untried := [conn for conn in self._ranked_connections() if conn not in tried]:
             tried.append(untried[0])
             yield untried[0]
         self._redial_sole_responder(errors)
@@ -477,11 +479,11 @@ class Failover:
         self._check_open()
         return sorted(
             self._connections.values(),
-            key=lambda each: (
-                each.has_failed,
-                each.is_slow,
-                each.endpoint != self._preferred,
-                self._chooses_nearest and not each.is_connected,
+            key=lambda conn: (
+                conn.has_failed,
+                conn.is_slow,
+                conn.endpoint != self._preferred,
+                self._chooses_nearest and not conn.is_connected,
             ),
         )
 

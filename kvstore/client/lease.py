@@ -271,7 +271,7 @@ class _Stream:
 
     def __init__(self, connection: Connection, request: LeaseKeepAliveRequest, first_s: float) -> None:
         self._request = request
-        self._is_due = asyncio.Event()
+        self._renewal_requested = asyncio.Event()
         self._responses = connection.subscribe(
             LEASE_KEEP_ALIVE_STREAM, request, first_s, REQUIRE_LEADER, self._later_requests()
         )
@@ -280,13 +280,13 @@ class _Stream:
     async def renew(self) -> LeaseKeepAliveResponse:
         if self._pending_read is not None:
             await shield(self._pending_read)
-            self._is_due.set()
+            self._renewal_requested.set()
         self._pending_read = asyncio.ensure_future(anext(self._responses))
         return await shield(self._pending_read)
 
     async def _later_requests(self) -> AsyncGenerator[LeaseKeepAliveRequest]:
-        while await self._is_due.wait():
-            self._is_due.clear()
+        while await self._renewal_requested.wait():
+            self._renewal_requested.clear()
             yield self._request
 
     async def aclose(self) -> None:

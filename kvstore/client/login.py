@@ -62,7 +62,7 @@ class Login:
         self.user = user
         self.password = password
         self.token: Metadata | None = None
-        """The metadata that carries the token. Empty if authentication is off; None if a login is due."""
+        """The metadata that carries the token. Empty if authentication is off; None if a login is needed."""
 
     def discard(self, token: Metadata) -> None:
         """Forget a rejected token, unless another request already replaced it."""
@@ -93,12 +93,12 @@ class AuthenticatedConnection(Connection):
         """False until logged in: no password is sent before the port has responded in HTTP/2."""
         return self._login.token is not None and super().can_send_early
 
-    async def _ask[Response: Message](
+    async def _unary_call[Response: Message](
         self, method: Method[Response], request: Message, deadline: Deadline, metadata: Metadata
     ) -> tuple[Response, dict[str, str]]:
         token = await self._token(deadline, metadata, method.is_write)
         try:
-            return await super()._ask(method, request, deadline, (*metadata, *token))
+            return await super()._unary_call(method, request, deadline, (*metadata, *token))
         except RequestRefused as error:
             if error.message not in TOKEN_REJECTED_TEXTS:
                 raise
@@ -109,7 +109,7 @@ class AuthenticatedConnection(Connection):
             raise
         self._login.discard(token)
         token = await self._token(deadline, metadata, method.is_write)
-        return await super()._ask(method, request, deadline, (*metadata, *token))
+        return await super()._unary_call(method, request, deadline, (*metadata, *token))
 
     def stream[Response: Message](
         self, method: Method[Response], request: Message, silence_s: float, metadata: Metadata = ()
@@ -133,21 +133,21 @@ class AuthenticatedConnection(Connection):
         subscribe = super().subscribe
         accepted = asyncio.Event()
 
-        def begin(token: Metadata) -> AsyncGenerator[Response]:
+        def open_stream(token: Metadata) -> AsyncGenerator[Response]:
             # `more` can be iterated only once, so it is kept for the stream that the server accepts.
             deferred = None if more is None else _yield_once_set(accepted, more)
             return subscribe(method, request, first_s, (*metadata, *token), deferred)
 
-        return self._responses(begin, first_s, metadata, accepted)
+        return self._responses(open_stream, first_s, metadata, accepted)
 
     async def _responses[Response: Message](
         self,
-        begin: Callable[[Metadata], AsyncGenerator[Response]],
+        open_stream: Callable[[Metadata], AsyncGenerator[Response]],
         login_s: float,
         metadata: Metadata,
         accepted: asyncio.Event,
     ) -> AsyncGenerator[Response]:
-        """Yield responses from the stream that `begin` opens with a token, setting `accepted` on the first.
+        """Call `open_stream` with a token and yield the responses, setting `accepted` on the first.
 
         If the token is rejected before the first response, reopen the stream once with a new token. If it is
         rejected later, raise Unavailable: only the caller knows where to resume.
@@ -155,7 +155,7 @@ class AuthenticatedConnection(Connection):
         for is_retry in (False, True):
             token = await self._token(Deadline(login_s), metadata)
             try:
-                async with aclosing(begin(token)) as responses:
+                async with aclosing(open_stream(token)) as responses:
                     async for response in responses:
                         if (reason := _token_rejection(response)) and (accepted.is_set() or not is_retry):
                             break
@@ -198,7 +198,7 @@ class AuthenticatedConnection(Connection):
         request = rpc_pb2.AuthenticateRequest(name=self._login.user, password=self._login.password)
         token: Metadata = ()
         try:
-            response, _ = await super()._ask(wire.AUTHENTICATE, request, Deadline(timeout_s), metadata)
+            response, _ = await super()._unary_call(wire.AUTHENTICATE, request, Deadline(timeout_s), metadata)
             token = (("token", response.token),)
         except ClientError as error:
             if error.message != _AUTH_OFF_TEXT:

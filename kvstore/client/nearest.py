@@ -1,11 +1,11 @@
-"""Moves a client's calls to a nearer endpoint: back to the first, or to any endpoint with `nearest`.
+"""Latency-based endpoint selection: fails back to the first endpoint or, with `nearest`, picks the closest.
 
 The rule: *calls move to an endpoint that is healthy and clearly nearer in several consecutive samples*.
 Distance is the round-trip time of a status request, which a member answers locally. Sampling runs in the
 background and is only triggered by a response, so no call waits for it and an idle client sends nothing.
 
-Calls in flight and open watches stay where they are, and may show the client a revision that the new member
-has yet to apply. A serializable read that would go back in time is therefore repeated at the former member.
+Calls in flight and open watches stay on the old connection, so the client may observe a revision that the new
+member has not applied yet. A serializable read that would go back in time is thus retried on the old one.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ async def first_to_connect(connections: Sequence[Connection], deadline: Deadline
         return connection
 
     with suppress(NoConnection):
-        return await first_success([partial(connect, each) for each in connections], 0)
+        return await first_success([partial(connect, conn) for conn in connections], 0)
     return None
 
 
@@ -89,7 +89,7 @@ class NearestEndpoint:
         """Note which connection is in use, and start a check if one is due."""
         if connection is not self._current:
             self._current = connection
-            self._others = [each for each in self._candidates if each is not connection]
+            self._others = [conn for conn in self._candidates if conn is not connection]
             self._next_check = Deadline(max(self._next_check.left_s, CHECK_INTERVAL_S))
         elif self._others and not self._next_check.left_s and (self._task is None or self._task.done()):
             self._next_check = Deadline(CHECK_INTERVAL_S)
@@ -109,17 +109,17 @@ class NearestEndpoint:
             # The watchdog would suspect a member that takes longer.
             probe_s = SILENCE_S + earlier.round_trip_s
             latest, *samples = await asyncio.gather(
-                self._sample(current), *(self._sample_if_serving(each, probe_s) for each in totals_s)
+                self._sample(current), *(self._sample_if_serving(conn, probe_s) for conn in totals_s)
             )
             if latest is None or current is not self._current:
                 return
             totals_s = {
-                each: total_s + sample.round_trip_s
-                for (each, total_s), sample in zip(totals_s.items(), samples, strict=True)
+                conn: total_s + sample.round_trip_s
+                for (conn, total_s), sample in zip(totals_s.items(), samples, strict=True)
                 if sample is not None
                 and is_clearly_nearer(sample.round_trip_s, latest.round_trip_s)
                 and is_healthy(sample.status, earlier.status)
-                and not each.is_slow
+                and not conn.is_slow
             }
             if not totals_s:
                 return
@@ -141,27 +141,36 @@ class NearestEndpoint:
         return _Sample(status, deadline.limit_s - deadline.left_s)
 
     async def read_monotonically(
-        self, read: Awaitable[Any], ask: Callable[[Connection, Deadline], Awaitable[Any]], deadline: Deadline
+        self,
+        read: Awaitable[Any],
+        query: Callable[[Connection, Deadline], Awaitable[Any]],
+        deadline: Deadline,
     ) -> Any:
-        """Return the response to a serializable `read` after a move. If a former member showed a later
-        revision, query it with `ask` instead. If that fails, the read goes back in time, as in a failover."""
-        former = max(self._previous_connections, key=lambda each: each.revision)
-        seen = former.revision
+        """Await a serializable `read` after a move, keeping reads monotonic where possible.
 
-        def ask_former() -> Awaitable[Any]:
-            return ask(former, Deadline(min(self._timeout_s, deadline.left_s)))
+        If a previously used member returned a later revision, repeat the read there with `query`. If that
+        fails, the stale response is returned, as it could be after any failover.
+        """
+        former = max(self._previous_connections, key=lambda conn: conn.revision)
+        observed_revision = former.revision
+
+        def query_former() -> Awaitable[Any]:
+            return query(former, Deadline(min(self._timeout_s, deadline.left_s)))
 
         try:
             response = await read
         except RequestRefused as refusal:
             if refusal.message == FUTURE_REVISION_TEXT:  # etcd does not wait for a requested revision
                 with suppress(ClientError):
-                    return await ask_former()
+                    return await query_former()
             raise
-        if response.header.revision < seen:
+        if response.header.revision < observed_revision:
             with suppress(ClientError):
-                other = await ask_former()
-                if other.header.revision >= seen and other.header.cluster_id == response.header.cluster_id:
+                other = await query_former()
+                if (
+                    other.header.revision >= observed_revision
+                    and other.header.cluster_id == response.header.cluster_id
+                ):
                     return other
             former.revision = 0
         return response

@@ -32,9 +32,9 @@ async def readable_ranges(auth: Auth, user: str) -> list[KeyRange]:
     granted: list[KeyRange] = []
     for role in (await auth.user_get(user)).names:
         granted += (
-            (each.key or b"\0", each.range_end or each.key + b"\0")
-            for each in (await auth.role_get(role)).permissions
-            if each.access != "write"
+            (perm.key or b"\0", perm.range_end or perm.key + b"\0")
+            for perm in (await auth.role_get(role)).permissions
+            if perm.access != "write"
         )
     merged: list[KeyRange] = []
     for key, end in sorted(granted):

@@ -47,6 +47,8 @@ _OPEN_REQUEST: Final = SessionsOpenRequest()
 
 @dataclass(slots=True)
 class Session:
+    """The client's state for one session."""
+
     cluster_id: int
     birth_index: int
     name: str
@@ -90,7 +92,7 @@ class Sessions:
         return Session(cluster_id, birth_index, f"{cluster_id:016x}{birth_index:016x}{os.urandom(8).hex()}")
 
     async def refresh(self, connection: Connection, deadline: Deadline) -> None:
-        """Refresh the birth index from the member if it is due. A burst of writes shares one request."""
+        """Refresh the birth index from the member if it is stale. A burst of writes shares one request."""
         while not self._refresh_deadline.left_s and (opening := self._pending_opens.get(connection)):
             await asyncio.wait([opening], timeout=deadline.left_s)
             if not opening.done():

@@ -1,4 +1,4 @@
-"""Queries a restored cluster for the backup that its history came from."""
+"""Looks up which backup a cluster was restored from."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Source(NamedTuple):
 
     cluster_id: int = 0
     revision: int = 0
-    """The last revision that can be from the backup. It may be known even if `cluster_id` is not."""
+    """The highest revision that may come from the backup. It can be set even if `cluster_id` is 0."""
 
     def cluster_at(self, revision: int) -> int:
         """Return the id of the backup's cluster if the backup includes `revision`, and otherwise 0."""

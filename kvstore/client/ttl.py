@@ -66,7 +66,7 @@ class TtlLeases:
         self._calls = calls
         self._txn = txn
         self._timeout_s = timeout_s
-        self._leases = {each: new_lease() for each in _key_ttls(_puts(txn))}
+        self._leases = {key_ttl: new_lease() for key_ttl in _key_ttls(_puts(txn))}
         self._granted: list[_KeyTtl] = []
         self.leased_txn(txn).to_request()  # an invalid argument must raise before any lease is granted
 
@@ -82,9 +82,9 @@ class TtlLeases:
                 raise
             raise _LatePut(_LATE_TEXT, code="UNAVAILABLE", endpoint=error.endpoint, is_write=True) from None
         except Unavailable:
-            for each in self._granted:
+            for key_ttl in self._granted:
                 self._calls.write_in_background(
-                    wire.LEASE_REVOKE, rpc_pb2.LeaseRevokeRequest(ID=self._leases[each])
+                    wire.LEASE_REVOKE, rpc_pb2.LeaseRevokeRequest(ID=self._leases[key_ttl])
                 )
             raise
 
@@ -105,15 +105,15 @@ class TtlLeases:
     async def revoke_unused(self, result: TxnResult) -> None:
         """Revoke the leases of the branches that were not executed."""
         used = set(_key_ttls(_executed_puts(self._txn, result)))
-        await self._revoke(each for each in self._granted if each not in used)
+        await self._revoke(key_ttl for key_ttl in self._granted if key_ttl not in used)
 
     async def _grant(self) -> None:
         try:
-            for each, lease_id in self._leases.items():
-                request = build(rpc_pb2.LeaseGrantRequest, TTL=each.ttl_s, ID=lease_id)
+            for key_ttl, lease_id in self._leases.items():
+                request = build(rpc_pb2.LeaseGrantRequest, TTL=key_ttl.ttl_s, ID=lease_id)
                 with suppress(PolicyUnmet):  # still granted; the write itself reports the policy
                     await self._calls.write(wire.LEASE_GRANT, request, self._timeout_s)
-                self._granted.append(each)
+                self._granted.append(key_ttl)
         except RequestRefused:
             raise
         except ClientError as error:  # report on the caller's write, which was not sent
@@ -123,8 +123,8 @@ class TtlLeases:
 
     async def _revoke(self, unused: Iterable[_KeyTtl]) -> None:
         with suppress(ClientError):  # the remaining leases will expire
-            for each in unused:
-                request = rpc_pb2.LeaseRevokeRequest(ID=self._leases[each])
+            for key_ttl in unused:
+                request = rpc_pb2.LeaseRevokeRequest(ID=self._leases[key_ttl])
                 with suppress(RequestRefused):  # already expired
                     await self._calls.write(wire.LEASE_REVOKE, request, self._timeout_s)
 
@@ -157,7 +157,7 @@ def _puts(txn: Txn) -> Iterator[Put]:
 
 def _executed_puts(txn: Txn, result: TxnResult) -> Iterator[Put]:
     """Yield the puts in the branches that were executed, according to `result`."""
-    nested = (each for each in result.responses if isinstance(each, TxnResult))
+    nested = (response for response in result.responses if isinstance(response, TxnResult))
     for operation in txn.success if result.succeeded else txn.failure:
         if isinstance(operation, Put):
             yield operation

@@ -129,9 +129,9 @@ class Watchdog:
         async def probe_all() -> Connection:
             if not (watched.calls or watched.is_suspect):
                 return watched  # there is nothing left to move
-            others, end = [each for each in self._ranked() if each is not watched], Deadline(round_s)
+            others, end = [conn for conn in self._ranked() if conn is not watched], Deadline(round_s)
             candidates = [watched, *others, *[None] * (1 if others else REDIALS)]
-            return await first_success([partial(probe, each, end) for each in candidates], PROBE_INTERVAL_S)
+            return await first_success([partial(probe, conn, end) for conn in candidates], PROBE_INTERVAL_S)
 
         with suppress(TimeoutError):
             async with asyncio.timeout(ROUNDS * round_s):

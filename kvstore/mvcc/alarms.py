@@ -1,4 +1,4 @@
-"""The alarms that clients have activated, as one record of the state. The server enforces them."""
+"""Stores the alarms activated by clients in a single metadata record. The server enforces them."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def read_alarms(state: Overlay) -> frozenset[Alarm]:
 
 
 def apply(state: Overlay, request: AlarmRequest) -> AlarmResponse:
-    """Activate or deactivate an alarm. The response lists it, unless there was none to deactivate.
+    """Activate or deactivate an alarm. The response lists the alarm, unless deactivating it was a no-op.
 
     Raises ApiError.
     """
@@ -46,7 +46,7 @@ def apply(state: Overlay, request: AlarmRequest) -> AlarmResponse:
     new_alarms = old_alarms | {alarm} if request.action == AlarmRequest.ACTIVATE else old_alarms - {alarm}
     if len(new_alarms) > ALARMS_MAX:
         raise TOO_MANY_ALARMS.error()
-    state.set(META_ALARMS, b"".join(_ALARM.pack(*each) for each in sorted(new_alarms)) or None)
+    state.set(META_ALARMS, b"".join(_ALARM.pack(*entry) for entry in sorted(new_alarms)) or None)
     response = AlarmResponse()
     response.header.revision = state.base_revision
     if alarm in old_alarms | new_alarms:

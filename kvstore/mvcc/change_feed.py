@@ -73,10 +73,12 @@ type GroupReceiver = Callable[[AppliedGroup | None], None]
 
 
 class Feed:
+    """Publishes each applied group of commands to its subscribers."""
+
     def __init__(self) -> None:
         self.subscribers: list[GroupReceiver] = []
         self.previous_wanted = 0
-        """How many watches want `AppliedGroup.previous`, which costs a read for each change."""
+        """The number of watches that need `AppliedGroup.previous`, which costs a read for each change."""
 
     def follow(
         self, prefix: AnyStr, receive: Receiver[AnyStr], ignored: Sequence[AnyStr] = ()

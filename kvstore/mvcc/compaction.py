@@ -1,8 +1,8 @@
-"""Removes old history from the disk after a compaction: which records, and in what order.
+"""The sweep, which physically removes compacted history from disk.
 
-A compaction has two parts. The command in the log raises the compact revision C, at once and on every member
-alike: from then on nothing below C can be read. The records are removed later, on each member at its own
-pace. This module implements that second part, the *sweep*.
+A compaction has two phases. First, the logged command raises the compact revision C on every member, which
+immediately makes everything below C unreadable. Each member then removes the records in the background, at
+its own pace. This module implements the second phase.
 
 After a finished compaction at C each key still has its newest version <= C, unless that is a tombstone, and
 everything above C (etcd's rule). Equivalently, each event at a revision <= C supersedes at most two versions,
@@ -13,11 +13,9 @@ whatever C is:
 
 So one pass over the events in order, up to C, removes exactly the superseded versions. No event is visited
 twice, and a live key that is never written costs a compaction nothing. (etcd walks all keys each time.)
-Only a pass over much of the history first scans the index, to save seeks (kvstore.mvcc.predecessors).
-`swept` is the cursor of the pass. It is written in the same batch as the removals, so
-
-    a crash                    leaves a pass that resumes from where its batches reached the disk
-    a compaction at a higher C in the middle of a pass only moves the end of the pass
+A pass over a large part of the history scans the index first, to save seeks (kvstore.mvcc.predecessors).
+`swept` is the cursor of the pass. It is written in the same batch as the removals, so after a crash the pass
+resumes from the last durable batch. A compaction at a higher C during a pass simply extends the pass.
 
 A read at R >= C is unaffected: whatever an event <= C removes is shadowed by that event. But a watch from C
 needs the deletes at C itself. So the cursor also records whether the pass has removed any of them from the
@@ -63,6 +61,8 @@ NOTHING_SWEPT = pack_revision(0, 0)
 
 
 class SweptSlice(NamedTuple):
+    """The result of one slice of the sweep."""
+
     swept: bytes
     """The sweep cursor: the packed revision up to which the sweep is done."""
     events: int
@@ -107,7 +107,7 @@ def sweep_slice(
     *,
     keeps_deletes: bool = False,
 ) -> SweptSlice:
-    """Remove the next few superseded records in one atomic batch, with the progress in it. Before a long
+    """Remove the next few superseded records and advance the cursor, in one atomic batch. Before a long
     sweep, the first slices only fill `predecessors`.
 
     If given, `through` is the packed revision to stop at, since later key tombstones are still unwritten.
@@ -116,7 +116,7 @@ def sweep_slice(
     end = through or swept_end_intact(compact_revision)
     if (scanned := _scan_index_slice(db, predecessors, swept, end)) is not None:
         return scanned
-    start, stop = (EVENT + each + b"\x00" for each in (swept, end))
+    start, stop = (EVENT + cursor + b"\x00" for cursor in (swept, end))
     with (
         db.raw.iterator(start=start, stop=stop, verify_checksums=True, fill_cache=False) as events,
         db.raw.raw_iterator(verify_checksums=True) as seeker,
@@ -150,7 +150,7 @@ def sweep_slice(
 
 
 def _scan_index_slice(db: Any, predecessors: Predecessors, swept: bytes, end: bytes) -> SweptSlice | None:
-    """Begin or continue a scan of the index, as one slice. Return None if none is due."""
+    """Begin or continue a scan of the index, as one slice. Return None if no scan is needed."""
     if predecessors.begin_scan(db, swept, end):
         return SweptSlice(swept, 0, [], begins_scan=True)
     if predecessors.is_scanning:
@@ -160,7 +160,7 @@ def _scan_index_slice(db: Any, predecessors: Predecessors, swept: bytes, end: by
 
 
 def bytes_in_files(db: Any, records: list[bytes]) -> int:
-    """Return how much of the value files the events among `records` point to."""
+    """Return the number of value file bytes referenced by the events among `records`."""
     if not db.has_value_files:
         return 0
     events = (record for record in records if record.startswith(EVENT))
@@ -188,7 +188,7 @@ class _Superseded:
         """Whether a put of the compact revision is removed. Nested txns can put a key, and delete it."""
 
     def read(self, events: Iterator[tuple[bytes, bytes]]) -> bool:
-        """Add what the next `events` supersede. Return True if the slice is full, or False at their end."""
+        """Collect the records superseded by `events`. Return True if the slice fills up first."""
         find = find_superseded if accelerated.sweep is None else accelerated.sweep.find_superseded
         lookups = self._predecessors.get, partial(_seek_predecessor, self._seeker)
         for _ in range(LAST_SLICE_FACTOR):
@@ -227,8 +227,9 @@ def find_superseded(
     records_max: int,
     bytes_max: int,
 ) -> tuple[int, int, bytes, bool]:
-    """Append to `records` the records of the version that each event supersedes, up to the limits. `known`
-    and `seek` find that version, and `add_delete` does the rest for a tombstone.
+    """Append the records of each event's predecessor to `records`, until a limit is reached.
+
+    The predecessor is looked up with `known`, falling back to `seek`. `add_delete` is called for tombstones.
 
     Return how many events were read, the size of the puts that have replaced a version, the key of the last
     event, and whether a limit was reached.

@@ -1,4 +1,4 @@
-"""DeleteRange: deletes of one key, of a few, or of a million at once.
+"""Applies DeleteRange requests, from a single key up to millions of keys.
 
 For each key, a delete writes a tombstone (the `r` and `k` records) and removes the latest version (`c`). A
 large delete does not fit into one batch or one iteration of the event loop, but must appear atomic. So one
@@ -12,9 +12,9 @@ batch, the *switch*, writes the new revision, the applied index and a range tomb
       4  removal      of the deleted records, in slices, in the background; finally of the range tombstone
 
     any other delete is deferred: later commands are applied without waiting
-      1  search       for a few live keys, to tell a large delete from a small one
+      1  search       for a few live keys, to determine whether the delete is large
       2  switch       the batch; the range tombstone records that its key tombstones are unwritten
-      3  tombstones   in slices, in the background; the member that got the request counts them to respond
+      3  tombstones   in slices, in the background; the receiving member counts them for its response
       4  removal      as above
 
 Revoking a lease with many keys is deferred too. Its range tombstone covers only the keys attached to that
@@ -211,7 +211,7 @@ def _delete_many(state: Overlay, span: Span, count: int) -> None:
 
 def _find_small_delete(state: Overlay, start: bytes, stop: bytes) -> Sliced[list[bytes] | None]:
     """Return the live `c` records in [start, stop), or None if there are too many for a small delete."""
-    assert not state.pending, "what is pending is not in the history"
+    assert not state.pending, "pending changes are not in the history yet"
     records: list[bytes] = []
     size = slice_bytes = 0
     for item in _live_records(state.without_values(), start, stop):
@@ -238,7 +238,7 @@ def _live_records(state: Overlay, start: bytes, stop: bytes) -> Iterator[tuple[b
     written after that delete, so the later events are scanned instead.
     """
     overlaps = overlapping(state.range_tombstones, start, stop)
-    deferred = [each for each in overlaps if each.is_deferred and not each.lease_id]
+    deferred = [tombstone for tombstone in overlaps if tombstone.is_deferred and not tombstone.lease_id]
     if deferred:
         newest = deferred[-1]
         written = yield from _written_keys(state, newest, max(start, newest.start), min(stop, newest.stop))
@@ -325,7 +325,7 @@ def write_tombstones(db: Any, deleted: RangeTombstone, earlier: Sequence[RangeTo
                 batch.clear()
                 yield
     batch.write()
-    assert sub == deleted.sub + deleted.count, "a delete met other keys than it has counted"
+    assert sub == deleted.sub + deleted.count, "the deleted keys do not match the earlier count"
     return written
 
 
@@ -379,7 +379,7 @@ def write_deferred_slice(
                 break
         else:
             unwritten_from = b""
-    assert not unwritten_from or deleted.unwritten_from < unwritten_from, "a slice has come no further"
+    assert not unwritten_from or deleted.unwritten_from < unwritten_from, "the slice made no progress"
     updated = deleted._replace(count=deleted.count + count, unwritten_from=unwritten_from)
     batch.put(*updated.meta())
     if is_kept:
@@ -420,7 +420,7 @@ def count_deleted(view: SnapshotView, deleted: RangeTombstone) -> Sliced[int]:
             work_bytes = 0
             yield
     overlaps = overlapping(view.range_tombstones, start, deleted.stop)
-    older = [each for each in overlaps if each.revision < deleted.revision]
+    older = [tombstone for tombstone in overlaps if tombstone.revision < deleted.revision]
     count = deleted.count
     if not rewritten_keys and not older:
         # Every record in the range was live just before the delete.

@@ -19,12 +19,14 @@ ADDED_MAX: Final = 65_536
 
 
 class ExactRanges:
+    """A cache of the key ranges that have been observed empty in LevelDB."""
+
     def __init__(self, db: Any) -> None:
         self._db = db
         self._ranges, self._range_count = IntervalSet(), 0
 
     def covers(self, start: bytes, stop: bytes) -> bool:
-        """Return whether LevelDB has no record in [start, stop), or was once seen to have none."""
+        """Return whether [start, stop) is empty in LevelDB, or was empty when checked earlier."""
         if self._ranges.covers(start, stop):
             return True
         with self._db.raw.raw_iterator(verify_checksums=True) as iterator:

@@ -1,16 +1,15 @@
-"""Historical reads: which keys existed at a revision, and all records of history in their order.
+"""Historical reads: the keys that existed at a revision, and ordered scans of the history records.
 
 The key tombstones of a deferred delete are written after it has taken effect (kvstore.mvcc.deletes). Until
-then they are missing among the records, and its range tombstone stands for them. This module hides that from
-its callers:
+then, only the range tombstone represents them. This module hides that from its callers:
 
     at a revision             `alive_at` and `lookup` ignore a version that the range tombstone deletes
     the records themselves    `index_records` and `event_records` yield the tombstones as if already written
 
-    Each of the last two functions has to scan the keys whose tombstones are unwritten.
+The last two functions must scan the keys whose tombstones are unwritten.
 
-Every revision after the first has an event, except those that a restore has skipped. Such a *gap* stands for
-whatever the old cluster wrote after its state was saved, so nothing may be read in it or watched across it.
+Every revision after the first has an event, except those that a restore has skipped. Such a *gap* represents
+the writes that the old cluster made after the backup, so reads inside it and watches across it are rejected.
 """
 
 from __future__ import annotations
@@ -112,7 +111,7 @@ def versions_at(view: View, start: bytes, stop: bytes, revision: int) -> Generat
 
 
 def versions_between(start: bytes, stop: bytes) -> tuple[bytes, bytes]:
-    """Return start and stop among the `k` records for a range of `c` records."""
+    """Convert the bounds of a range of `c` records to the bounds of its `k` records."""
     return (
         index_prefix(start[len(LATEST) :]),
         INDEX_END if stop == LATEST_END else index_prefix(stop[len(LATEST) :]),
@@ -168,9 +167,10 @@ def stored_at(view: View, index_record: bytes, key: bytes) -> bytes:
 
 
 def versions_with_lease(view: View, deleted: RangeTombstone) -> Generator[Version | None]:
-    """Yield, in order, every key in the key index of the lease of `deleted`, from the first unwritten
-    tombstone on. The version is a put if the key was still attached just before the delete. None at yield
-    points."""
+    """Yield the keys in the revoked lease's index, in order, starting at the first unwritten tombstone.
+
+    A version is a put if its key was still attached just before the delete. None marks a yield point.
+    """
     view, revision = view.without_values(), deleted.revision - 1
     index_start = leased_meta(deleted.lease_id)
     start, stop = (index_start + bound[len(LATEST) :] for bound in (deleted.unwritten_from, deleted.stop))
@@ -208,7 +208,7 @@ def gap_end(view: View, revision: int) -> int:
     restored cluster began. Otherwise return 0."""
     start, stop = (EVENT + pack_revision(main, 0) for main in (revision, view.revision + 1))
     record = next(iter(view.keys(start, stop)), stop)
-    deferred = (each.revision for each in view.unwritten(LATEST, LATEST_END) if each.revision >= revision)
+    deferred = (t.revision for t in view.unwritten(LATEST, LATEST_END) if t.revision >= revision)
     end: int = min([unpack_revision(record, len(EVENT))[0], *deferred]) - 1
     return end if end > revision else 0
 

@@ -1,4 +1,4 @@
-"""Keeps the deletes of the compact revision for watches, until the next compaction.
+"""Preserves the delete events at the compact revision for watches, until the next compaction.
 
 Clients typically read, then watch from the revision of the response. On a quiet store that may be the compact
 revision, so its events must survive the sweep (kvstore.mvcc.compaction), as they do in etcd. Its puts survive
@@ -31,8 +31,10 @@ _KEY_OFFSET = len(META_KEPT_DELETES) + REVISION_BYTES
 def keep(
     db: Any, batch: Any, compact_revision: int, swept: bytes, end: bytes, deletes: Iterable[bytes]
 ) -> None:
-    """Add a slice's kept deletes to `batch`, and move the marker from `swept` to `end`. `deletes`: the
-    compact revision's deletes in that interval, each as packed revision plus key."""
+    """Add a slice's kept deletes to `batch`, and move the marker from `swept` to `end`.
+
+    `deletes` are the compact revision's deletes in that interval, each a packed revision followed by the key.
+    """
     begin = pack_revision(compact_revision, 0)
     if end < begin:
         return

@@ -1,19 +1,21 @@
 """An ordered in-memory index of the live keys in a state, and a small value cache.
 
 LevelDB keeps a deleted key as a marker, and an overwritten one with all its versions, until it happens to
-compact their table. A scan steps over all of them. So without an index, a lock or a queue would get slower
-with each use. And a count, or the header that a put needs of the previous version, would have to read values.
+compact their table. A scan must skip all of them, so without an index, a lock or a queue would get slower
+with each use. Counting keys, or fetching the previous version's header for a put, would also read values.
 
 The index has the `c` records and those of leases (`keys.INDEXED`), each with its *head*: the first 32 bytes
 of its value, which for a key are its header. An entry takes about 45 bytes besides the key. If the value is
 in a value file, 24 more bytes hold its pointer, so that it can be prefetched and read without LevelDB.
 
-    loading       after a start or a snapshot, in the background (`load_batch`). Writes are noted meanwhile
-    complete      it equals LevelDB, and is used
-    overflowed    it has outgrown `index_limit_bytes`, and is dropped until the next start
+The index is in one of three states:
 
-Unless it is complete, LevelDB is read instead, with the same results (but see exact_ranges.py). The cache
-holds the records that were last read or written: up to 4,096 of at most 2 KiB, then it is cleared.
+    loading       in the background after a start or a snapshot (`load_batch`), while also recording writes
+    complete      it matches LevelDB and serves reads
+    overflowed    it exceeded `index_limit_bytes`, and is dropped until the next start
+
+Until it is complete, reads fall back to LevelDB, with the same results (but see exact_ranges.py). The cache
+holds up to 4,096 recently used records of at most 2 KiB each, and is cleared when it fills up.
 
 A wrong entry would make the members' states diverge. So any code that changes an indexed record in LevelDB
 must call `record_write`. The storage engine reports the stubs that it writes separately. Changes that are

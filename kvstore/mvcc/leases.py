@@ -1,18 +1,18 @@
 """Leases: keys that expire unless a client keeps renewing their lease.
 
 A lease lives at least for its time to live (TTL) after each renewal. Then its keys are deleted, all in one
-revision. Everything about leases is in the log, so every member knows the same, and a new leader continues
-where the last one stopped. The commands:
+revision. All lease state is replicated through the log, so members agree on it, and a new leader continues
+where the previous one left off. The commands are:
 
-    grant, renew, revoke    what clients ask for
+    grant, renew, revoke    client requests
     time                    advances the lease clock. Nothing else does
     expire                  revokes leases, except those that have not expired at this point in the log
 
 Time
     The lease clock is a number in the state. A leader measures how far the clock is behind real time,
     and proposes its next value (kvstore.tasks.lease_expiry). The command is a compare-and-swap: it names the
-    value that it advances from, and has no effect if another came first. So the clock never runs faster than
-    real time, whoever proposes.
+    value that it advances from, and has no effect if the clock has already moved. The clock therefore never
+    runs faster than real time, no matter which member proposes.
 
     It advances by at most `ADVANCE_MS_MAX` at a time. So it stops while there is no leader or no majority, or
     while a process or disk hangs: clients could not renew their leases during that time either.
@@ -130,7 +130,7 @@ def apply(state: Overlay, command: LeaseCommand, counts: LeaseCounts) -> Sliced[
         _grant(state, command.grant.id, command.grant.ttl_s)
         counts.grant(command.grant.ttl_s)
     elif kind == "renew":
-        ttls_s = tuple(_renew(state, each) for each in command.renew.ids)
+        ttls_s = tuple(_renew(state, lease_id) for lease_id in command.renew.ids)
         counts.renewed += len(ttls_s) - ttls_s.count(0)
         return Renewed(state.base_revision, ttls_s)
     elif kind == "revoke":
@@ -268,7 +268,7 @@ def _advance_clock(state: Overlay, from_ms: int, to_ms: int) -> None:
 class LeaseTable:
     """In-memory mirror of the state's lease records, with an expiry queue.
 
-    Only the leader needs to know which leases have expired, but any member may become leader at any time.
+    Only the leader uses the queue, but every member maintains it, since any member may become leader.
     """
 
     def __init__(self) -> None:

@@ -33,7 +33,7 @@ _PROGRESS = Struct(">QI")
 
 
 class RangeTombstone(NamedTuple):
-    """The `c` records in [start, stop) with a mod revision below `revision` are deleted."""
+    """A marker that deletes the `c` records in [start, stop) with a mod revision below `revision`."""
 
     start: bytes
     stop: bytes
@@ -52,7 +52,7 @@ class RangeTombstone(NamedTuple):
     """For a deferred delete: the `c` record of the first key whose tombstone may be unwritten; empty if all
     are written."""
     lease_id: int = 0
-    """Only versions with this lease are deleted; 0: all. Such a delete is always deferred."""
+    """If nonzero, only versions attached to this lease are deleted. Such a delete is always deferred."""
 
     @property
     def is_unwritten(self) -> bool:
@@ -113,8 +113,7 @@ def is_deleted(tombstones: Sequence[RangeTombstone], record: bytes, stored: byte
     """Return whether a `c` record in LevelDB is deleted by one of `tombstones`."""
     _, mod, _, lease_id = unpack_header(stored)
     return any(
-        each.start <= record < each.stop and mod < each.revision and each.lease_id in (0, lease_id)
-        for each in tombstones
+        t.start <= record < t.stop and mod < t.revision and t.lease_id in (0, lease_id) for t in tombstones
     )
 
 
@@ -123,29 +122,28 @@ def is_deleted_since(
 ) -> bool:
     """Return whether an unwritten key tombstone follows the newest version of a key at or below `revision`.
 
-    That version has revision `main`, and `stored` returns its header and value. `record`: the key, as a `c`
-    record.
+    `record` is the key's `c` record, `main` is the version's revision, and `stored` returns its header and
+    value.
     """
     return any(
-        main < each.revision <= revision
-        and each.start <= record < each.stop
-        and (not each.lease_id or each.lease_id == unpack_header(stored())[3])
-        for each in unwritten
+        main < t.revision <= revision
+        and t.start <= record < t.stop
+        and (not t.lease_id or t.lease_id == unpack_header(stored())[3])
+        for t in unwritten
     )
 
 
 def is_lease_index_needed(tombstones: Sequence[RangeTombstone], lease_id: int, record: bytes) -> bool:
-    """Return whether one of `tombstones` still needs a key's entry in this lease's index. `record`: the key,
-    as a `c` record."""
-    return any(each.lease_id == lease_id and each.start <= record < each.stop for each in tombstones)
+    """Return whether any of `tombstones` still needs this lease's index entry for the `c` record `record`."""
+    return any(t.lease_id == lease_id and t.start <= record < t.stop for t in tombstones)
 
 
 def overlapping(tombstones: Sequence[RangeTombstone], start: bytes, stop: bytes) -> Sequence[RangeTombstone]:
-    return [each for each in tombstones if each.start < stop and start < each.stop] if tombstones else ()
+    return [t for t in tombstones if t.start < stop and start < t.stop] if tombstones else ()
 
 
 def overlapping_unwritten(
     tombstones: Sequence[RangeTombstone], start: bytes, stop: bytes
 ) -> Sequence[RangeTombstone]:
     """Return the tombstones that overlap [start, stop) and still have unwritten key tombstones."""
-    return [each for each in overlapping(tombstones, start, stop) if each.is_unwritten] if tombstones else ()
+    return [t for t in overlapping(tombstones, start, stop) if t.is_unwritten] if tombstones else ()

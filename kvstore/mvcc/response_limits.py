@@ -1,10 +1,10 @@
-"""A memory budget for all responses together, while they are built and sent.
+"""A shared memory budget for the responses that are being built or sent.
 
-Each response has its own limit (`kvstore.mvcc.ranges`), but a few dozen below it would still fill the
-machine's memory. So each takes a share of `ResponseMemory` as it grows, and releases it when it is sent.
+Each response has its own limit (`kvstore.mvcc.ranges`), but a few dozen large ones could still exhaust the
+machine's memory. So each reserves a share of `ResponseMemory` as it grows, and releases it once it is sent.
 Small responses are not counted.
 
-A read that exhausts the budget frees its share, waits until more than that is free, and starts over. Since a
+A read that exhausts the budget releases its share, waits until a larger one is free, and retries. Since a
 waiting read holds nothing, reads cannot deadlock, and memory pressure never changes what a read returns.
 """
 
@@ -61,7 +61,7 @@ class ResponseShare:
     __slots__ = ("_is_exhausted", "_memory", "_size_bytes", "_taken_bytes", "_when_sent")
 
     def __init__(self, memory: ResponseMemory, when_sent: Callable[[Callable[[], None]], None]) -> None:
-        """`when_sent` registers a callback that runs once the response is sent or abandoned."""
+        """Create an empty share. `when_sent` adds a callback for when the response is sent or dropped."""
         self._memory = memory
         self._when_sent = when_sent
         self._size_bytes = 0
@@ -99,14 +99,14 @@ class ResponseShare:
         wanted_bytes = self._size_bytes - self._taken_bytes
         self._is_exhausted = wanted_bytes > self._free_bytes()
         if not self._is_exhausted:
-            self._take(wanted_bytes)
+            self._reserve(wanted_bytes)
         return not self._is_exhausted
 
     def reserve_for_retry(self) -> bool:
         """If a retry can get further than the last attempt, reserve up to twice as much, and return True."""
         if (free_bytes := self._free_bytes()) < self._size_bytes:
             return False
-        self._take(min(free_bytes, 2 * self._size_bytes))
+        self._reserve(min(free_bytes, 2 * self._size_bytes))
         self._size_bytes, self._is_exhausted = 0, False
         return True
 
@@ -129,7 +129,7 @@ class ResponseShare:
     def _free_bytes(self) -> int:
         return _budget_bytes(self._size_bytes) - self._memory.taken_bytes
 
-    def _take(self, size_bytes: int) -> None:
+    def _reserve(self, size_bytes: int) -> None:
         self._memory.taken_bytes += size_bytes
         self._taken_bytes += size_bytes
 

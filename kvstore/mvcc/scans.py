@@ -1,4 +1,4 @@
-"""Scans: iterators that yield records in key order, in lists.
+"""Scans: iterators that yield lists of records in key order.
 
 Each list is one slice of work (kvstore.slices). It has at most `SLICE_RECORDS` records, and ends once it
 reaches `SLICE_BYTES`. The layers above a view thus pay Python call overhead per list, not per record.

@@ -1,4 +1,4 @@
-"""Client sessions: a write that is retried takes effect once, and gets its first response (dissertation 6.3).
+"""Client sessions, which make retried writes take effect exactly once (Raft dissertation, section 6.3).
 
 A session has one write in flight at a time, so the state keeps only its latest: the sequence number, a
 fingerprint of the user and the request, and the response. Each write in the log carries a *tag* with the
@@ -8,7 +8,7 @@ first two, and is compared with that record when it is applied:
     the same number and fingerprint     it is a retry, and gets the stored response
     anything else                       it has no effect: its client has moved on
 
-A session begins with its first write. The least recently used ones are evicted, and must never begin again,
+A session begins with its first write. The least recently used ones are evicted, and must never be recreated,
 or a late retry would be executed twice. So a session's id starts with its *birth index*, a log index from
 before its first write. The state remembers the highest birth index that it has evicted, the *floor*, and an
 unknown session is expired unless it was born later. No clock is involved.

@@ -2,10 +2,9 @@
 
     the record up to the end of its header, with the highest bit of its first byte set | pointer
 
-That bit is otherwise clear: `c` begins with a revision, and `r` with its flags. The key, mod revision,
-version and lease are where they are in a whole record, so code that needs only these reads both alike.
-
-The pointer leads to header and value, which together are the whole `c` record.
+That bit is never set in a full record: `c` begins with a revision, and `r` with its flags. The key, mod
+revision, version and lease keep their offsets, so code that needs only these fields can treat stubs and full
+records alike. The pointer refers to the header and value, which together form the full `c` record.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Views: one state of the store, as reads and commands see it.
+"""Consistent views of the store, through which reads and commands access its records.
 
 There are two kinds. A `SnapshotView` is a point-in-time view: writes continue concurrently, and a long scan
 may pause between any two slices. An `Overlay` is what commands see: the state in LevelDB, and on top of it
@@ -444,8 +444,8 @@ class Overlay:
         known_keys: KnownKeys | None = None,
         exact_ranges: ExactRanges | None = None,
     ) -> None:
-        """Without `known_keys`, every read goes to LevelDB. `exact_ranges` lists the ranges in which the
-        index can already be used while it is loading."""
+        """Create an empty overlay on `db`. Without `known_keys`, every read goes to LevelDB. `exact_ranges`
+        lists the ranges in which the index can already be used while it is loading."""
         self._exact_ranges = exact_ranges
         self.db = db
         self._has_values = True
@@ -538,7 +538,7 @@ class Overlay:
         if index is None or self.may_hide(start, stop):
             return None
         changed = self._pending_keys(start, stop)
-        added = sum((self.pending[each] is not None) - (index.head(each) is not None) for each in changed)
+        added = sum((self.pending[r] is not None) - (index.head(r) is not None) for r in changed)
         return index.count(start, stop) + added
 
     def may_hide(self, start: bytes, stop: bytes) -> bool:

@@ -131,42 +131,44 @@ def _decode_command(command: bytes | None) -> tuple[Request | None, bool, tuple[
         return None, True, ()
 
 
-def _convert_put(wire: Any) -> Put | None:
-    if wire.lease or wire.ignore_value or wire.ignore_lease:
+def _convert_put(message: Any) -> Put | None:
+    if message.lease or message.ignore_value or message.ignore_lease:
         return None
-    return Put(wire.key, wire.value, wire.prev_kv)
+    return Put(message.key, message.value, message.prev_kv)
 
 
-def _convert_delete(wire: Any) -> Delete | None:
-    return Delete(wire.key, wire.range_end, wire.prev_kv)
+def _convert_delete(message: Any) -> Delete | None:
+    return Delete(message.key, message.range_end, message.prev_kv)
 
 
-def _convert_range(wire: Any) -> Range | None:
-    plain = rpc_pb2.RangeRequest(key=wire.key, range_end=wire.range_end, serializable=wire.serializable)
-    if wire != plain:
+def _convert_range(message: Any) -> Range | None:
+    plain = rpc_pb2.RangeRequest(
+        key=message.key, range_end=message.range_end, serializable=message.serializable
+    )
+    if message != plain:
         return None  # limits, orders, past revisions
-    return Range(wire.key, wire.range_end, wire.serializable)
+    return Range(message.key, message.range_end, message.serializable)
 
 
-def _convert_txn(wire: Any) -> Txn | None:
+def _convert_txn(message: Any) -> Txn | None:
     compares: list[Compare] = []
-    for one in wire.compare:
-        if one.result != rpc_pb2.Compare.EQUAL or one.range_end or one.target not in _TARGETS:
+    for compare in message.compare:
+        if compare.result != rpc_pb2.Compare.EQUAL or compare.range_end or compare.target not in _TARGETS:
             return None
-        target, name = _TARGETS[one.target]
-        compares.append(Compare(one.key, target, getattr(one, name)))
-    success, failure = list(_convert_ops(wire.success)), list(_convert_ops(wire.failure))
+        target, name = _TARGETS[compare.target]
+        compares.append(Compare(compare.key, target, getattr(compare, name)))
+    success, failure = list(_convert_ops(message.success)), list(_convert_ops(message.failure))
     if None in success or None in failure:
         return None
     return Txn(tuple(compares), tuple(success), tuple(failure))  # type: ignore[arg-type] # no None
 
 
 def _convert_ops(messages: Any) -> Iterator[Put | Delete | Range | None]:
-    for wire in messages:
-        which = wire.WhichOneof("request")
+    for message in messages:
+        which = message.WhichOneof("request")
         if which == "request_put":
-            yield _convert_put(wire.request_put)
+            yield _convert_put(message.request_put)
         elif which == "request_delete_range":
-            yield _convert_delete(wire.request_delete_range)
+            yield _convert_delete(message.request_delete_range)
         else:  # None for a nested txn or an empty op
-            yield _convert_range(wire.request_range) if which == "request_range" else None
+            yield _convert_range(message.request_range) if which == "request_range" else None

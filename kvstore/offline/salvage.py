@@ -1,6 +1,6 @@
-"""Salvages what is intact in the damaged state of a stopped member (ADR 0045).
+"""Recovers the intact data from a stopped member's damaged state, in three steps (ADR 0045).
 
-    replay   the log onto a copy of the state, up to the first write that needs something damaged
+    replay   the log onto a copy of the state, up to the first write that depends on damaged data
     copy     the current version of each key into a new state, with the leases, users and roles
     save     that state, which is compacted at its revision: a history with holes would mislead watches
 
@@ -205,9 +205,9 @@ def _write_state(path: str, facts: StateFacts, groups: Iterator[list[Record]]) -
 
 
 def _salvaged_records(db: Engine, facts: StateFacts, losses: Losses) -> Iterator[list[Record]]:
-    """Yield the records of the new state, those of one key together."""
+    """Yield the records of the new state, grouped by key."""
     for item in _scan_readable(db, META, META_END):
-        # if the users were lost, for example, the backup would have no access control
+        # Metadata is essential. Without the users, for example, the backup would have no access control.
         if isinstance(item, _UnreadableRange):
             raise StorageError(_NO_METADATA)
         if item[0] in (META_AUTH, META_LEASE_CLOCK) or item[0].startswith(META_LEASE):

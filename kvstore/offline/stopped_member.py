@@ -37,11 +37,12 @@ class StoppedMember:
         link: Callable[[str, str], None] = os.link,
         salvages: bool = False,
     ) -> None:
-        """Copy the state and replay the log onto the copy. `inspection`: the stopped member's data directory.
-        `base`: the backup that its cluster was restored from. `work`: an empty scratch directory. `has_log`:
-        False to ignore a damaged log, and use only the state as of the last flush. `is_only_committed`: skip
-        entries that the member did not know to be committed. `link`: see `copy_active`. `salvages`: keep only
-        what is intact, without the history (kvstore.offline.salvage).
+        """Copy the state into the empty directory `work`, and replay the log onto the copy.
+
+        `base` identifies the backup that the cluster was restored from. With `has_log=False`, a damaged log
+        is ignored and the state is used as of its last flush. `is_only_committed` skips entries that the
+        member did not know to be committed. `link` is passed to `copy_active`. With `salvages`, only intact
+        data is kept, without the history (kvstore.offline.salvage).
 
         Raises StateError, StorageError, OSError.
         """

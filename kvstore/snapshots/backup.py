@@ -1,4 +1,4 @@
-"""A backup: one state of the store as a stream of bytes. Both versions of its format are laid out alike:
+"""The backup file format, with its writer and reader. Both versions of the format share this layout:
 
     part      field                                                                            bytes
     --------  -------------------------------------------------------------------------------  ------------
@@ -172,7 +172,8 @@ def snapshot_pieces(
 def snapshot_end(digest: hashlib._Hash, size_bytes: int, *, has_footer: bool = False) -> bytes:
     """Return the bytes that follow `snapshot_pieces`, given their SHA-256 and their size.
 
-    `has_footer`: `etcdctl snapshot save` discards a file whose size is not 32 more than a multiple of 512.
+    `has_footer` adds the footer for `etcdctl snapshot save`, which discards a file whose size is not 32 more
+    than a multiple of 512.
     """
     end = digest.digest()
     if has_footer:
@@ -364,7 +365,7 @@ class SnapshotVerifier:
     SnapshotUnusable and OSError."""
 
     def __init__(self, file: BinaryIO) -> None:
-        """`file` is the backup, opened separately from its writer."""
+        """Verify the backup `file`, which must be opened separately from its writer."""
         self._file = file
         self._reader: SnapshotReader | None = None
         self._chunks: Iterator[object] = iter(())

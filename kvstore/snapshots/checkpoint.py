@@ -10,7 +10,7 @@ checkpoint's WAL is safe to replay, since it was read from a running member.
     chunk     MARKER (1 byte), the bytes of all files that are still to come, with those of this chunk (8),
               length of the file's name (1), name, the next bytes of that file
 
-All numbers are big endian. The receiver is `CheckpointBuilder`.  It may refuse a checkpoint, and the sender
+All numbers are big endian. The receiver is `CheckpointBuilder`. It may refuse a checkpoint, and the sender
 then falls back to records (source.py).
 """
 
@@ -56,7 +56,7 @@ class CheckpointSource:
     writes the state."""
 
     def __init__(self, engine: Engine, index: int, open_view: Callable[[], SnapshotView]) -> None:
-        """Pin the files. `index`: the applied index, up to which everything is written. Raises OSError."""
+        """Pin the files, which must contain all changes up to the applied `index`. Raises OSError."""
         self.index = index
         self._slot = engine.name
         self._files: list[_File] = []
@@ -206,9 +206,7 @@ def _select_version(slot: str) -> None:
     if len(manifests) != 1:
         raise ValueError(f"it has {len(manifests)} manifests")
     with open(os.path.join(slot, manifests[0]), "r+b") as file:
-        ends = [
-            each.end for each in manifest.versions(file) if each.tables == tables and each.log_number in logs
-        ]
+        ends = [v.end for v in manifest.versions(file) if v.tables == tables and v.log_number in logs]
         if not ends:
             raise ValueError("its manifest does not describe its files")
         file.truncate(ends[-1])

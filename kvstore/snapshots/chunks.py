@@ -1,13 +1,15 @@
-"""The format of the chunks in which a snapshot is sent from member to member.
+"""The wire format of the snapshot chunks that members exchange.
 
     chunk     format of the records (1 byte), length of the position (4), position, records (records.py)
-    part      as a chunk, its first byte with the highest bit set; instead of records an offset (8), and
-              the bytes of one record from there on. A record that is too large for a chunk is sent in parts:
-              the index escapes the zero bytes of a key, and a key may be as large as a request.
+    part      like a chunk, but with the high bit of the first byte set, and with an offset (8) and a fragment
+              of one record in place of the records
 
-All numbers are big endian. `position` is that of the last record of the previous chunk, and empty in the
-first. So the receiver detects a gap, a duplicate, or a chunk of another snapshot. The transport protects the
-bytes of a chunk (with a CRC, see proto/raft/pb/peer.proto).
+A record that is too large for a chunk is sent in parts. This can happen because a key may be as large as a
+request, and the index escapes its zero bytes.
+
+All numbers are big endian. `position` identifies the last record of the previous chunk, and is empty in the
+first chunk. This lets the receiver detect a gap, a duplicate, or a chunk of another snapshot. The transport
+protects each chunk with a CRC (see proto/raft/pb/peer.proto).
 
 The records are those of `kvstore.mvcc.keys`, in strictly ascending order. Format 2 has all of them. Format 5
 has each large value once (shared_values.py).

@@ -1,4 +1,4 @@
-"""The queries with which a member asks another about its state, mostly to repair its own (ADR 0045).
+"""Member-to-member queries about the state, used mostly to repair damaged values (ADR 0045).
 
     query                              reply
     VALUE | length | CRC-32 | header   YES | header and value

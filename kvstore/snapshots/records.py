@@ -1,4 +1,4 @@
-"""How snapshots and backups encode a sequence of records.
+"""The record encoding shared by snapshots and backups.
 
 record    length of the key (4 bytes, big endian), length of the value (4), key, value
 """
@@ -22,7 +22,7 @@ def pack_records(records: Iterable[Record]) -> bytes:
 
 
 def unpack_records(data: bytes, offset: int = 0) -> list[Record]:
-    """Return the records from the offset `offset` to the end. Raises ValueError."""
+    """Decode the records from `offset` to the end of `data`. Raises ValueError."""
     size, unpack_lengths, lengths_bytes = len(data), LENGTHS.unpack_from, LENGTHS.size
     records = []
     while (key_offset := offset + lengths_bytes) < size:

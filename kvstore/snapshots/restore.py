@@ -4,8 +4,8 @@ The new cluster's log is empty, and its first entry will have index 1, so the st
 revision is at least the backup's. Data specific to the old cluster is omitted: its log position and its
 members' published attributes. It has the storage format of the backup (ADR 0040).
 
-Nothing in the new log shows that it builds on a restored state. So the origin of the state, its `Base`, is
-written into the state, and `store.open_or_rebuild` requires it.
+The new log does not record that it builds on a restored state. The state's origin, its `Base`, is therefore
+stored in the state itself, and `store.open_or_rebuild` checks it.
 
 If a member of a restored cluster loses its state, the log cannot rebuild it, even if that log still begins at
 index 1. The member waits for a snapshot from another member, which includes the `Base` (`Store.is_lost`).

@@ -1,4 +1,4 @@
-"""How snapshots and backups of storage format 5 carry each large value once.
+"""Deduplicates large values in the snapshots and backups of storage format 5.
 
 A live key has its value in two records: its latest version (`c`), and the event of its last put (`r`). For a
 large value the sender omits the `c` record, and marks the event as EVENT_LATEST. The receiver rebuilds both

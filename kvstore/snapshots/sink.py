@@ -1,14 +1,14 @@
 """Receives a snapshot from another member: builds it next to the current state, checks it, and switches.
 
-    write     gives each chunk to a builder, which fills a new slot (kvstore.storage.slots). The first chunk
-              shows whether files arrive (`CheckpointBuilder`) or records (`RecordBuilder`)
+    write     passes each chunk to a builder, which fills a new slot (kvstore.storage.slots). The first chunk
+              selects the builder: `CheckpointBuilder` for files, or `RecordBuilder` for records
     finish    lets the builder verify the state, and syncs it. The new state must contain the latest changes
               of the current one. If it does not, the cluster has lost writes that this member has applied
-    commit    activates the slot: from here on a restart finds this state
+    commit    activates the slot, so that a restart opens the new state
     take      hands the database over to the store
 
-kvstore.storage.slots lists what a crash leaves at each step. All but `take` are called in a thread of the
-runtime, one after the other. If the store is closed meanwhile, it waits for the call in progress.
+kvstore.storage.slots describes crash recovery for each step. All steps but `take` run sequentially in a
+runtime thread. If the store is closed meanwhile, it waits for the call in progress.
 """
 
 from __future__ import annotations

@@ -152,8 +152,8 @@ class StateSource:
     def close(self) -> None:
         self._is_closed = True
         running, self._running = self._running, []
-        for each in running:
-            each.close()  # releases its LevelDB iterator
+        for generator in running:
+            generator.close()  # releases its LevelDB iterator
         self._view.close()
 
 

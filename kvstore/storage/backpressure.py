@@ -1,4 +1,4 @@
-"""Slows down applying when storage cannot keep up, evenly and long before anything has to stop.
+"""Write throttling: gradually slows down applying when storage cannot keep up, to avoid hard stalls.
 
 *Pressure* runs from 0 to 1. It rises with the bytes that are applied while a flush is running, which are held
 in memory, and with the level-0 tables that LevelDB has yet to compact. Each written byte costs a delay that
@@ -70,6 +70,8 @@ def merge_progress(path: str) -> int:
 
 
 class Backpressure:
+    """Converts the current pressure into delays between groups of commands."""
+
     def __init__(self, pressure: Callable[[], float]) -> None:
         self._pressure = pressure
         self.settled_bytes = 0
@@ -82,10 +84,10 @@ class Backpressure:
         while (pressure := self._pressure()) > 0:
             step_s = STEP_S
             if pressure < 1:
-                due_s = min(base_s * (pressure / (1 - pressure)) ** 2, DELAY_S_MAX)
-                if due_s < DELAY_S_MIN and not waited_s:
+                delay_s = min(base_s * (pressure / (1 - pressure)) ** 2, DELAY_S_MAX)
+                if delay_s < DELAY_S_MIN and not waited_s:
                     return
-                step_s = min(due_s - waited_s, STEP_S)
+                step_s = min(delay_s - waited_s, STEP_S)
                 if step_s < DELAY_S_MIN:
                     break
             yield step_s

@@ -2,7 +2,7 @@
 
     measure   seal the active file, and scan the stubs for the live bytes of each file
     move      append the live values of sparse or small files again, and rewrite their stubs
-    retire    mark the old files, to which no current record points any more
+    retire    mark the old files, which no current record references any longer
     flush     make the new stubs durable, so that no durable record points to the old files either
     remove    delete each old file once the readers that began before its retirement have finished
 
@@ -147,8 +147,8 @@ class Collector:
         return self.garbage_bytes - self._floor_bytes > self._files.size_bytes * GARBAGE_SHARE_SHORT
 
     async def run(self) -> None:
-        """Collect until nothing is due or left to remove. Raises plyvel.Error, OSError, and what `flush`
-        raises."""
+        """Run until no garbage is worth collecting and all retired files are removed. Raises plyvel.Error,
+        OSError, or any exception from `flush`."""
         while (is_due := self.is_due()) or self._removable:
             if is_due:
                 await self.collect()
@@ -268,10 +268,10 @@ def make_room_for_replay(engine: Engine, should_stop: Callable[[], bool]) -> Non
         return
     ends: dict[int, int] = {}
     for family in FAMILIES:
-        for some in _scan_stubs(engine, family, {}):
+        for chunk in _scan_stubs(engine, family, {}):
             if should_stop():
                 raise StateWorkStopped(engine.name)
-            for _, stub in some:
+            for _, stub in chunk:
                 number, offset, length, _ = pointer_of(stub)
                 ends[number] = max(ends.get(number, 0), offset + length)
     engine.files.trim(ends)

@@ -1,12 +1,14 @@
-"""Damaged values: how one is identified, which are known, and how one is replaced (ADR 0045).
+"""Identifies, tracks and replaces damaged values (ADR 0045).
 
 A stub has the length and the checksum of its value, and LevelDB's own checksums protect the stub. So damage
 in a value file implies nothing about the rest of the state, and a copy from any source can be verified.
 
-    unnoticed   a read, the collector or the scrub finds it
-    listed      in `Damage`. Reads of it fail, and a command that needs it waits
-    repaired    a verified copy is appended to a value file, and the stubs point to that. Nothing is
-                overwritten: the damaged bytes are garbage for the collector
+A damaged value passes through three stages:
+
+    undetected  until a read, the collector or the scrub finds it
+    listed      in `Damage`. Reads of the value fail, and a command that needs it waits
+    repaired    a verified copy is appended to a value file, and the stubs are redirected to it. Nothing is
+                overwritten: the damaged bytes become garbage for the collector
 
 A value also leaves the list when a compaction has removed its version. The list is only in memory. After a
 crash the old stubs may be back, and the damage is found again.
@@ -156,7 +158,7 @@ class Damage:
         self._changed.set()
 
     def status_lines(self) -> Iterator[str]:
-        """Yield status messages for operators. They name no keys, since anybody may request the status."""
+        """Yield status messages for operators. They name no keys, since anyone may request the status."""
         if self.awaited is not None and self.values.get(self.awaited):
             revision = self.awaited.revision
             yield f"damaged state: it applies no writes, for lack of the value of revision {revision}"

@@ -1,4 +1,4 @@
-"""One state in one LevelDB, and its life cycle: open, read through views, sync, close.
+"""The life cycle of the LevelDB that holds a state: opening it, creating views, syncing and closing.
 
 When a snapshot replaces a store's state, the store continues with another database. Reads in progress finish
 on the old one. So a database counts its open views, and is closed after the last of them.
@@ -130,16 +130,15 @@ class Database:
         if self._when_unused is not None:
             self._notify_if_unused()
 
-    def when_unused(self, call: Callable[[], None]) -> None:
-        """Call `call` once no view is open: at once, or when the last one is closed. No new view may be
-        opened afterwards."""
-        self._when_unused = call
+    def when_unused(self, callback: Callable[[], None]) -> None:
+        """Run `callback` as soon as no view is open. No new view may be opened afterwards."""
+        self._when_unused = callback
         self._notify_if_unused()
 
     def _notify_if_unused(self) -> None:
         if not self._views and self._when_unused is not None:
-            call, self._when_unused = self._when_unused, None
-            call()
+            callback, self._when_unused = self._when_unused, None
+            callback()
 
     def sync(self) -> None:
         """Make all writes durable. May be called from any thread. Raises plyvel.Error, OSError."""

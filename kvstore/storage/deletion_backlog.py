@@ -88,11 +88,11 @@ class DeletionBacklog:
 
     @property
     def has_full(self) -> bool:
-        return any(each.is_full for each in self._open.values())
+        return any(removed.is_full for removed in self._open.values())
 
     @property
     def has_overfull(self) -> bool:
-        return any(each.is_overfull for each in self._open.values())
+        return any(removed.is_overfull for removed in self._open.values())
 
     def add(self, records: list[bytes], value_bytes: int) -> None:
         """Record that `records` were deleted. `value_bytes`: see `SweptSlice`."""
@@ -109,13 +109,13 @@ class DeletionBacklog:
             del remaining[first:]
 
     def end_sweep(self) -> None:
-        for family, each in self._open.items():
-            each.is_remainder |= family in self._filled and each.fill >= REMAINDER_FILL_MIN
+        for family, removed in self._open.items():
+            removed.is_remainder |= family in self._filled and removed.fill >= REMAINDER_FILL_MIN
         self._filled.clear()
 
     def take_full(self) -> list[RemovedRange]:
         """Remove and return the full ranges, prepared for `compact_range`."""
-        full = [self._open.pop(family) for family, each in list(self._open.items()) if each.is_full]
+        full = [self._open.pop(family) for family, removed in list(self._open.items()) if removed.is_full]
         for removed in full:
             touch(self._level_db, removed.low)
             touch(self._level_db, removed.high)

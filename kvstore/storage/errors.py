@@ -35,6 +35,7 @@ class StateWorkStopped(StateError):
 
 
 def never() -> bool:
+    """The default `should_stop` callback."""
     return False
 
 

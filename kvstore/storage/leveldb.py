@@ -9,7 +9,7 @@ of the writes, because LevelDB flushes whole memtables in order. Each batch cont
 (`m|position`), which identifies that prefix, and the Raft log is replayed from there. A clean shutdown
 flushes first, so nothing is replayed and no shutdown marker is needed.
 
-What a crash leaves:
+The effect of a crash depends on when it happens:
 
     while applying             the memtable is lost; the Raft log is replayed.
     in the middle of a flush   the new table is not in the manifest yet: LevelDB deletes it.
@@ -140,11 +140,11 @@ def _lower_compaction_priority(level_db: Any) -> None:
             return
         _is_priority_lowered = True
 
-        def begin() -> None:
+        def start_compaction_thread() -> None:
             os.nice(COMPACTION_NICENESS)
             level_db.compact_range(start=b"\xff\xff", stop=b"\xff\xff")
 
-        thread = Thread(target=begin, name="kvstore begin")
+        thread = Thread(target=start_compaction_thread, name="kvstore begin")
         thread.start()
         thread.join()
 

@@ -1,15 +1,15 @@
-r"""The store's migration at opening: restores the deletions that a state without the marker MENDED has lost.
+r"""A startup migration that restores the lost deletions in a state without the MENDED marker file.
 
 Such a state may have been read through LevelDB snapshots (`kvstore.mvcc.view` explains why that is unsafe),
 and two large deletes of one txn may share a record in it. So deleted records may have reappeared, or may
 reappear in a later LevelDB compaction:
 
-    c   of a key that was deleted                   its history says so, or is gone altogether
+    c   of a key that was deleted                   its history ends in a delete, or is missing
     k   of a version that was compacted away        its `r` record is missing
     r   likewise                                    its `k` record is missing
 
-The families then contradict each other, and one pass over them detects that. The keys that may still reappear
-are those with which one table ends and the next begins. Rewriting such a record unchanged shadows both of its
+The families then contradict each other, and a single pass detects that. A key may still reappear if it is
+the last key of one table and the first of the next. Rewriting such a record unchanged shadows both of its
 versions.
 
 No `k` or `r` record was ever deleted above the compacted part. If one of the two is missing there, it was
@@ -21,7 +21,7 @@ marker file in LevelDB's directory records that it is done, with the name of the
 time the database is opened. The pass therefore runs again if a release without this migration has opened the
 state in between.
 
-Other old forms cannot be migrated at opening, and are read in place:
+Other legacy formats cannot be migrated at startup, and are read as they are:
 
     storage format 2, backups of version 1   only a command in the log may raise the format (ADR 0040)
     tombstones that were written ahead       kvstore.mvcc.deletes and kvstore.mvcc.history
@@ -116,7 +116,7 @@ def repair_state(
 ) -> int:
     """Remove resurrected records, rebuild missing ones, and return how many records were changed.
 
-    Raises plyvel.Error, StateCorrupt, and what `reached` raises.
+    Raises plyvel.Error, StateCorrupt, or any exception from `reached`.
     """
     for record in split_records(level_db.get_property(_TABLES_PROPERTY)):
         touch(level_db, record)
@@ -238,7 +238,7 @@ class Progress:
     """Logs the progress of a pass over some families of records, and stops it on demand."""
 
     def __init__(self, level_db: Any, families: Sequence[bytes], should_stop: Callable[[], bool]) -> None:
-        """`families`: each family's first byte, in processing order. `should_stop` is polled often."""
+        """Track a pass over `families`, their prefixes in processing order. `should_stop` is polled often."""
         self._level_db = level_db
         self._families = families
         self._should_stop = should_stop

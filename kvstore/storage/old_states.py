@@ -2,7 +2,7 @@
 
 A *replaced* state was the current one until a snapshot arrived. When its last read has finished, a thread
 closes and removes it. A *retained* state was found at startup, and may be the only copy of some data. It
-stays until the current state is complete. kvstore.storage.slots lists what a crash leaves.
+stays until the current state is complete. kvstore.storage.slots describes crash recovery.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Opens the state on disk at startup, or creates an empty one. No data is removed, whatever goes wrong.
 
-kvstore.storage.slots lists what a crash leaves.
+See kvstore.storage.slots for crash recovery.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ _LEVEL_DB_CORRUPTION: Final = "Corruption: "
 
 
 class Opened(NamedTuple):
+    """The result of `open_state`."""
+
     database: Database
     retained: set[str]
     """The other slots that may have data."""
@@ -33,8 +35,9 @@ class Opened(NamedTuple):
 
 
 def open_state(path: str, base: bytes | None, should_stop: Callable[[], bool], lost_reason: str) -> Opened:
-    """Open the state in the directory `path`. Create an empty one if there is none, or if `lost_reason` says
-    why it cannot be used. `base`: the backup that a state with data must come from; None accepts any.
+    """Open the state in the directory `path`. Create an empty one if none exists or `lost_reason` is set.
+
+    A non-empty state must have been restored from the backup `base`, unless `base` is None.
 
     Raises StateError; StateWorkStopped if `should_stop` returned True while the state was being checked.
     """

@@ -14,10 +14,10 @@ A slot is in one of three conditions:
 
 If the state is corrupt, or `active` is damaged or missing, a start leaves both as they are, and continues
 with an empty, disposable slot. The server activates that only if the log can rebuild the state. Until then,
-or until a snapshot arrives, putting the damaged file back restores everything. `Store.open_or_rebuild` knows
-nothing of the log, and activates it at once.
+or until a snapshot arrives, putting the damaged file back restores everything. `Store.open_or_rebuild` does
+not consult the log, and activates the empty slot immediately.
 
-What a crash leaves, and what the next start finds (each line: the last step that was done):
+Crash recovery, by operation and last completed step. The last column is what the next start finds:
 
     first start   slot created                      nothing is active: a new empty state
                   `active` renamed, not synced      this slot or a new one, both empty

@@ -2,7 +2,7 @@
 
 The sweeper works in *turns* of one or more slices, and pauses after each.
 
-    no client waits      it does not pause, but the loop runs after each slice
+    the member is idle   it does not pause, but yields to the loop after each slice
     clients are served   a turn is one slice, and the pause is twice as long
     the loop is busy     turns begin late, so they are lengthened in proportion to the delay. This keeps
                          writers from superseding versions faster than the sweeper removes them
@@ -17,7 +17,7 @@ from kvstore.slices import Idleness
 
 PAUSE_S_MIN = 0.001
 PAUSE_TURNS = 2.0
-"""The length of a pause, as a multiple of the turn before."""
+"""The length of a pause, as a multiple of the preceding turn."""
 DELAY_SHARE = 1 / 4
 """A turn lasts this fraction of its scheduling delay, which gives the sweeper a fifth of a saturated loop."""
 TURN_S_MAX = 0.004
@@ -30,18 +30,18 @@ class SweepPace:
 
     def __init__(self, activity: Callable[[], int]) -> None:
         self.idleness = Idleness(activity)
-        self._due_s: float | None = None
+        self._pause_end_s: float | None = None
         """When the current pause ends; None if there is no pause."""
 
     def begin_turn(self, now_s: float) -> float:
         """Return the time until which a turn that begins now may start further slices."""
-        due_s, self._due_s = self._due_s, None
-        return now_s if due_s is None else now_s + min((now_s - due_s) * DELAY_SHARE, TURN_S_MAX)
+        pause_end_s, self._pause_end_s = self._pause_end_s, None
+        return now_s if pause_end_s is None else now_s + min((now_s - pause_end_s) * DELAY_SHARE, TURN_S_MAX)
 
     def begin_pause(self, began_s: float, now_s: float, *, is_space_short: bool) -> float:
         """Return how long to pause after the turn from `began_s` until now."""
         if self.idleness.is_idle(now_s):
             return 0.0
         pause_s = PAUSE_S_MIN if is_space_short else max((now_s - began_s) * PAUSE_TURNS, PAUSE_S_MIN)
-        self._due_s = now_s + pause_s
+        self._pause_end_s = now_s + pause_s
         return pause_s

@@ -5,7 +5,7 @@ compacted, and reclaims the space.
         -> slices on the loop -> nothing left -> LevelDB compaction in a thread
 
 Slices run on the event loop, interleaved with other work, since they must not run concurrently with `apply`.
-kvstore.storage.sweep_pace says how often.
+kvstore.storage.sweep_pace controls their frequency.
 
 LevelDB frees the space of deleted records only when it happens to compact their tables. After a large removal
 the sweeper requests that (`leveldb.compact_range`), in a thread and piece by piece. During such a manual
@@ -264,9 +264,9 @@ class Sweeper:
         _, compact_revision = self._state()
         history_bytes = self._approximate_size(EVENT, EVENT + swept_end(compact_revision))
         deleted_bytes = sum(
-            self._approximate_size(each.start, each.stop)
-            for each in self._range_tombstones()
-            if each.revision <= compact_revision and not each.lease_id
+            self._approximate_size(tombstone.start, tombstone.stop)
+            for tombstone in self._range_tombstones()
+            if tombstone.revision <= compact_revision and not tombstone.lease_id
         )
         latest_bytes = self._approximate_size(LATEST, LATEST_END) - deleted_bytes
         return max(history_bytes - EVENT_BYTES_PER_LATEST * latest_bytes, 0)
@@ -483,7 +483,7 @@ class Sweeper:
         for revision, future in self._waiting:
             if swept_end(revision) <= result.swept and not future.done():
                 future.set_result(None)
-        self._waiting = [each for each in self._waiting if not each[1].done()]
+        self._waiting = [waiter for waiter in self._waiting if not waiter[1].done()]
 
     def _maybe_reclaim(self) -> None:
         self._maybe_collect()

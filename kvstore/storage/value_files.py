@@ -103,7 +103,7 @@ class ValueFiles:
         return sum(self.sizes.values())
 
     def read(self, record: bytes, stub: bytes) -> bytes:
-        """Return what the `stub` of `record` points to. Raises plyvel.Error."""
+        """Read and verify the value that `record`'s `stub` points to. Raises plyvel.Error."""
         number, offset, length, checksum = POINTER.unpack_from(stub, -POINTER_BYTES)
         try:
             with self._lock:

@@ -116,8 +116,8 @@ def _check_values(engine: Engine, stubs: list[tuple[bytes, bytes]]) -> None:
 def corrupt_tables(slot: str) -> list[str]:
     """Return the paths of the corrupt tables, for an error message. Empty if they cannot be determined.
 
-    LevelDB's errors do not name the table. But its repair moves each corrupt one into a directory `lost`, so
-    that is run on links to the tables, in a scratch slot.
+    LevelDB's errors do not name the table, but `repair_db` moves corrupt tables into a directory `lost`. This
+    function therefore runs it on symlinks to the tables, in a scratch slot.
     """
     corrupt = []
     with suppress(OSError, plyvel.Error):

@@ -52,11 +52,11 @@ class PeriodicPolicy:
     def sample(self, revision: int) -> None:
         self._samples.append(revision)
 
-    def due(self, now_s: float, revision: int) -> int | None:
+    def target_revision(self, now_s: float, revision: int) -> int | None:
         target = self._samples[0]
         return target if now_s >= self._next_s and target != self._last_revision else None
 
-    def compacted(self, now_s: float, revision: int) -> None:
+    def record_compaction(self, now_s: float, revision: int) -> None:
         self._next_s = now_s + self._period_s
         self._last_revision = revision
 
@@ -73,15 +73,17 @@ class RevisionPolicy:
     def sample(self, revision: int) -> None:
         pass
 
-    def due(self, now_s: float, revision: int) -> int | None:
+    def target_revision(self, now_s: float, revision: int) -> int | None:
         target = revision - self._retention
         return target if target > 0 and target != self._last_revision else None
 
-    def compacted(self, now_s: float, revision: int) -> None:
+    def record_compaction(self, now_s: float, revision: int) -> None:
         self._last_revision = revision
 
 
 class AutoCompactor:
+    """The task that applies a retention policy, and proposes compactions while this member is the leader."""
+
     def __init__(
         self,
         settings: AutoCompaction,
@@ -114,9 +116,9 @@ class AutoCompactor:
             replica = self._replica
             if replica.leader != replica.node_id:
                 continue
-            revision = policy.due(self._now_s(), self._revision())
+            revision = policy.target_revision(self._now_s(), self._revision())
             if revision is not None and await self._compact(revision):
-                policy.compacted(self._now_s(), revision)
+                policy.record_compaction(self._now_s(), revision)
 
     async def _compact(self, revision: int) -> bool:
         request = CompactionRequest(revision=revision)

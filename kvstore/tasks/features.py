@@ -1,4 +1,4 @@
-"""Enables the features that all members support: further kinds of commands, and the newest storage format.
+"""Enables the features that all members support: additional command kinds, and the newest storage format.
 
 Every member runs this task, and any may take a step. Each step is idempotent, and none is ever undone.
 
@@ -50,6 +50,8 @@ the safety margin."""
 
 
 class Features:
+    """The task that enables optional command kinds and upgrades the storage format."""
+
     def __init__(self, context: ApiContext) -> None:
         self._context = context
         self._store = context.store
@@ -118,7 +120,7 @@ class Features:
         return self._estimate
 
     def _is_estimate_stale(self) -> bool:
-        """Return whether the state has changed enough since the estimate to alter the verdict."""
+        """Return whether the state has changed enough since the estimate to change the outcome."""
         store, last = self._store, self._estimate
         assert last is not None
         if last.file_bytes and self._obstacle(last):

@@ -1,11 +1,11 @@
-"""Expires leases. Each member runs this task, but only the leader does anything.
+"""Expires leases. Each member runs this task, but it is active only on the leader.
 
-kvstore.mvcc.leases has the rules. This module uses real time to decide how far the leader may advance the
+kvstore.mvcc.leases defines the rules. This module uses real time to decide how far the leader may advance the
 lease clock.
 
 Leases that expire together
     They are revoked in rounds, each of which begins when the last one is applied. That leaves room for other
-    writes. The lease clock advances meanwhile, and each round includes the leases that have expired last
+    writes. The lease clock advances meanwhile, and each round includes the most recently expired leases
     (`LeaseTable.expired`). With distant members, a round mostly waits for the network, so the rounds grow
     larger (`next_window`).
 
@@ -108,6 +108,8 @@ def _suppress_outages() -> Iterator[None]:
 
 
 class LeaseExpiry:
+    """The task that advances the lease clock and revokes expired leases."""
+
     def __init__(
         self,
         context: ApiContext,
@@ -128,7 +130,7 @@ class LeaseExpiry:
     async def run(self) -> None:
         """Advance the lease clock and revoke expired leases, until cancelled."""
         advanced = asyncio.Event()
-        tasks = [asyncio.create_task(each(advanced)) for each in (self._clock_loop, self._revocation_loop)]
+        tasks = [asyncio.create_task(loop(advanced)) for loop in (self._clock_loop, self._revocation_loop)]
         try:
             await asyncio.gather(*tasks)
         finally:
@@ -221,7 +223,7 @@ class LeaseExpiry:
         ]
         for first in range(0, len(lost), BATCH_LEASES_MAX):
             revocations = (
-                self._revoke_if_older(each, revision) for each in lost[first : first + BATCH_LEASES_MAX]
+                self._revoke_if_older(lease, revision) for lease in lost[first : first + BATCH_LEASES_MAX]
             )
             await asyncio.gather(*revocations)
         self._term = term

@@ -20,7 +20,7 @@ A member whose disk is much fuller than those of a majority of the voters does n
 its room in a separate field. Once it is short, it publishes that too, and then *steps aside*: it stops
 serving (ADR 0043). The log orders these records, so a majority never steps aside.
 
-Garbage does not cause refusals (ADR 0039). The store is told the remaining room, and collects accordingly.
+Garbage does not cause refusals (ADR 0039). The store adapts its garbage collection to the remaining room.
 The quota counts only what is in use. On a full disk, writes wait for the collection, and no shortage begins
 meanwhile. The exception is a member that can step aside: writes never wait for it, so it steps aside once
 half of its reserve is used, even while it is collecting.
@@ -90,22 +90,22 @@ class SpaceLimits(NamedTuple):
     quota_bytes: int = 0
     """The maximum size of the state, without garbage; 0: limited only by the disk."""
 
-    def is_tight(self, space: Space, *, before: bool) -> bool:
-        """Whether the disk is nearly full. `before` is the previous result."""
-        return space.free_bytes < self.reserve_bytes * (RECOVERED_RESERVES if before else TIGHT_RESERVES)
+    def is_tight(self, space: Space, *, previous: bool) -> bool:
+        """Whether the disk is nearly full. `previous` is the previous result."""
+        return space.free_bytes < self.reserve_bytes * (RECOVERED_RESERVES if previous else TIGHT_RESERVES)
 
     @property
     def overshoot_bytes(self) -> int:
         """How much of the reserve the last requests before a shortage may take."""
         return int(OVERSHOOT_RESERVES * self.reserve_bytes)
 
-    def room_bytes(self, space: Space, *, before: int) -> int:
+    def room_bytes(self, space: Space, *, previous: int) -> int:
         """Return how much requests may add to the disk, at least 1; 0 if no limit is needed. While the
-        reserve is intact, that includes the overshoot. `before` is the previous result."""
+        reserve is intact, that includes the overshoot. `previous` is the previous result."""
         room_bytes = space.free_bytes - self.reserve_bytes
         if room_bytes >= 0:
             room_bytes += self.overshoot_bytes
-        threshold_bytes = LOW_ROOM_BYTES * (1 + RECOVERED_SHARE if before else 1)
+        threshold_bytes = LOW_ROOM_BYTES * (1 + RECOVERED_SHARE if previous else 1)
         return max(room_bytes, NO_ROOM) if self.reserve_bytes and room_bytes < threshold_bytes else 0
 
     def can_step_aside(self, room_bytes: float, others: Iterable[float], voters: int) -> bool:
@@ -116,7 +116,7 @@ class SpaceLimits(NamedTuple):
         when this one is short. So equal disks fill together, and all take part in the deletes that free them.
         """
         needed_bytes = room_bytes + (TIGHT_RESERVES - 1) * self.reserve_bytes
-        return 2 * sum(each >= needed_bytes for each in others) > voters
+        return 2 * sum(other >= needed_bytes for other in others) > voters
 
     def shortage(self, space: Space, previous: Shortage = Shortage.NONE) -> Shortage:
         """Return the kind of shortage for this `space`. `previous` is the previous result."""
@@ -246,7 +246,7 @@ class SpaceMonitor:
 
     def _evaluate(self, space: Space, usage: Usage, written_bytes: int) -> None:
         limits = self._limits
-        self._is_tight = limits.is_tight(space, before=self._is_tight)
+        self._is_tight = limits.is_tight(space, previous=self._is_tight)
         self._is_below_reserve = space.free_bytes < limits.reserve_bytes
         self._is_critical = space.free_bytes < limits.reserve_bytes * CRITICAL_RESERVES
         if self._is_critical and self._would_step_aside:
@@ -262,7 +262,7 @@ class SpaceMonitor:
         spare_bytes = self._context.disk_admission.own_headroom_bytes - self._request_bytes
         quota_bytes = limits.quota_bytes - usage.size_bytes if limits.quota_bytes else math.inf
         self._growth_bytes = min(spare_bytes, quota_bytes)
-        room_bytes = limits.room_bytes(space, before=self._limit.headroom_bytes)
+        room_bytes = limits.room_bytes(space, previous=self._limit.headroom_bytes)
         self._limit = DiskLimit(
             room_bytes, written_bytes, is_collecting=usage.can_free_space and spare_bytes <= 0
         )
@@ -277,11 +277,11 @@ class SpaceMonitor:
         members, written_bytes = self._context.replica.members, self._context.store.written_bytes
         voters = {member for member, info in members.items() if not info.is_learner}
         limits = [
-            self._published_limit(each)
-            for each in published
-            if each.member_id in voters and not each.shortage
+            self._published_limit(peer)
+            for peer in published
+            if peer.member_id in voters and not peer.shortage
         ]
-        rooms = [each.remaining_bytes(written_bytes) if each.headroom_bytes else math.inf for each in limits]
+        rooms = [disk.remaining_bytes(written_bytes) if disk.headroom_bytes else math.inf for disk in limits]
         # Members collect at different times, which must not make equal disks look unequal.
         garbage_bytes = self._usage.garbage_bytes if self._usage.can_free_space and not self._shortage else 0
         room_bytes = max(self._limit.headroom_bytes, self._limits.overshoot_bytes)  # as in the others' rooms
@@ -317,13 +317,13 @@ class SpaceMonitor:
         return NO_ROOM if self._shortage is Shortage.DISK else self._limit.headroom_bytes
 
     def _shortages(self, published: Sequence[PublishRequest]) -> Mapping[int, int]:
-        shortages = {each.member_id: each.shortage for each in published if each.shortage}
+        shortages = {peer.member_id: peer.shortage for peer in published if peer.shortage}
         if self._blocking_shortage:
             shortages[self._context.replica.node_id] = self._blocking_shortage
         return shortages
 
     def _disk_limits(self, published: Sequence[PublishRequest]) -> Mapping[int, DiskLimit]:
-        rooms = {each.member_id: self._published_limit(each) for each in published if each.room_bytes}
+        rooms = {peer.member_id: self._published_limit(peer) for peer in published if peer.room_bytes}
         if self._limiting_room_bytes:
             rooms[self._context.replica.node_id] = self._limit
         return rooms
@@ -337,8 +337,8 @@ class SpaceMonitor:
         """Return the published attributes of the other members that are connected."""
         replica = self._context.replica
         published = self._published_records()
-        connected = [each for each in replica.status().connected if each in replica.members]
-        return [published[each] for each in connected if each in published]
+        connected = [peer for peer in replica.status().connected if peer in replica.members]
+        return [published[peer] for peer in connected if peer in published]
 
     def _published_records(self) -> Mapping[int, PublishRequest]:
         try:

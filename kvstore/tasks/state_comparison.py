@@ -1,14 +1,14 @@
-"""Compares the members' states regularly, to find a difference whatever its cause.
+"""Periodically compares hashes of the members' states, to detect divergence of any cause.
 
-begun     The leader publishes a comparison. So each member applies it at the same log index, and
-          hashes its state as of that index, in the background and at a limited rate.
-hashed    Each member publishes that it has begun, and then its hash, in the record that also has its
-          name. The log replicates it to all. The next comparison waits until all have done so.
-judged    The majority's hash is correct. A member with another hash marks its state as corrupt and
-          exits, and its next start rebuilds the state. If there is no majority, and the members that are
-          still hashing cannot make one, nobody can tell which state is right, and all report that.
-alarmed   The members that may be wrong have a CORRUPT alarm, and refuse writes.
-          The alarm stays active during the next comparison, and comparisons repeat until it clears.
+1. The leader starts a comparison through the log. Every member applies it at the same index, and hashes its
+   state as of that index, in the background and at a limited rate.
+2. Each member publishes that it has started, and later its hash, in its replicated record. The next
+   comparison waits until all members have done so.
+3. The majority's hash is taken as correct. A member with a different hash marks its state as corrupt and
+   exits, and its next start rebuilds the state. If no hash has a majority, or can gain one from the members
+   that are still hashing, the result is undecided and all members report it.
+4. Members whose state may be wrong get a CORRUPT alarm and reject writes. The alarm stays active during the
+   next comparison, and comparisons repeat until it clears.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ POLL_INTERVAL_S: Final = 5.0
 
 
 class StateComparison:
-    """Runs this member's part of the comparisons: hashing, publishing and judging."""
+    """Runs this member's part of the comparisons: hashing, publishing and evaluating the hashes."""
 
     def __init__(self, context: ApiContext, period_s: float) -> None:
         """Wait `period_s` from the end of one comparison to the start of the next."""
@@ -96,7 +96,7 @@ class StateComparison:
         if self._hash_task is not None or unfinished.keys() & connected:
             self._ended_s = self._now_s()
             return False
-        is_wanted = (
+        is_needed = (
             self._store.revision != self._compared_revision
             or bool(self._logged_differences.undecided)
             or self._number in unfinished.values()
@@ -106,7 +106,7 @@ class StateComparison:
                 if member in connected or member == self._replica.node_id
             )
         )
-        return len(members) > 1 and is_wanted and self._now_s() - self._ended_s >= self._period_s
+        return len(members) > 1 and is_needed and self._now_s() - self._ended_s >= self._period_s
 
     def _begin(self, number: int) -> None:
         if self._hash_task is not None:
@@ -118,14 +118,14 @@ class StateComparison:
     async def _publish_hash(self, number: int, hashing: asyncio.Task[int]) -> None:
         try:
             await change_published(self._context, compared=number, state_hash=0, hash_form=UNFINISHED)
-            answer = {"compared": number, "state_hash": await hashing, "hash_form": FORM}
+            fields = {"compared": number, "state_hash": await hashing, "hash_form": FORM}
         except (ApiError, StateError) as error:
             logger.info("this member takes no part in a comparison of states: %s", error)
-            answer = {"compared": 0, "state_hash": 0, "hash_form": UNFINISHED}
+            fields = {"compared": 0, "state_hash": 0, "hash_form": UNFINISHED}
         finally:
             hashing.cancel()
         while True:  # the next comparison waits for this
-            if await change_published(self._context, **answer):
+            if await change_published(self._context, **fields):
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
 

@@ -125,7 +125,7 @@ class StateRepair:
                 break
             size_bytes = sum(len(value.key) + value.length for value in values)
             try:
-                replies = await self._ask(member, [*map(queries.value_query, values)], size_bytes)
+                replies = await self._query_member(member, [*map(queries.value_query, values)], size_bytes)
             except QueryFailed as error:
                 problems.append(str(error))
                 continue
@@ -180,7 +180,7 @@ class StateRepair:
         query, intact = queries.intact_query(max(self._node.status().first_index - 1, 1)), 0
         for member in voters.intersection(self._reachable()):
             with suppress(QueryFailed):
-                intact += await self._ask(member, [query]) == [queries.YES]
+                intact += await self._query_member(member, [query]) == [queries.YES]
         return intact > len(voters) // 2
 
     def _reachable(self) -> list[NodeId]:
@@ -189,6 +189,6 @@ class StateRepair:
         connected = node.status().connected.intersection(node.members)
         return sorted(connected, key=lambda member: (member != node.leader, member))
 
-    async def _ask(self, member: NodeId, requests: list[bytes], size_bytes: int = 0) -> list[bytes]:
+    async def _query_member(self, member: NodeId, requests: list[bytes], size_bytes: int = 0) -> list[bytes]:
         timeout_s = QUERY_TIMEOUT_S + size_bytes / QUERY_BYTES_PER_S
         return await self._node.query_member(member, requests, timeout_s=timeout_s)

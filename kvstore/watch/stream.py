@@ -71,8 +71,11 @@ class WatchStream:
         merged_bytes_max: int,
         write_nowait: WriteNowait,
     ) -> None:
-        """`on_space_available` is called when the send buffer has space again. `merged_bytes_max` limits the
-        size of a merged reply. `write_nowait` lets events bypass an empty send buffer."""
+        """Create a stream that calls `on_space_available` when its send buffer has space again.
+
+        `merged_bytes_max` limits the size of a merged reply. `write_nowait` lets events bypass an empty send
+        buffer.
+        """
         self.watchers: dict[int, Watcher] = {}
         self.parked: dict[Watcher, None] = {}
         """Unsynced watches waiting for space in the send buffer."""
@@ -90,7 +93,7 @@ class WatchStream:
         self._has_room = asyncio.Event()
         self._has_room.set()
         self._failure: Exception | None = None
-        self._is_over = False
+        self._is_ended = False
         self._next_id = 0
         self._compacted_ids: dict[int, bool] = {}
 
@@ -135,7 +138,7 @@ class WatchStream:
                 continue
             reply = Reply(part.revision, [head, part.events], REPLY_BYTES + len(part.events))
             self._add(reply)
-            if self._buffered_bytes >= MERGE_FROM_BYTES and not (part.is_fragment or self._is_over):
+            if self._buffered_bytes >= MERGE_FROM_BYTES and not (part.is_fragment or self._is_ended):
                 self._mergeable[head] = reply
 
     def _merge(self, watcher: Watcher, part: Part) -> bool:
@@ -154,7 +157,7 @@ class WatchStream:
         return True
 
     def _add(self, reply: Reply) -> None:
-        if self._is_over:
+        if self._is_ended:
             return
         self._is_idle = False
         self._replies.append(reply)
@@ -169,7 +172,7 @@ class WatchStream:
         """End the call with `error`, once the replies so far are sent. Accept no further replies, since
         events may be missing before them."""
         self._failure = self._failure or error
-        self._is_over, self._is_idle = True, False
+        self._is_ended, self._is_idle = True, False
         self._mergeable.clear()
         self._has_reply.set()
 
@@ -179,7 +182,7 @@ class WatchStream:
             if self._failure is not None:
                 raise self._failure
             self._has_reply.clear()
-            self._is_idle = not self._is_over
+            self._is_idle = not self._is_ended
             await self._has_reply.wait()
 
     def take_reply(self) -> Reply | None:
@@ -201,7 +204,7 @@ class WatchStream:
 
     def drop(self) -> None:
         """Discard the buffered replies, and accept no further ones."""
-        self._is_over, self._is_idle = True, False
+        self._is_ended, self._is_idle = True, False
         self._replies.clear()
         self._mergeable.clear()
         self._release_bytes(self._buffered_bytes)

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 @cache
 def _intern(form: Hashable) -> Hashable:
-    """Intern a form. There are only a few dozen distinct ones."""
+    """Intern a watch's encoding options. There are only a few dozen distinct combinations."""
     return form
 
 
@@ -76,11 +76,11 @@ class Watcher:
         self.form = _intern((wants_puts, wants_deletes, wants_previous, allows_fragments, hidden_prefixes))
         """The watch's encoding options. Watches with equal forms get the same replies for the same events."""
         self.had_events = False
-        """Whether it was sent an event since the last round of progress notifications."""
+        """Whether the watch was sent an event since the last round of progress notifications."""
         self.is_open = True
 
     def wants(self, event: Event) -> bool:
-        """Whether an event for one of its keys passes its filters, and has not been sent yet."""
+        """Return whether an event for a watched key passes the filters and has not been sent yet."""
         if self.hidden_prefixes and event.key.startswith(self.hidden_prefixes):
             return False
         return self.next_revision <= event.revision and (

@@ -54,10 +54,10 @@ class History:
         for _ in range(round(seconds / policy.interval_s)):
             policy.sample(self._disk.revision)
             self._now_s += policy.interval_s
-            if revision := policy.due(self._now_s, self._disk.revision):
+            if revision := policy.target_revision(self._now_s, self._disk.revision):
                 while self._old and self._old[0][0] <= revision:
                     self._old.popleft()
-                policy.compacted(self._now_s, revision)
+                policy.record_compaction(self._now_s, revision)
 
     @property
     def size_bytes(self) -> int:

@@ -1,4 +1,4 @@
-"""Serves one client port: gRPC, the JSON gateway, and the pages for probes and monitors."""
+"""Serves one client port: gRPC, the JSON gateway, and the health and metrics endpoints."""
 
 from __future__ import annotations
 

@@ -73,7 +73,7 @@ class Gate:
         self._stream_timeouts: set[asyncio.Timeout] = set()
 
     def close(self) -> None:
-        """Reject new requests, and terminate the endless streams."""
+        """Reject new requests, and terminate long-lived streams."""
         self.is_closed = True
         for cancel_scope in self._stream_timeouts:
             cancel_scope.reschedule(0)
@@ -103,7 +103,8 @@ class Gate:
         end_s = time.monotonic() + timeout_s
         while (now_s := time.monotonic()) < end_s:
             if all(
-                each.started == each.ended and now_s - each.last_s >= QUIET_S for each in self.calls.values()
+                calls.started == calls.ended and now_s - calls.last_s >= QUIET_S
+                for calls in self.calls.values()
             ):
                 return
             await asyncio.sleep(QUIET_POLL_S)

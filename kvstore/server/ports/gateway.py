@@ -161,6 +161,8 @@ class JsonCall:
 
 
 class Gateway:
+    """Routes HTTP requests to gRPC methods, and passes unknown paths to `other_paths`."""
+
     def __init__(self, methods: Mapping[str, AnyMethod], gate: Gate, other_paths: Handler) -> None:
         self._methods = methods
         self._gate = gate

@@ -55,8 +55,8 @@ def parse(body: bytes, request_type: type[Message]) -> list[bytes]:
         if sum(map(body.count, b"{[,")) > ITEMS_MAX:
             raise ValueError(f"it has more than {ITEMS_MAX} objects, lists and fields")
         return [
-            request_type(**_constructor_arguments(each, descriptor, 1)).SerializeToString()
-            for each in _decode_values(body.decode("utf-8-sig"))
+            request_type(**_constructor_arguments(value, descriptor, 1)).SerializeToString()
+            for value in _decode_values(body.decode("utf-8-sig"))
         ]
     except UnicodeEncodeError:
         reason = "it has a lone surrogate"
@@ -132,7 +132,7 @@ def _scalar_parser(field: Any) -> Callable[[Any], object]:
         case FieldDescriptor.TYPE_BOOL:
             return _parse_bool
         case FieldDescriptor.TYPE_ENUM:
-            return partial(_parse_enum, {each.name: each.number for each in field.enum_type.values})
+            return partial(_parse_enum, {value.name: value.number for value in field.enum_type.values})
         case _:  # etcd's requests have no fractions
             return _parse_integer
 
@@ -224,7 +224,7 @@ def _to_dict(message: Message) -> dict[str, object]:
 def _field_formatter(field: FieldDescriptor) -> tuple[str, Callable[[Any], object]]:
     """Return the name of a field, and the function that converts its value. etcd's messages have only these
     types, and no maps."""
-    names = {each.number: each.name for each in field.enum_type.values} if field.enum_type else {}
+    names = {constant.number: constant.name for constant in field.enum_type.values} if field.enum_type else {}
     converters: dict[int, Callable[[Any], object]] = {
         field.TYPE_MESSAGE: _to_dict,
         field.TYPE_BYTES: lambda value: b2a_base64(value, newline=False).decode(),

@@ -62,6 +62,8 @@ class OptimisticCall:
 
 
 class Access:
+    """Identifies callers and checks their permissions against the users and roles in the store."""
+
     def __init__(
         self,
         store: Store,
@@ -70,8 +72,7 @@ class Access:
         tokens: Tokens,
         before_write: Callable[[Call], Awaitable[None]],
     ) -> None:
-        """Check against the users and roles in `store`. `before_write` admits a write, and waits at the read
-        barrier."""
+        """Create the checker. The callback `before_write` admits a write and waits at the read barrier."""
         self._store = store
         self._replica = replica
         self._reserved = reserved

@@ -50,8 +50,8 @@ class Member(command_kinds.Member, Protocol):
 def active(member: Member) -> list[Alarm]:
     return sorted(
         member.store.alarms
-        | {Alarm(each, AlarmType.NOSPACE) for each in member.shortages}
-        | {Alarm(each, AlarmType.CORRUPT) for each in member.differing}
+        | {Alarm(member_id, AlarmType.NOSPACE) for member_id in member.shortages}
+        | {Alarm(member_id, AlarmType.CORRUPT) for member_id in member.differing}
     )
 
 
@@ -63,7 +63,7 @@ def enforced(member: Member) -> set[AlarmType]:
 def blocking(member: Member) -> set[AlarmType]:
     """Return the alarm types that make this member reject writes of every size."""
     types = {alarm.type for alarm in member.store.alarms}
-    if any(each != Shortage.LARGE_REQUEST for each in member.shortages.values()):
+    if any(shortage != Shortage.LARGE_REQUEST for shortage in member.shortages.values()):
         types.add(AlarmType.NOSPACE)
     if member.replica.node_id in member.differing:
         types.add(AlarmType.CORRUPT)

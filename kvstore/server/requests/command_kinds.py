@@ -42,8 +42,10 @@ def started_members(member: Member) -> list[int]:
     """Return the ids of the members that have ever run. A member that has never run has no known release, so
     it does not hold back any feature. Neither does a member that is added later."""
     replica = member.replica
-    seen = {replica.node_id, *replica.status().connected, *member.store.published_members()}
-    return [member_id for member_id, info in replica.members.items() if info.incarnation or member_id in seen]
+    known_ids = {replica.node_id, *replica.status().connected, *member.store.published_members()}
+    return [
+        member_id for member_id, info in replica.members.items() if info.incarnation or member_id in known_ids
+    ]
 
 
 def can_allow(member: Member, kind: CommandKind) -> bool:
@@ -51,8 +53,8 @@ def can_allow(member: Member, kind: CommandKind) -> bool:
     new log segment that allowing it may start."""
     published = member.store.published_members()
     return all(
-        each in published and kind in published[each].command_kinds and not published[each].shortage
-        for each in started_members(member)
+        node_id in published and kind in published[node_id].command_kinds and not published[node_id].shortage
+        for node_id in started_members(member)
     )
 
 
@@ -66,9 +68,9 @@ def unaware_members(member: Member, kind: CommandKind) -> list[str]:
         return []
     published = member.store.published_members()
     return [
-        published[each].name if each in published else f"{each:x}"
-        for each in started_members(member)
-        if each not in published or kind not in published[each].command_kinds
+        published[node_id].name if node_id in published else f"{node_id:x}"
+        for node_id in started_members(member)
+        if node_id not in published or kind not in published[node_id].command_kinds
     ]
 
 
@@ -85,7 +87,7 @@ async def allow(
     if kind in replica.command_kinds:
         return
     await replica.read_barrier(timeout_s=timeout_s())
-    await _check_known(member, kind, timeout_s())
+    await _check_supported(member, kind, timeout_s())
     try:
         async with asyncio.timeout(timeout_s()):
             await lock.acquire()
@@ -99,7 +101,7 @@ async def allow(
         lock.release()
 
 
-async def _check_known(member: Member, kind: CommandKind, timeout_s: float) -> None:
+async def _check_supported(member: Member, kind: CommandKind, timeout_s: float) -> None:
     """Raise ApiError unless all members support `kind`, waiting briefly for members that have not published
     yet. Call this after a read barrier."""
     now_s = asyncio.get_running_loop().time

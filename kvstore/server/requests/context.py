@@ -198,10 +198,10 @@ class ApiContext:
             self._header = self._header_message.SerializeToString()
         return self._header
 
-    def with_header[Answer: _HasHeader](self, answer: Answer, revision: int = 0) -> Answer:
-        """Fill in the header of `answer` and return it."""
-        self.fill_header(answer.header, revision)
-        return answer
+    def with_header[Response: _HasHeader](self, response: Response, revision: int = 0) -> Response:
+        """Fill in the header of `response` and return it."""
+        self.fill_header(response.header, revision)
+        return response
 
     def admits_any_call(self) -> bool:
         """Return whether `admit` has nothing to check. The fast path serves requests only then.

@@ -23,6 +23,8 @@ RETRY_PAUSE_S: Final = 0.5
 
 
 class LargeWrites:
+    """A FIFO queue that limits the total size of the large writes in flight."""
+
     def __init__(self, request_timeout_s: float) -> None:
         self._request_timeout_s = request_timeout_s
         self._held_bytes = self._proposed_bytes = 0

@@ -3,7 +3,7 @@
 A partitioned member sends no events and renews no leases. Its clients notice only if their streams end. They
 then reconnect to another member in time to keep their leases.
 
-This applies to all endless streams: watches, lease renewals and election observers. A backup needs no leader
+This applies to long-lived streams: watches, lease renewals and election observers. A backup needs no leader
 once it has started.
 """
 
@@ -44,6 +44,8 @@ class _Stream:
 
 
 class LeaderMonitor:
+    """Tracks the streams that require a leader, and terminates them after a period without one."""
+
     def __init__(self, has_leader: Callable[[], bool], election_timeout_s: float) -> None:
         self._has_leader = has_leader
         self._election_timeout_s = election_timeout_s

@@ -52,7 +52,7 @@ type _Write = PutRequest | DeleteRangeRequest
 class Narrowed(NamedTuple):
     """A request whose deletes include reserved keys, and the replacement to propose."""
 
-    asked: DeleteRangeRequest | TxnRequest
+    requested: DeleteRangeRequest | TxnRequest
     proposed: DeleteRangeRequest | TxnRequest
 
     @property
@@ -72,6 +72,8 @@ class Narrowed(NamedTuple):
 
 
 class ReservedKeys:
+    """Rejects or rewrites the client writes that touch the reserved prefix."""
+
     def __init__(self, prefix: bytes) -> None:
         """Reserve the keys under `prefix`. An empty prefix reserves nothing."""
         self.prefix = prefix
@@ -103,8 +105,8 @@ class ReservedKeys:
         narrowed delete was executed."""
         if not isinstance(result, TxnResponse):
             return result, True
-        if isinstance(narrowed.asked, TxnRequest):
-            return result, self._merge_responses(narrowed.asked, result)
+        if isinstance(narrowed.requested, TxnRequest):
+            return result, self._merge_responses(narrowed.requested, result)
         return _merge_deletes(result.responses), True
 
     def _refusal(self, advice: str) -> ApiError:

@@ -1,4 +1,4 @@
-"""Builds the responses to writes and gets, for the fast path (fast_path.py) and the general one (kv.py)."""
+"""Builds the responses to writes and gets, for both the fast path (fast_path.py) and the general path."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def write_response(context: ApiContext, kind: CommandKind, result: Result) -> Wr
         return context.with_header(result)
     if isinstance(result, LeaderAcked):
         return context.with_header(response_type())
-    raise SESSION_EXPIRED.error()  # the session cached this for the same bytes sent to another method
+    raise SESSION_EXPIRED.error()  # the session stored this result for a different method
 
 
 def encoded_write_response(context: ApiContext, kind: CommandKind, result: Result) -> bytes:

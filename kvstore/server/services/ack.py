@@ -68,7 +68,7 @@ _STATES: Final = {
     AckState.DEGRADED: pb.DEGRADED,
     AckState.RECOVERING: pb.RECOVERING,
 }
-_FATES: Final = {
+_WRITE_OUTCOMES: Final = {
     WriteFate.COMMITTED: pb.ConfirmWriteResponse.COMMITTED,
     WriteFate.LOST: pb.ConfirmWriteResponse.LOST,
     WriteFate.PENDING: pb.ConfirmWriteResponse.PENDING,
@@ -104,8 +104,8 @@ class AckService:
             recovery=ack_status.pending_recovery(context),
         )
         if view.members:
-            verdict = judge(view.settings.policy.requirement, view, status.commit_index)
-            response.is_met, response.acked = verdict.is_met, verdict.acked
+            evaluation = judge(view.settings.policy.requirement, view, status.commit_index)
+            response.is_met, response.acked = evaluation.is_met, evaluation.acked
         return context.with_header(response)
 
     async def set(self, request: pb.AckSetRequest, call: Call) -> pb.AckSetResponse:
@@ -167,12 +167,12 @@ class AckService:
         if not request.term or not request.index:
             raise _invalid(ValueError("term and index are required: take them from the write's trailers"))
         try:
-            fate = await context.replica.confirm_write(
+            outcome = await context.replica.confirm_write(
                 request.term, request.index, timeout_s=context.timeout_s(call)
             )
         except RaftError as error:
             raise context.api_error(error) from error
-        return context.with_header(pb.ConfirmWriteResponse(fate=_FATES[fate]))
+        return context.with_header(pb.ConfirmWriteResponse(fate=_WRITE_OUTCOMES[outcome]))
 
     async def _apply_change(
         self, call: Call, requested: AckRequirement | None, change: Callable[..., Awaitable[None]]
@@ -188,9 +188,11 @@ class AckService:
             reasons = unsatisfiable_reasons(requested, membership) if requested is not None else ()
             if error.refusal is ChangeRefusal.ACKS_IMPOSSIBLE and reasons:
                 text = f"etcdserver: no such ack policy with these members: {'; '.join(reasons)}"
-                shown = sorted({f"{name}={value}" for _, pairs in membership.labels for name, value in pairs})
+                labels = sorted(
+                    {f"{name}={value}" for _, pairs in membership.labels for name, value in pairs}
+                )
                 if requested is not None and requested.rules:
-                    text += f" (their labels are {', '.join(shown) or 'none'})"
+                    text += f" (their labels are {', '.join(labels) or 'none'})"
                 raise ApiError(Code.FAILED_PRECONDITION, text) from error
             raise context.api_error(error) from error
         except RaftError as error:

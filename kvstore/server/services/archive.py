@@ -1,4 +1,4 @@
-"""quorumlogpb.Archive: the log and the state, for a continuous backup (quorumlog_server.archive).
+"""quorumlogpb.Archive: serves the log and the state for continuous backups (quorumlog_server.archive).
 
 The archiver polls for the log, so a member needs no queue for it and does not retain log entries on its
 behalf. Every response passes a read barrier, so a partitioned member cannot be mistaken for an idle cluster.
@@ -108,7 +108,7 @@ class ArchiveService:
     def _origin(self) -> ArchiveOrigin:
         context, replica = self._context, self._context.replica
         # A member that joined later finds the parent only in the initial members' records.
-        published = (each.parent_cluster_id for each in context.store.published_members().values())
+        published = (record.parent_cluster_id for record in context.store.published_members().values())
         parent = context.restored_from[0] or max(published, default=0)
         origin = ArchiveOrigin(cluster_id=replica.cluster_id, parent_cluster_id=parent)
         for node_id, member in sorted(replica.members.items()):

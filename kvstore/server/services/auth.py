@@ -145,10 +145,12 @@ class AuthService:
         context = self._context
         context.admit(call)
         started = started_members(context)
-        unreached = [each for each in context.replica.status().unreached if each in started]
+        unreached = [node_id for node_id in context.replica.status().unreached if node_id in started]
         if unreached and not context.store.auth.is_enabled:
             published = context.store.published_members()
-            names = (published[each].name if each in published else f"{each:x}" for each in unreached)
+            names = (
+                published[node_id].name if node_id in published else f"{node_id:x}" for node_id in unreached
+            )
             raise ApiError(
                 Code.FAILED_PRECONDITION,
                 f"{UNHEALTHY.message}: every member must learn that authentication is enabled. Start or "

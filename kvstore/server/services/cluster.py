@@ -253,7 +253,7 @@ class ClusterService:
     async def _retire(self, member_id: int, name: str, timeout_s: float) -> None:
         """Prevent an evicted member from rejoining. It is identified by its id, or else by its name."""
         replica, published = self._context.replica, self._context.store.published_members()
-        names = {**self._context.initial_names, **{i: each.name for i, each in published.items()}}
+        names = {**self._context.initial_names, **{i: record.name for i, record in published.items()}}
         if member_id in replica.removed_members:
             name = names.get(member_id, "")
         former = [i for i in replica.removed_members if name and bootstrap.has_name(i, name, names)]

@@ -33,14 +33,14 @@ class Differences(NamedTuple):
 def differences(published: Mapping[int, PublishRequest], members: Collection[int]) -> Differences:
     """Return the members whose state differs from the others', according to their published hashes."""
     participants = [record for member, record in published.items() if member in members and record.compared]
-    answers = [record for record in participants if not is_unfinished(record)]
+    finished = [record for record in participants if not is_unfinished(record)]
     unfinished = Counter(record.compared for record in participants if is_unfinished(record))
     wrong: set[int] = set()
     undecided: set[int] = set()
-    for number, version in {(record.compared, record.hash_form) for record in answers}:
+    for number, version in {(record.compared, record.hash_form) for record in finished}:
         hashes = {
             record.member_id: record.state_hash
-            for record in answers
+            for record in finished
             if (record.compared, record.hash_form) == (number, version)
         }
         most_common, votes = Counter(hashes.values()).most_common(1)[0]

@@ -44,6 +44,8 @@ stream evicts the longest-idle stream, so that it always gets its response."""
 
 
 class Guards:
+    """Adds authentication and authorization to the handlers of unary and streaming methods."""
+
     def __init__(self, context: ApiContext) -> None:
         self._store = context.store
         self._access = context.access
@@ -213,7 +215,7 @@ class _Renewer:
         if response.TTL and self._account is not None:
             self._renewed.add(response.ID)
         if len(self._renewed) > 2 * len(leases):
-            self._renewed = {each for each in self._renewed if leases.get(each) is not None}
+            self._renewed = {lease_id for lease_id in self._renewed if leases.get(lease_id) is not None}
 
 
 class RefusedWatches:

@@ -219,7 +219,7 @@ class Renewals:
 
     async def _run_batch(self) -> None:
         """Renew the queued leases. Under load, the next batch waits until this one completes or is late."""
-        batch = [each for each in self._waiting[:BATCH_LEASES_MAX] if not each[1].done()]
+        batch = [entry for entry in self._waiting[:BATCH_LEASES_MAX] if not entry[1].done()]
         del self._waiting[:BATCH_LEASES_MAX]
         if not batch or self._renewals_in_flight + len(batch) <= UNBATCHED_RENEWALS_MAX:
             self._begin_batch()

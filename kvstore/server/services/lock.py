@@ -28,7 +28,7 @@ from kvstore.server.services.lock_queue import Candidates, prefix_of
 
 NO_LEADER_KEY: Final = Fault(Code.UNKNOWN, '"leader" field must be provided')
 NOT_ELECTED: Final = Fault(Code.UNKNOWN, "election: not leader")
-NOBODY_ELECTED: Final = Fault(Code.UNKNOWN, "election: no leader")
+NO_ELECTED_LEADER: Final = Fault(Code.UNKNOWN, "election: no leader")
 
 
 class LockService:
@@ -111,7 +111,7 @@ class ElectionService:
         await self._context.read_barrier(call)
         leader, revision = await self._candidates.first(request.name)
         if leader is None:
-            raise NOBODY_ELECTED.error()
+            raise NO_ELECTED_LEADER.error()
         return self._context.with_header(LeaderResponse(kv=leader), revision)
 
     async def observe(self, request: LeaderRequest, call: Call) -> AsyncGenerator[Reply]:

@@ -73,6 +73,8 @@ _STALE_KEY_LOG: Final = "the key of a failed lock or election call may stay queu
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
+    """A client's place in a queue."""
+
     key: bytes
     revision: int
     """The create revision of the key: the fencing token."""
@@ -84,6 +86,8 @@ class Candidate:
 
 
 class Candidates:
+    """Enqueues candidates, waits for their turn, and removes the keys of failed calls."""
+
     def __init__(self, context: ApiContext) -> None:
         self._context = context
         self._leases = LeaseService(context)
@@ -226,7 +230,8 @@ class Candidates:
         """Count a failed call, and delete its key if no other call put it. Retry while the cluster accepts no
         writes. No call can join meanwhile, so the retries do not pile up.
 
-        While the key `blocker` exists, ours is deleted despite earlier calls, unless a later one put it.
+        If the key `blocker` still exists, our key is deleted even if earlier calls put it too, provided that
+        no later call did.
         """
         context, failed, key = self._context, self._failed_calls, candidate.key
         failed[candidate] += 1

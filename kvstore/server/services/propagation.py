@@ -59,7 +59,7 @@ async def wait_propagated(context: ApiContext, call: Call, change: str) -> None:
 
 
 async def _poll(query: Callable[[], Awaitable[list[bytes]]]) -> bool:
-    """Return True once a member is no longer behind."""
+    """Poll a member until it has applied the queried index, then return True."""
     while True:
         try:
             if await query() != [queries.BEHIND]:

@@ -239,14 +239,14 @@ class WatchService:
         """Send periodic progress notifications, and those that were requested while there was no leader."""
         settings = self._context.settings
         loop = asyncio.get_running_loop()
-        due_s = self._next_notification_s()
+        next_notification_s = self._next_notification_s()
         while True:
             await asyncio.sleep(settings.election_timeout_s / 2)
             if self._context.replica.leader:
                 self._hub.answer_progress_requests()
-            if loop.time() >= due_s:
+            if loop.time() >= next_notification_s:
                 await self._hub.notify_progress()
-                due_s = self._next_notification_s()
+                next_notification_s = self._next_notification_s()
 
     def _next_notification_s(self) -> float:
         interval_s = self._context.settings.progress_interval_s

@@ -1,4 +1,4 @@
-"""Reads and writes the files of bbolt: named buckets, each a B+ tree of keys and values, in equal pages.
+"""Reads and writes bbolt files: named buckets, each a B+ tree of keys and values, in fixed-size pages.
 
     part            fields, with their sizes in bytes
     --------------  -----------------------------------------------------------------------------------------
@@ -10,8 +10,8 @@
                     followed by its value
     bucket          root page 8, sequence 8. If the root page is 0, a leaf page follows inline
 
-Pages 0 and 1 are meta pages, and the valid one with the higher transaction id counts. Its root page begins a
-tree whose values are the buckets. A position counts from the element that holds it. Numbers have the byte
+Pages 0 and 1 are meta pages; the valid one with the higher transaction id wins. It points to the root of a
+tree whose values are the buckets. Positions are relative to their own element. Numbers have the byte
 order of the machine that wrote the file; only little endian is supported. No other page has a checksum.
 """
 
@@ -137,7 +137,7 @@ class BoltReader:
 
     def bucket(self, name: bytes) -> Iterator[Entry] | None:
         """Return a bucket's entries in key order, or None if it does not exist."""
-        return next((entries for each, entries in self.buckets() if each == name), None)
+        return next((entries for bucket_name, entries in self.buckets() if bucket_name == name), None)
 
     def read(self, offset: int, size_bytes: int) -> bytes:
         self._file.seek(offset)

@@ -7,7 +7,7 @@ etcd needs only the events, leases, users and roles: it derives the rest when it
     gaps         etcd would let a watch cross the revisions that a restore has skipped (kvstore.mvcc.history).
                  So the history is marked as compacted up to the end of the last gap, as etcdutl does when it
                  bumps the revision. That also keeps the current revision if no write has followed the gap.
-    old history  what a compaction covers and our sweep has not removed yet is written too. etcd does not
+    old history  compacted versions that the sweep has not removed yet are written too. etcd does not
                  serve it, and removes it in its next compaction.
 """
 
@@ -36,6 +36,8 @@ ETCD_REQUEST_BYTES: Final = 1536 * 1024
 
 
 class Exported(NamedTuple):
+    """A summary of an exported snapshot."""
+
     revision: int
     compact_revision: int
     size_bytes: int

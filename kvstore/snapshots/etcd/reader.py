@@ -180,7 +180,7 @@ class EtcdReader:
     def _warn_about_alarms(self) -> None:
         alarms = self._settings(schema.ALARM).values()
         if any(
-            schema.parse(AlarmMember, each.key, each.offset).alarm == AlarmType.CORRUPT for each in alarms
+            schema.parse(AlarmMember, alarm.key, alarm.offset).alarm == AlarmType.CORRUPT for alarm in alarms
         ):
             self._warnings.append(
                 "etcd had raised the alarm CORRUPT: its members differed, and this one may be wrong"

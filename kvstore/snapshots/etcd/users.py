@@ -62,7 +62,7 @@ def to_etcd(state: AuthState, on_progress: OnProgress) -> dict[bytes, list[tuple
 
 def _etcd_user(user: User) -> auth_pb2.User:
     """Convert a user for etcd. The record may hold the hash of an empty password, with which etcd would let
-    anybody log in."""
+    anyone log in."""
     has_password = bool(user.password_hash) and not bcrypt.checkpw(b"", user.password_hash)
     return auth_pb2.User(
         name=user.name.encode(),
@@ -92,16 +92,16 @@ def _convert_role(entry: Entry, warn: Warn) -> Role:
     """Convert a role from etcd. etcd may have several permissions for the same keys, and grants their
     union."""
     role = schema.parse(auth_pb2.Role, entry.value, entry.offset)
-    for each in role.keyPermission:
-        schema.check_fields(each, entry.offset)
+    for perm in role.keyPermission:
+        schema.check_fields(perm, entry.offset)
     name = _decode_name(entry, role.name)
     effective = list(filter(_is_effective, role.keyPermission))
     if len(effective) < len(role.keyPermission):
         warn(f"the role {name!r} has a permission that grants nothing, which is left out")
     granted: dict[tuple[bytes, bytes], Permission.Type] = {}
-    for each in effective:
-        if granted.setdefault((each.key, each.range_end), each.permType) != each.permType:
-            granted[each.key, each.range_end] = Permission.READWRITE
+    for perm in effective:
+        if granted.setdefault((perm.key, perm.range_end), perm.permType) != perm.permType:
+            granted[perm.key, perm.range_end] = Permission.READWRITE
     permissions = [
         Permission(permType=access, key=key, range_end=end) for (key, end), access in sorted(granted.items())
     ]

@@ -87,8 +87,8 @@ def test_without_a_quota_the_state_may_be_of_any_size() -> None:
 
 
 def test_a_disk_begins_to_be_full_before_writes_are_refused() -> None:
-    assert LIMITS.is_tight(Space(1499), before=False) and not LIMITS.is_tight(Space(1500), before=False)
-    assert LIMITS.is_tight(Space(1999), before=True) and not LIMITS.is_tight(Space(2000), before=True)
+    assert LIMITS.is_tight(Space(1499), previous=False) and not LIMITS.is_tight(Space(1500), previous=False)
+    assert LIMITS.is_tight(Space(1999), previous=True) and not LIMITS.is_tight(Space(2000), previous=True)
 
 
 @pytest.mark.parametrize(
@@ -294,7 +294,7 @@ def test_the_overshoot_does_not_make_equal_disks_unequal(trio: Trio, store: Stor
     watch._evaluate(FULL, Usage(), 0)
     store.published_at = dict.fromkeys((1, 2), store.written_bytes)
     for free_bytes, can in ((1499, False), (1500, True)):
-        room_bytes = LIMITS.room_bytes(Space(free_bytes), before=0)
+        room_bytes = LIMITS.room_bytes(Space(free_bytes), previous=0)
         others = [PublishRequest(member_id=each, room_bytes=room_bytes) for each in (1, 2)]
         assert watch._can_step_aside(others) is can
 
