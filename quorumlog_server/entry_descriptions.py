@@ -84,8 +84,8 @@ def _command(command: bytes) -> Description:
             )
         case CommandKind.WRITES:
             writes = command_pb2.WritesRequest.FromString(body).commands
-            supported = [each for each in writes[:BATCH_READ_MAX] if each[0] <= CommandKind.TXN]
-            return _summarize_batch([_command(each) for each in supported], len(writes))
+            supported = [write for write in writes[:BATCH_READ_MAX] if write[0] <= CommandKind.TXN]
+            return _summarize_batch([_command(write) for write in supported], len(writes))
         case CommandKind.LEASE:
             action = command_pb2.LeaseCommand.FromString(body).WhichOneof("command")
             return Description(f"lease {action}", is_bookkeeping=action in ("renew", "time"))
@@ -105,7 +105,7 @@ def _command(command: bytes) -> Description:
 
 def _summarize_batch(descriptions: Sequence[Description], count: int) -> Description:
     """Describe `count` writes by the first significant one. Raises IndexError if there is none."""
-    first = next((each for each in descriptions if not each.is_bookkeeping), descriptions[0])
+    first = next((d for d in descriptions if not d.is_bookkeeping), descriptions[0])
     return first._replace(text=f"{first.text} and {count - 1} more") if count > 1 else first
 
 

@@ -67,6 +67,8 @@ class _OtherCluster(Exception):
 
 
 class Archiver:
+    """Continuously copies a cluster's log and periodic bases into an archive directory."""
+
     def __init__(self, client: Client, directory: str, *, base_interval_s: float, retention_s: float) -> None:
         self._client = client
         self._directory = directory
@@ -236,7 +238,7 @@ class Archiver:
             """Return the most informative rejection, preferring those from the archived cluster."""
             kinds = (_LogCompacted, _OtherCluster)
             return next(
-                (each for kind in kinds for each in rejections.values() if isinstance(each, kind)), None
+                (error for kind in kinds for error in rejections.values() if isinstance(error, kind)), None
             )
 
         async def request_from(connection: Connection, deadline: Deadline) -> ArchiveLogResponse:

@@ -103,7 +103,7 @@ def difference(known: ArchiveOrigin, origin: ArchiveOrigin) -> str | None:
     if origin.cluster_id != known.cluster_id:
         return f"that has the id {known.cluster_id:x}, and this one {origin.cluster_id:x}"
     by_id = {member.id: member.incarnation for member in known.members}
-    if {each.incarnation == by_id[each.id] for each in origin.members if each.id in by_id} == {False}:
+    if {m.incarnation == by_id[m.id] for m in origin.members if m.id in by_id} == {False}:
         return "this cluster has the same id, but all its data directories are new"
     return None
 
@@ -119,13 +119,13 @@ def archives_in(directory: str) -> list[Archive]:
             continue
         except FileDamaged:
             header = None
-        candidates = [each for each in archives if header and each.is_continued_by(file, header)]
+        candidates = [other for other in archives if header and other.is_continued_by(file, header)]
         if not candidates and archives and not (header and archives[-1].header.version):
             # A file without a header belongs to its neighbour's archive.
             candidates = archives[-1:] if file.number <= archives[-1].files[-1].number + 1 else []
-        archive = max(candidates, key=lambda each: each.last_header, default=Archive())
+        archive = max(candidates, key=lambda other: other.last_header, default=Archive())
         archive.add(file, header)
-        archives = [*(each for each in archives if each is not archive), archive]
+        archives = [*(other for other in archives if other is not archive), archive]
     return archives
 
 
@@ -134,7 +134,7 @@ def newest_archive(archives: Sequence[Archive]) -> Archive | None:
     for candidate in reversed(archives):
         reached = [candidate]
         for later in reached:
-            reached += [each for each in archives if each not in reached and later.supersedes(each)]
+            reached += [other for other in archives if other not in reached and later.supersedes(other)]
         if len(reached) == len(archives):
             return candidate
     return None
@@ -144,5 +144,5 @@ def is_successor(origin: ArchiveOrigin, archives: Sequence[Archive]) -> bool:
     """Return whether a cluster is new to these archives and was restored from one of their clusters, or from
     the parent of one."""
     known = [archive.header.origin for archive in archives]
-    lineage = {number for each in known for number in (each.cluster_id, each.parent_cluster_id)} - {0}
-    return origin.parent_cluster_id in lineage and all(difference(each, origin) for each in known)
+    lineage = {number for other in known for number in (other.cluster_id, other.parent_cluster_id)} - {0}
+    return origin.parent_cluster_id in lineage and all(difference(other, origin) for other in known)

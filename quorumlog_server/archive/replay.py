@@ -149,13 +149,13 @@ def single_writes(command: bytes) -> Iterator[bytes]:
     precondition, inner = split_checked(command)
     kind, body = inner[0] if inner else 0, inner[KIND_BYTES:]
     if precondition is not None:
-        yield from (only_if(precondition, each) for each in single_writes(inner))
+        yield from (only_if(precondition, write) for write in single_writes(inner))
     elif kind in _BATCHES:
-        yield from (encode_batch(CommandKind(kind), [each]) for each in split_batch(inner))
+        yield from (encode_batch(CommandKind(kind), [write]) for write in split_batch(inner))
     elif kind == CommandKind.SESSION:
         session = SessionCommand.FromString(body)
-        for tag, each in zip(split_tags(session.tags), single_writes(session.command), strict=True):
-            yield wrap_in_session([tag], each)
+        for tag, write in zip(split_tags(session.tags), single_writes(session.command), strict=True):
+            yield wrap_in_session([tag], write)
     elif kind == CommandKind.LEASE and (expired := LeaseCommand.FromString(body).expire.ids):
         for lease_id in expired:
             single = LeaseCommand(expire=Leases(ids=[lease_id]))

@@ -34,6 +34,8 @@ class Moment(NamedTuple):
 
 @dataclass(slots=True)
 class Span:
+    """An unbroken range of moments to which the archive can restore."""
+
     first: Moment
     last: Moment
     follows_gap: bool

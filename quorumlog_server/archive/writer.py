@@ -80,7 +80,7 @@ class Writer:
             os.unlink(existing.pop().path)
         self.number = existing[-1].number if existing else 0
         self.index = self.last_command = self.first_number = None
-        if not (archives := [each for each in archives_in(self._directory) if each.header.version]):
+        if not (archives := [archive for archive in archives_in(self._directory) if archive.header.version]):
             return
         last = archives[-1].header
         self.origin, self.directory_id, self.first_number = last.origin, last.directory_id, last.first_number
@@ -187,7 +187,7 @@ def delete_before(
     # A base's timestamp may be wrong. A base dated in the future must not block later bases, and a base
     # that looks old is ignored if it follows a recent one.
     dated = ((base, header.time_ms) for base, header in headers if header and header.time_ms <= now_ms)
-    for base, _ in reversed(list(takewhile(lambda each: each[1] <= time_ms, dated))):
+    for base, _ in reversed(list(takewhile(lambda pair: pair[1] <= time_ms, dated))):
         obsolete = [file for file in existing if file.number < base.number]
         if not obsolete:
             return

@@ -40,7 +40,7 @@ def safe_bump(revision: int, saved_s: float, now_s: float) -> int | None:
 
 
 class Survivor(NamedTuple):
-    """A member that continues alone, with the last configuration in its log."""
+    """The sole surviving member of a cluster, with the last configuration in its log."""
 
     node_id: NodeId
     membership: Membership

@@ -138,12 +138,12 @@ def restore(
     return summary
 
 
-def chown_like(old: str, *made: str) -> None:
-    """Recursively chown the directories `made` to the owner of the path `old`. The member may run as a
-    different user than the operator. Raises OSError."""
-    owner = os.stat(old)
+def chown_like(reference: str, *roots: str) -> None:
+    """Recursively chown the directories `roots` to the owner of the path `reference`. The member may run as
+    a different user than the operator. Raises OSError."""
+    owner = os.stat(reference)
     if owner.st_uid != os.geteuid():
-        for top in made:
+        for top in roots:
             os.chown(top, owner.st_uid, owner.st_gid)
             for parent, directories, files in os.walk(top):
                 for name in (*directories, *files):
@@ -174,7 +174,7 @@ def build(
 ) -> SnapshotSummary:
     """Create a member's files in `work`, for `install_member_files`. Raises the same errors as `restore`.
 
-    `survivor` is the member that continues alone, if the backup was just made from its data.
+    `survivor` is the sole surviving member, if the backup was just made from its data.
     """
     state_path = os.path.join(work, "state")
     summary = restore_state(
@@ -247,11 +247,11 @@ def space_warnings(
         needs += f", and at least {_megabytes(footprint.file_bytes)}"
     warnings = []
     if needed_bytes > fitting_bytes:
-        each = f" for each of {copies} members" if copies > 1 else ""
+        per_member = f" for each of {copies} members" if copies > 1 else ""
         disk = f"The disk has {_megabytes(disk_bytes)} free"
         if limits.reserve_bytes:
             disk += f", of which {_megabytes(limits.reserve_bytes)} must stay free for writes to be accepted"
-        warnings.append(f"{needs}{each}. {disk}")
+        warnings.append(f"{needs}{per_member}. {disk}")
     if needed_bytes >= quota_bytes:
         quota = _megabytes(limits.quota_bytes)
         warnings.append(f"{needs}. Writes are refused from {quota} on: raise --quota-backend-bytes")

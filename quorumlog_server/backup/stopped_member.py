@@ -19,6 +19,8 @@ from raft.internal import logged_membership
 
 
 class Stopped(NamedTuple):
+    """A stopped member that was loaded offline, and the inspection of its data directory."""
+
     member: StoppedMember
     found: Inspection
     work: str
@@ -58,10 +60,10 @@ def stopped_member(
     if not DataDirectory.is_used(data_dir):
         raise StorageError(f"{data_dir} is not the data directory of a member")
     try:
-        held = DataDirectory.open(data_dir)
+        locked = DataDirectory.open(data_dir)
     except DataDirectoryLocked as error:
         raise StorageError(f"process {error.holder or '?'} is using {data_dir}: stop it first") from error
-    with closing(held) as directory:
+    with closing(locked) as directory:
         found = inspect_directory(directory.path, disk=directory.disk)
         with (
             tempfile.TemporaryDirectory(prefix=work_prefix, dir=work_parent) as work,

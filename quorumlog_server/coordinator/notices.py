@@ -94,7 +94,7 @@ def _check(target: str, secret: str, words: int) -> None:
         raise ValueError("there is something after the recipient; only a webhook has a secret there")
     if secret:
         webhooks.key_of(secret)
-    if is_webhook:  # only webhooks need it, and it is too slow to import while a notice is due
+    if is_webhook:  # only webhooks need aiohttp; import it early, since it is too slow to load when sending
         import_module("aiohttp")
 
 
@@ -133,14 +133,14 @@ async def _post(recipient: Recipient, notice: Notice) -> None:
     tls = await asyncio.to_thread(channel_credentials) if is_https(recipient.target) else True
     async with (
         aiohttp.ClientSession() as session,
-        session.post(recipient.target, data=body, headers=headers, allow_redirects=False, ssl=tls) as answer,
+        session.post(recipient.target, data=body, headers=headers, allow_redirects=False, ssl=tls) as reply,
     ):
-        if 200 <= answer.status < 300:
+        if 200 <= reply.status < 300:
             return
-        wait_s = parse_retry_after(answer.headers.get("Retry-After", ""), answer.headers.get("Date", ""))
+        wait_s = parse_retry_after(reply.headers.get("Retry-After", ""), reply.headers.get("Date", ""))
         raise _Failed(
-            f"the webhook at {urlsplit(recipient.target).hostname} answered {answer.status}",
-            Undelivered(answer.status in _OVERLOADED, inf if answer.status == HTTPStatus.GONE else wait_s),
+            f"the webhook at {urlsplit(recipient.target).hostname} answered {reply.status}",
+            Undelivered(reply.status in _OVERLOADED, inf if reply.status == HTTPStatus.GONE else wait_s),
         )
 
 

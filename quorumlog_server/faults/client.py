@@ -106,9 +106,9 @@ class PendingRequest:
                 line = stream.readline(ANSWER_BYTES_MAX)
             answer = json.loads(line)
         except TimeoutError:
-            fate = "" if self._changes_nothing else ", and may still apply the change"
+            caveat = "" if self._changes_nothing else ", and may still apply the change"
             raise NoAnswer(
-                f"no answer within {self._timeout_s:g} s: the member hangs or is paused{fate}"
+                f"no answer within {self._timeout_s:g} s: the member hangs or is paused{caveat}"
             ) from None
         except OSError, ValueError:
             raise NoAnswer("the member has ended without an answer") from None

@@ -83,6 +83,8 @@ class FaultRequestError(ValueError):
 
 
 class FaultControl:
+    """Executes the requests that arrive on a member's fault injection socket."""
+
     def __init__(
         self,
         own: NodeId,
@@ -341,8 +343,8 @@ def observe(node: Node, store: Store, after: LogIndex) -> dict[str, Any]:
             for change in node.role_changes
         ],
         "members": [
-            {"id": i, "peer_urls": each.peer_urls, "is_learner": each.is_learner, "labels": dict(each.labels)}
-            for i, each in node.members.items()
+            {"id": i, "peer_urls": m.peer_urls, "is_learner": m.is_learner, "labels": dict(m.labels)}
+            for i, m in node.members.items()
         ],
         "policy": _policy(node),
         "replication": _replication(node, status),

@@ -9,7 +9,7 @@ from typing import Final
 KEPT_PREFIX: Final = "old-cluster-"
 """The name prefix of the directory that keeps the old data."""
 NEW: Final = "new"
-"""The subdirectory of that directory in which the new member is staged."""
+"""The staging directory for the new member, inside the directory that keeps the old data."""
 IDENTITY: Final = "identity.json"
 
 

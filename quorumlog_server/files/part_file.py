@@ -38,8 +38,8 @@ class PartFile:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise PartFileBusy(f"another process is writing {self.part_path}") from None
-            # The previous holder may have renamed it meanwhile, in which case this is a finished file.
-            if not _is_same(self.part_path, descriptor):
+            # The previous lock holder may have committed meanwhile, so this could be its finished file.
+            if not _is_same_file(self.part_path, descriptor):
                 raise PartFileBusy(f"another process has just written {self.part_path}")
             os.fchmod(descriptor, 0o600)  # even if it existed: it holds keys and values
             os.ftruncate(descriptor, 0)
@@ -84,7 +84,7 @@ class PartFile:
         sync_path(os.path.dirname(os.path.abspath(self.path)))
 
 
-def _is_same(path: str, descriptor: int) -> bool:
+def _is_same_file(path: str, descriptor: int) -> bool:
     try:
         return os.path.samestat(os.stat(path), os.fstat(descriptor))
     except FileNotFoundError:

@@ -84,9 +84,9 @@ def forget_base(data_dir: str) -> None:
     Path(data_dir, RESTORED_NAME).unlink(missing_ok=True)
 
 
-def write_note(directory: str, base: Base, more: dict[str, object]) -> None:
-    """Write restored.json, with the extra fields in `more`. Raises OSError."""
-    content = {"snapshot_sha256": base.digest.hex(), "bump_revision": base.bump_revision, **more}
+def write_note(directory: str, base: Base, extra_fields: dict[str, object]) -> None:
+    """Write restored.json with `base` and `extra_fields`. Raises OSError."""
+    content = {"snapshot_sha256": base.digest.hex(), "bump_revision": base.bump_revision, **extra_fields}
     with PartFile(os.path.join(directory, RESTORED_NAME)) as part:
         part.file.write(json.dumps(content, indent=1).encode() + b"\n")
         part.commit(replaces=True)

@@ -1,11 +1,11 @@
 """Quarantines a member's files: moves them into a subdirectory of its data directory.
 
-    DIR/setting-aside/       once this exists, the move is committed. The files move here one by one
-    DIR/set-aside-N/         its name once all have moved: an ordinary data directory, never deleted
-    DIR/set-aside-for-ID/    its name instead if it is only outdated. It is deleted once member ID, which
-                             replaces it, has caught up
+    DIR/setting-aside/       once this exists, the move is committed. The files are moved here one by one
+    DIR/set-aside-N/         the final name once all have moved: an ordinary data directory, never deleted
+    DIR/set-aside-for-ID/    the final name if the data is merely outdated. Deleted once its replacement,
+                             member ID, has caught up
 
-DIR itself stays, since it is often a mount point, as do files that the member does not own, such as keys.
+DIR itself stays in place, since it is often a mount point. So do files that are not the member's, like keys.
 After a crash, the next start finishes the move and continues as an empty member.
 """
 

@@ -80,7 +80,7 @@ async def _discard_if_obsolete(config: ServeConfig, directory: DataDirectory) ->
 
 
 def _open_existing(config: ServeConfig) -> DataDirectory | None:
-    """Return the directory if this member used it before, judging by the settings."""
+    """Return the directory if the settings show that this member has used it before."""
     if problem := interruption(config.data_dir):
         raise StorageError(problem)
     try:

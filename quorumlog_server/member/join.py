@@ -61,17 +61,17 @@ LOG_INTERVAL_S: Final = 10.0
 
 
 class Waiting:
-    """The pauses between a member's attempts to join, until `ended` is set."""
+    """Paces a member's attempts to join, and reports why it is waiting. Setting `ended` ends the wait."""
 
     def __init__(self, ended: asyncio.Event, on_wait: Callable[[str], None]) -> None:
-        """Pass each reason for waiting to `on_wait`, which exposes it to probes."""
+        """Report each reason for waiting to `on_wait`, which exposes it to health probes."""
         self.ended = ended
         self._on_wait = on_wait
         self._logged = ""
         self._logged_s = 0.0
 
     async def pause(self, reason: str, level: int = logging.INFO) -> None:
-        """Report `reason`, unless it is empty, and return when the next attempt is due."""
+        """Report `reason`, unless it is empty, and sleep until the next attempt."""
         now_s = asyncio.get_running_loop().time()
         if reason and (reason != self._logged or now_s >= self._logged_s + LOG_INTERVAL_S):
             self._logged, self._logged_s = reason, now_s
@@ -103,7 +103,7 @@ class StoreJoinPolicy:
         return None
 
     def names(self) -> Mapping[NodeId, str]:
-        return {node_id: each.name for node_id, each in self._store.published_members().items()}
+        return {node_id: member.name for node_id, member in self._store.published_members().items()}
 
 
 async def is_obsolete(config: ServeConfig, blank: DataDirectory) -> bool:
@@ -254,8 +254,8 @@ def adopt_identity(config: ServeConfig, place: bootstrap.Place, incarnation: int
         forget_base(config.data_dir)
     names = {frozenset(member.peer_urls): member.name for member in config.members.values()}
     initial = {
-        each.node_id: InitialMember(names.get(frozenset(each.peer_urls), f"{each.node_id:x}"), each.peer_urls)
-        for each in cluster.initial
+        m.node_id: InitialMember(names.get(frozenset(m.peer_urls), f"{m.node_id:x}"), m.peer_urls)
+        for m in cluster.initial
     }
     directory = DataDirectory.open(
         config.data_dir,
@@ -265,7 +265,7 @@ def adopt_identity(config: ServeConfig, place: bootstrap.Place, incarnation: int
         is_joining=node_id not in initial,
         make_incarnation=lambda: incarnation,
     )
-    is_learner = any(each.is_learner for each in cluster.members if each.node_id == node_id)
+    is_learner = any(m.is_learner for m in cluster.members if m.node_id == node_id)
     role = "learner" if is_learner else "voter"
     logger.info("joins cluster %x as member %x (%s)", cluster.cluster_id, node_id, role)
     return directory

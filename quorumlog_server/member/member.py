@@ -99,9 +99,9 @@ class Member:
         """Wait for disk space, or until the other members lose their leader and need this one. In that case,
         serve only reads for as long as there is too little space to restart."""
         await self._wait_for_space(cause)
-        while self._lacks_space_to_start():
+        while self._is_too_full_to_start():
             await self._serve_reads()
-            if self._lacks_space_to_start():
+            if self._is_too_full_to_start():
                 await self._wait_for_space(cause)
 
     async def _wait_for_space(self, cause: Cause) -> None:
@@ -119,7 +119,7 @@ class Member:
                 self._unready.states_discarded += 1
         self._reserve.open()
 
-    def _lacks_space_to_start(self) -> bool:
+    def _is_too_full_to_start(self) -> bool:
         return not self._stopped.is_set() and not self._reserve.has_space_for_start()
 
     async def _serve_reads(self) -> None:
@@ -145,5 +145,5 @@ class Member:
                 # Wait first, since the space that the member just freed may not last.
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._stopped.wait(), SPACE_POLL_INTERVAL_S)
-                if not self._lacks_space_to_start() or await voters.ask():
+                if not self._is_too_full_to_start() or await voters.poll():
                     return

@@ -6,7 +6,7 @@ it. It writes nothing, and polls the other voters once a second to decide whethe
 
     the others                    this disk                               the member
     ----------------------------  --------------------------------------  -------------------------------
-    have had no leader for long   any                                     returns, since they may need it
+    have long had no leader       any                                     returns, since they may need it
     have a leader                 has space again                         returns
     have a leader                 has space for their state, but only in  discards its state, and returns
                                   place of its own                        for a snapshot
@@ -77,7 +77,7 @@ _SHARED_MEMORY_DIR: Final = "/dev/shm"  # noqa: S108  # the directory created th
 
 
 class SteppedAside(Exception):
-    """Stops a member, but not its process."""
+    """Raised to make a member stop serving while its process keeps running."""
 
     def __init__(self, cause: Cause) -> None:
         super().__init__(f"this member steps aside: {cause.text}")
@@ -103,39 +103,41 @@ class LocalState(NamedTuple):
     """The bytes that its disk can take before writes are rejected; negative if it is already too full."""
 
 
-def next_step(cause: Cause, own: LocalState, answers: Sequence[ClusterDescription]) -> Step:
-    """Choose a step from the non-empty `answers` of other voters that have a leader."""
-    if any(own.node_id in each.removed for each in answers):
+def next_step(cause: Cause, own: LocalState, responses: Sequence[ClusterDescription]) -> Step:
+    """Choose a step from the non-empty `responses` of other voters that have a leader."""
+    if any(own.node_id in peer.removed for peer in responses):
         return Step.RETURN  # the restart then reports the removal
     if cause is Cause.FULL_DISK and own.spare_bytes >= 0:
         return Step.RETURN
-    up_to_date = [each for each in answers if each.state_bytes and each.applied_index >= own.last_index]
+    up_to_date = [peer for peer in responses if peer.state_bytes and peer.applied_index >= own.last_index]
     if not up_to_date:
         return Step.WAIT
     # Use the smallest size, since the larger states only contain more garbage.
-    needed_bytes = SNAPSHOT_GROWTH_FACTOR * min(each.state_bytes for each in up_to_date)
+    needed_bytes = SNAPSHOT_GROWTH_FACTOR * min(peer.state_bytes for peer in up_to_date)
     if own.spare_bytes >= needed_bytes:
         return Step.RETURN
-    voters = max(sum(not member.is_learner for member in each.members) for each in answers)
+    voters = max(sum(not member.is_learner for member in peer.members) for peer in responses)
     if 2 * len(up_to_date) > voters and own.spare_bytes + own.state_bytes >= needed_bytes:
         return Step.REPLACE_STATE
     return Step.WAIT
 
 
 class OtherVoters:
+    """Polls the other voters on behalf of a member that has stopped serving."""
+
     def __init__(
         self, config: ServeConfig, cluster_id: int, own_id: int, members: Mapping[int, MemberInfo]
     ) -> None:
         self.urls = [
-            info.peer_urls for each, info in members.items() if each != own_id and not info.is_learner
+            info.peer_urls for node_id, info in members.items() if node_id != own_id and not info.is_learner
         ]
         self._cluster_id = cluster_id
         self._options = transport_options(config)
 
-    async def ask(self) -> list[ClusterDescription]:
+    async def poll(self) -> list[ClusterDescription]:
         """Query the voters, and return the responses of those that have a leader."""
-        answers = await asyncio.gather(*map(self._describe, self.urls))
-        return [each for each in answers if each and each.cluster_id == self._cluster_id and each.leader]
+        responses = await asyncio.gather(*map(self._describe, self.urls))
+        return [peer for peer in responses if peer and peer.cluster_id == self._cluster_id and peer.leader]
 
     async def _describe(self, urls: Sequence[str]) -> ClusterDescription | None:
         for address in map(address_of, urls):
@@ -170,11 +172,11 @@ async def wait_for_space(
                 await asyncio.wait_for(ended.wait(), POLL_INTERVAL_S)
             if ended.is_set() or not voters.urls:
                 break
-            answers = await voters.ask()
-            if answers:
+            responses = await voters.poll()
+            if responses:
                 leader_seen_s = now_s()
                 local = await asyncio.to_thread(_measure, directory, inspection, reserve)
-                step = next_step(cause, local, answers)
+                step = next_step(cause, local, responses)
                 if step is Step.RETURN and not reserve.has_space_for_start():
                     step = Step.WAIT
                 if step is Step.REPLACE_STATE:

@@ -171,7 +171,7 @@ async def track_outdated(store: Store, outdated: set[int]) -> None:
         with suppress(ApiError, StateError):  # the state is being replaced
             published = store.published_members().items()
             outdated.clear()
-            outdated.update(i for i, each in published if each.journal_format < JOURNAL_FORMAT_MIN)
+            outdated.update(i for i, member in published if member.journal_format < JOURNAL_FORMAT_MIN)
         await asyncio.sleep(OUTDATED_POLL_S)
 
 

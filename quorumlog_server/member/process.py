@@ -50,11 +50,11 @@ class LoopWatchdog:
     """
 
     def __init__(
-        self, limit_s: float, ended: Callable[[float], None], *, interval_s: float = POLL_INTERVAL_S
+        self, limit_s: float, on_stall: Callable[[float], None], *, interval_s: float = POLL_INTERVAL_S
     ) -> None:
-        """Create a watchdog that calls `ended` once if the loop makes no progress for `limit_s`."""
+        """Create a watchdog that calls `on_stall` once if the loop makes no progress for `limit_s`."""
         self._limit_s = limit_s
-        self._on_stall = ended
+        self._on_stall = on_stall
         self._interval_s = interval_s
         self._ticks = 0
         self._loop_thread = 0
@@ -98,10 +98,10 @@ def queued_for_cpu_s(thread: int) -> float:
 class MemberProcess(Host):
     """A process that exits with its member, by force if necessary."""
 
-    def __init__(self, config: ServeConfig, complain: Callable[[str], None]) -> None:
-        """Report the reason for a forced exit to `complain`, since no exception reaches the caller then."""
+    def __init__(self, config: ServeConfig, report_error: Callable[[str], None]) -> None:
+        """Create the process. A forced exit raises no exception, so its reason goes to `report_error`."""
         self._config = config
-        self._report_error = complain
+        self._report_error = report_error
         self._member = Member(config, _host=self)
         self._is_signalled = False
         _null_device()  # shutdown needs it, and descriptors may have run out by then

@@ -67,7 +67,7 @@ class EndedEarly(Exception):
 
 
 def is_from_closed_store(error: BaseException) -> bool:
-    """Return whether an error only says that the store is closed. A failing node closes its store before it
+    """Return whether an error merely reports a closed store. A failing node closes its store before it
     reports the real cause."""
     return isinstance(error, ApiError) and error.message == SERVER_STOPPED.message
 
@@ -138,12 +138,12 @@ class Run:
             task.cancel()
             await asyncio.wait([task])
 
-        def ended(done: asyncio.Task[None]) -> None:
+        def on_done(done: asyncio.Task[None]) -> None:
             error = None if done.cancelled() else done.exception()
             if error is not None and not (isinstance(error, Stopping) or is_from_closed_store(error)):
                 self.fail(error)
 
-        task.add_done_callback(ended)
+        task.add_done_callback(on_done)
         self.stack.push_async_callback(cancel_and_wait)
 
     def fail(self, error: BaseException) -> None:

@@ -47,7 +47,7 @@ class Certificates:
 
     def __init__(self, files: Mapping[Port, TlsFiles | None]) -> None:
         """Load the files. Raises OSError and ValueError, which name the file."""
-        self._contexts = {port: _context(port, each) for port, each in files.items() if each is not None}
+        self._contexts = {port: _context(port, tls) for port, tls in files.items() if tls is not None}
 
     def expiring(self) -> Iterator[tuple[Port, Role, Certificate]]:
         """Yield the certificates whose expiry would make new connections fail."""
@@ -56,7 +56,7 @@ class Certificates:
             chains[port], trusted[port] = map(from_pem, pem_in_use(context))
         # Search the CAs of all ports for the issuer, since the CA that a port's clients trust is often
         # configured only on another port.
-        all_trusted = [each for authorities in trusted.values() for each in authorities]
+        all_trusted = [ca for authorities in trusted.values() for ca in authorities]
         for port, chain in chains.items():
             if chain:
                 yield port, Role.LEAF, chain[0]
@@ -102,6 +102,6 @@ def _context(port: Port, files: TlsFiles) -> ssl.SSLContext:
 def _issuers(chain: list[Certificate], authorities: list[Certificate]) -> list[Certificate]:
     """Return the CAs presented with the leaf, or else its longest-lived issuer."""
     leaf, *presented = chain
-    candidates = [each for each in authorities if leaf.is_issued_by(each) and each != leaf]
-    candidates.sort(key=lambda each: first_to_expire([each], authorities).expires_s)
+    candidates = [ca for ca in authorities if leaf.is_issued_by(ca) and ca != leaf]
+    candidates.sort(key=lambda ca: first_to_expire([ca], authorities).expires_s)
     return presented or candidates[-1:]

@@ -40,6 +40,8 @@ HORIZONS_S: Final = {HOUR_S: DAY_S / 2, DAY_S: math.inf}
 
 
 class SpaceForecast:
+    """Samples the free space under each limit, and estimates when it will run out."""
+
     def __init__(self) -> None:
         self._free_bytes_samples: dict[str, deque[int]] = {}
 

@@ -39,6 +39,8 @@ class CheckId(NamedTuple):
 
 
 class Health:
+    """Runs a member's health checks, and counts their results."""
+
     def __init__(self, context: ApiContext) -> None:
         self._context = context
         self._store = context.store

@@ -298,9 +298,9 @@ def _calls(servers: Sequence[Mapping[str, Calls]]) -> Iterator[Metric]:
         calls = [server[path] for server in servers]
         service, _, method = path[1:].rpartition("/")
         labels = dict(zip(_CALL_LABELS, (calls[0].kind, service, method), strict=True))
-        started.add_sample("grpc_server_started_total", labels, sum(each.started for each in calls))
-        failed = sum((Counter(each.failed) for each in calls), Counter[Code]())
-        ended = {"OK": sum(each.succeeded for each in calls)} | {_CODES[code]: failed[code] for code in Code}
+        started.add_sample("grpc_server_started_total", labels, sum(call.started for call in calls))
+        failed = sum((Counter(call.failed) for call in calls), Counter[Code]())
+        ended = {"OK": sum(call.succeeded for call in calls)} | {_CODES[code]: failed[code] for code in Code}
         for code, count in ended.items():
             handled.add_sample("grpc_server_handled_total", {**labels, "grpc_code": code}, count)
     yield started
@@ -367,8 +367,8 @@ def outsider_metrics(stats: TransportStats) -> Iterator[Metric]:
         "A copy of a member, or a member of another cluster, that this member has met lately.",
         labels=OUTSIDER_LABELS,
     )
-    for each in stats.outsiders.recent():
-        recent.add_metric([each.kind.value, f"{each.node_id:x}", each.address], 1)
+    for outsider in stats.outsiders.recent():
+        recent.add_metric([outsider.kind.value, f"{outsider.node_id:x}", outsider.address], 1)
     yield recent
     handshakes = CounterMetricFamily(
         "quorumlog_peer_outsider_handshakes",

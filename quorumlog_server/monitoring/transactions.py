@@ -20,15 +20,15 @@ if TYPE_CHECKING:
     from coordinator.workflows.census import FunctionLoad
 
 PARTICIPANTS_MAX: Final = 20
-"""The maximum participants with their own series. Those failing longest are chosen."""
+"""The maximum number of participants with their own series. The longest-failing ones are chosen."""
 RECORDS_MAX: Final = 20
-"""The maximum unreadable records with their own series."""
+"""The maximum number of unreadable records with their own series."""
 
 _BOUNDS: Final = (*(f"{bound:g}" for bound in BOUNDS_S), "+Inf")
 _PREFIX: Final = "quorumlog_transactions_"
 
 FUNCTIONS_MAX: Final = 100
-"""The maximum functions with their own series, since any client can name a new function."""
+"""The maximum number of functions with their own series, since any client can name a new function."""
 
 _WORKFLOW_PREFIX: Final = "quorumlog_workflows_"
 UNFINISHED: Final = _WORKFLOW_PREFIX + "unfinished"
@@ -107,19 +107,19 @@ def _counters(metrics: Metrics) -> Iterator[Metric]:
 
 def _participants(participants: tuple[Participant, ...], unix_ms: int) -> Iterator[Metric]:
     prefix = "quorumlog_participants_"
-    addresses = [each for each in participants if each.address.count("/") == 2]
+    addresses = [p for p in participants if p.address.count("/") == 2]
     yield gauge(
         prefix + "waiting",
         "Transactions that are waiting for a participant.",
-        sum(each.waiting for each in addresses),
+        sum(p.waiting for p in addresses),
     )
-    failing = [each for each in participants if each.failing_since_unix_ms]
+    failing = [p for p in participants if p.failing_since_unix_ms]
     yield gauge(prefix + "failing", "Participant addresses and routes that are failing.", len(failing))
     seconds = GaugeMetricFamily(
         prefix + "failing_seconds", "How long each address or route has been failing.", labels=["participant"]
     )
-    for each in sorted(failing, key=lambda each: each.failing_since_unix_ms)[:PARTICIPANTS_MAX]:
-        seconds.add_metric([each.address], max(unix_ms - each.failing_since_unix_ms, 0) / 1000)
+    for p in sorted(failing, key=lambda p: p.failing_since_unix_ms)[:PARTICIPANTS_MAX]:
+        seconds.add_metric([p.address], max(unix_ms - p.failing_since_unix_ms, 0) / 1000)
     yield seconds
 
 

@@ -137,7 +137,7 @@ class Addresses:
         """Return the metrics URLs. They expose no data, so they need not be on loopback."""
         return self._parse_urls("--listen-metrics-urls", self._values["listen-metrics-urls"])
 
-    def client_tls(self, urls: Sequence[str], *, asks_clients: bool) -> TlsFiles | None:
+    def client_tls(self, urls: Sequence[str], *, client_cert_auth: bool) -> TlsFiles | None:
         """Return the files for https URLs, or None if there are none.
 
         As in etcd, --trusted-ca-file alone requires client certificates. In etcd, --client-cert-auth alone
@@ -147,7 +147,7 @@ class Addresses:
         files = TlsFiles(
             values["cert-file"], values["key-file"], values["trusted-ca-file"], self._for_clients
         )
-        if asks_clients and not files.authorities:
+        if client_cert_auth and not files.authorities:
             errors.append("--client-cert-auth needs --trusted-ca-file: the authorities to trust")
         secure = [url for url in urls if is_https(url)]
         if secure and not (files.certificate and files.key):
@@ -214,11 +214,11 @@ class Addresses:
         *,
         is_first_start: bool,
         may_join: bool = False,
-        may_succeed: bool = False,
+        may_replace: bool = False,
     ) -> dict[NodeId, InitialMember]:
         """Return the members of --initial-cluster by id. After the first start, the list may be outdated and
-        need not name this member. With `may_join`, it may list only other members. With `may_succeed` too,
-        one of them may have this member's name."""
+        need not name this member. With `may_join`, the list may consist entirely of other members. With
+        `may_replace` as well, one of those may have this member's name."""
         token = self._values["initial-cluster-token"]
         text = self._values["initial-cluster"]
         member_urls: dict[str, list[str]] = {}
@@ -240,7 +240,7 @@ class Addresses:
             if urls:
                 members[member_id(tuple(urls), token)] = InitialMember(member, tuple(sorted(urls)))
         assert NO_NODE not in members
-        lists_others = bool(seen) and (may_succeed or name not in member_urls) and seen.isdisjoint(advertised)
+        lists_others = bool(seen) and (may_replace or name not in member_urls) and seen.isdisjoint(advertised)
         if not is_first_start or (may_join and lists_others):
             return members
         if name not in member_urls:
@@ -252,7 +252,7 @@ class Addresses:
             )
         return members
 
-    def peer_tls(self, listen: Sequence[str], *, asks_peers: bool) -> TlsFiles | None:
+    def peer_tls(self, listen: Sequence[str], *, client_cert_auth: bool) -> TlsFiles | None:
         """Return the peer TLS files, or None if members use http. Call this after parsing all peer URLs."""
         values, errors = self._values, self._errors
         files = (values["peer-cert-file"], values["peer-key-file"], values["peer-trusted-ca-file"])
@@ -266,7 +266,7 @@ class Addresses:
             return None
         if not all(files):
             errors.append("https peer URLs need --peer-cert-file, --peer-key-file and --peer-trusted-ca-file")
-        if not asks_peers:
+        if not client_cert_auth:
             self.warnings.append("--peer-client-cert-auth=false has no effect: members always use mutual TLS")
         return TlsFiles(*files, self._for_peers)
 

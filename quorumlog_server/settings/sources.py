@@ -48,6 +48,8 @@ _TOML_PLACE: Final = re.compile(r"\(at line ([0-9]+), column ([0-9]+)\)")
 
 
 class Option(NamedTuple):
+    """The definition of a setting, which a flag, a variable or a file may provide."""
+
     name: str
     """The flag without its dashes, and the key in a file."""
     default: str
@@ -79,6 +81,8 @@ class SourcedValue(NamedTuple):
 
 
 class Findings(NamedTuple):
+    """The problems found while collecting the settings."""
+
     errors: list[str]
     warnings: list[str]
 

@@ -35,8 +35,8 @@ from raft.internal import address_of
 logger = logging.getLogger("quorumlog.coordinator")
 
 REFRESH_INTERVAL_S: Final = 1.0
-ANSWER_S_MAX: Final = 1.0
-"""The status timeout. A member that takes longer counts as unreachable."""
+STATUS_TIMEOUT_S: Final = 1.0
+"""A member that takes longer than this to report its status counts as unreachable."""
 LOGIN_HELP: Final = "Check --store-user, and --store-password-file or QUORUMLOG_STORE_PASSWORD"
 NO_SPACE_ALARM: Final = "NOSPACE"
 NO_SPACE_HELP: Final = (
@@ -48,6 +48,8 @@ SPACE_PROBE: Final = Txn((Compare("MOD", MARKER, "<", 0),), (Put(MARKER),))
 
 
 class EtcdView:
+    """The state of the etcd cluster, refreshed periodically."""
+
     def __init__(self, name: str, etcd: Client, anonymous: Client | None = None) -> None:
         """Start with an empty view. `name` is this process's name. `anonymous` is a client without
         credentials that detects whether etcd requires a login, or None if that is irrelevant."""
@@ -73,25 +75,25 @@ class EtcdView:
             with suppress(ClientError):
                 await self.probe_login()
             if not self.statuses and any(
-                each.message == AUTH_FAILED.message for each in self._errors.values()
+                error.message == AUTH_FAILED.message for error in self._errors.values()
             ):
                 raise ConfigError([f"--store: etcd no longer accepts the password. {LOGIN_HELP}"])
 
-    async def refresh(self, timeout_s: float = ANSWER_S_MAX) -> None:
-        answers, _ = await asyncio.gather(
+    async def refresh(self, timeout_s: float = STATUS_TIMEOUT_S) -> None:
+        results, _ = await asyncio.gather(
             self._client.status_all(timeout_s=timeout_s), self._list_members(timeout_s)
         )
-        self.statuses = {url: each for url, each in answers.items() if isinstance(each, MemberStatus)}
-        self._errors = {url: each for url, each in answers.items() if isinstance(each, ClientError)}
-        self._member_by_endpoint |= {url: each.header.member_id for url, each in self.statuses.items()}
+        self.statuses = {url: result for url, result in results.items() if isinstance(result, MemberStatus)}
+        self._errors = {url: result for url, result in results.items() if isinstance(result, ClientError)}
+        self._member_by_endpoint |= {url: status.header.member_id for url, status in self.statuses.items()}
         if self.statuses:
             self._set_full(
-                any(NO_SPACE_ALARM in text for each in self.statuses.values() for text in each.errors)
+                any(NO_SPACE_ALARM in text for status in self.statuses.values() for text in status.errors)
             )
         elif any(isinstance(error, PermissionDenied) for error in self._errors.values()):
             await self._probe_space(timeout_s)
 
-    async def probe_login(self, timeout_s: float = ANSWER_S_MAX) -> None:
+    async def probe_login(self, timeout_s: float = STATUS_TIMEOUT_S) -> None:
         """Update `requires_login`. Raises ClientError."""
         if self._anonymous is None:
             return
@@ -136,7 +138,7 @@ class EtcdView:
             raise NotFound(f"etcd does not tell this process the state of its members: {refusals[0].message}")
         statuses = {status.header.member_id: status for status in self.statuses.values()}
         term = max((status.raft_term for status in statuses.values()), default=0)
-        leader = max((each.leader for each in statuses.values() if each.raft_term == term), default=0)
+        leader = max((status.leader for status in statuses.values() if status.raft_term == term), default=0)
         members = [self._describe(member, leader, statuses) for member in self._members]
         return Cluster(
             node=self._name,

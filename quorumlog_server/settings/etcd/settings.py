@@ -70,6 +70,8 @@ _DURATIONS: Final = (
 
 
 class Settings(NamedTuple):
+    """A member's raw settings, merged from all sources."""
+
     values: Mapping[str, str]
     """The text of each quorumlog setting."""
     sources: Mapping[str, str]
@@ -192,8 +194,8 @@ def _apply_treatments(
     layer overrides an earlier one."""
     settings: dict[str, SourcedValue] = {}
     for layer in layers:
-        aliases = {getattr(FLAGS.get(name), "alias_of", "") or name: each for name, each in layer.items()}
-        settings |= aliases | {name: each for name, each in layer.items() if name in aliases}
+        aliases = {getattr(FLAGS.get(name), "alias_of", "") or name: value for name, value in layer.items()}
+        settings |= aliases | {name: value for name, value in layer.items() if name in aliases}
     implemented, without_effect = {}, []
     for name, setting in settings.items():
         treatment = FLAGS.get(name, Implemented())
