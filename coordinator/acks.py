@@ -14,6 +14,8 @@ from typing import NamedTuple
 
 
 class Verdict(StrEnum):
+    """Whether the ack policy was met at a barrier."""
+
     MET = "met"
     DEGRADED = "degraded"
     """A majority has the writes, and the policy has degraded to majority acknowledgement."""
@@ -47,7 +49,7 @@ class Ack(NamedTuple):
 
 
 type AckBarrier = Callable[[], Awaitable[Ack | None]]
-"""Waits for the policy, at most for its timeout. Returns None at once if no policy is on. Never raises."""
+"""Waits until the policy is met or times out. Returns None immediately if no policy is set. Never raises."""
 
 
 async def no_policy() -> None:

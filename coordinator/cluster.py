@@ -13,7 +13,7 @@ from typing import Literal
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Member:
-    """A member of the cluster. These fields, and those below, are also the JSON of `GET /v1/cluster`."""
+    """A member of the cluster. The field names in this module are also the JSON keys of `GET /v1/cluster`."""
 
     name: str
     role: Literal["leader", "voter", "learner"]
@@ -21,12 +21,12 @@ class Member:
     """Whether the member responds to the leader or, without a leader's report, is connected to this node.
     None for an etcd member that this process does not query."""
     lag_entries: int | None = None
-    """How many entries of the leader's log it lacks; None without a leader's report."""
+    """How many log entries the member is behind the leader; None without a leader's report."""
     problems: Sequence[str] = ()
     """Known problems with the member, such as the last connection error."""
     labels: Mapping[str, str] = field(default_factory=dict)
     coordinator_urls: Sequence[str] = ()
-    """Where it serves the API and the web page."""
+    """The URLs at which the member serves the API and the web page."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,7 +39,7 @@ class AckPolicy:
     """Rules on labels, such as `zone=dr:1`."""
     on_timeout: Literal["fail", "degrade"]
     is_satisfiable: bool | None
-    """Whether the reachable members are enough to meet it; None without a leader's report."""
+    """Whether the reachable members are enough to meet the policy; None without a leader's report."""
     is_met: bool | None = None
     """Whether a write started now would meet the policy in time; None if unknown."""
     blocked_by: Sequence[str] = ()

@@ -184,7 +184,7 @@ type Times = _Interval | _Cron
 
 
 class Firing(NamedTuple):
-    """What to do about a schedule that is due."""
+    """The action to take for a schedule that is due."""
 
     begins: int | None
     """The scheduled time of the run to start now; None to start none."""

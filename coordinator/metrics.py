@@ -29,6 +29,8 @@ class Histogram:
 
 
 class Metrics:
+    """Counters of transactions and calls, and transaction durations by final status."""
+
     def __init__(self) -> None:
         self.begun: Counter[str] = Counter()
         """Transactions by model."""

@@ -74,7 +74,7 @@ def check(transaction: Transaction) -> None:
 
 
 def is_referenced(transaction: Transaction, branch_id: str) -> bool:
-    """Return whether a payload refers to the answer of a branch."""
+    """Return whether any payload refers to the response of a branch."""
     return transaction.options.passes_results and branch_id in transaction.cached(_referenced_branches)
 
 
@@ -89,26 +89,26 @@ def has_reference(payload: Payload) -> bool:
 def fill_in_results(
     payload: str, results: Mapping[str, str], *, own: str = "", is_compensation: bool = False
 ) -> str:
-    """Return a payload with its references replaced by answers. Raises MissingResult.
+    """Return a payload with its references replaced by the values in `results`. Raises MissingResult.
 
     `own` is the branch that the payload belongs to. `is_compensation` means that the payload is for its
     compensation, which must not fail: missing values become null.
     """
     values = {}
     for branch_id, references in groupby(sorted({*_references(payload)}), _branch_id):
-        answer = _parse(results.get(branch_id, ""))
+        response = _parse(results.get(branch_id, ""))
         for reference in references:
             try:
-                values[reference] = _look_up(reference, answer)
+                values[reference] = _look_up(reference, response)
             except MissingResult:
                 if not is_compensation and branch_id != own:
                     raise
                 values[reference] = "null"
     bytes_left = RESULTS_BYTES_MAX
 
-    def fill_in(found: re.Match[str]) -> str:
+    def fill_in(match: re.Match[str]) -> str:
         nonlocal bytes_left
-        value = values[json.loads(found[1])]
+        value = values[json.loads(match[1])]
         bytes_left -= len(value.encode())
         if bytes_left >= 0:
             return value
@@ -121,25 +121,25 @@ def fill_in_results(
 
 def _references(payload: Payload) -> Iterator[str]:
     if isinstance(payload, str) and MARK in payload:
-        for found in _REFERENCE.finditer(payload):
-            yield json.loads(found[1])
+        for match in _REFERENCE.finditer(payload):
+            yield json.loads(match[1])
 
 
 def _branch_id(reference: str) -> str:
     return reference.partition("/")[0]
 
 
-def _look_up(reference: str, answer: Any) -> str:
-    """Return a part of an answer as JSON that every participant can read. Raises MissingResult."""
+def _look_up(reference: str, value: Any) -> str:
+    """Return the referenced part of a response as portable JSON. Raises MissingResult."""
     try:
         for name in reference.split("/")[1:]:
-            answer = answer[int(name) if isinstance(answer, list) else name]
+            value = value[int(name) if isinstance(value, list) else name]
     except KeyError, IndexError, TypeError, ValueError:
-        answer = _MISSING
-    if answer is _MISSING:
+        value = _MISSING
+    if value is _MISSING:
         raise MissingResult(f"the payload refers to {reference}, which is in no answer that can be read")
     try:
-        text = _serialize(answer)
+        text = _serialize(value)
         text.encode()
     except ValueError, RecursionError:
         problem = "an unpaired surrogate, NaN, or too much nesting"
@@ -156,10 +156,10 @@ class _Number(str):
     __slots__ = ()
 
 
-def _parse(answer: str) -> Any:
+def _parse(body: str) -> Any:
     """Parse a response body. Return `_MISSING` if it is not JSON, or is nested too deeply."""
     try:
-        return json.loads(answer.removeprefix("\ufeff"), parse_int=_Number, parse_float=_Number)
+        return json.loads(body.removeprefix("\ufeff"), parse_int=_Number, parse_float=_Number)
     except ValueError, RecursionError:
         return _MISSING
 

@@ -76,8 +76,8 @@ class Releases:
             self._incompatible[executor] = release, self._monotonic_s()
 
     def refusal(self, registered: Mapping[int, str]) -> IncompatibleNode | None:
-        """Return why this node must take no new work; None if it may. `registered` has the executors' names
-        by their numbers."""
+        """Return the error with which to reject new work, or None if this node may accept it. `registered`
+        maps executor numbers to names."""
         for executor, (release, seen_s) in [*self._incompatible.items()]:
             if executor in registered and self._monotonic_s() < seen_s + ALIVE_S:
                 why = why_incompatible(f"the coordinator {registered[executor]}", release)

@@ -34,6 +34,8 @@ requested it."""
 
 
 class AuditLog:
+    """Logs operator actions, and rejected requests up to a rate limit."""
+
     def __init__(self) -> None:
         self._refusals: Counter[tuple[str, int]] = Counter()
         """The refusals of the current interval, by token and status."""

@@ -116,8 +116,8 @@ def read_transaction(body: Fields, check_url: CheckUrl) -> Transaction:
     if fingerprints.FIELD in names:
         transaction.fingerprint_hash = fingerprints.read_hash(body)
     if model != "xa":
-        urls = (each.urls.get("action") or each.urls.get("then", "") for each in branches)
-        calls = calls_of_steps(urls, [each.payload for each in branches])
+        urls = (branch.urls.get("action") or branch.urls.get("then", "") for branch in branches)
+        calls = calls_of_steps(urls, [branch.payload for branch in branches])
         transaction.payload_digest = read_digest(body, gid, calls)
     return transaction
 
@@ -237,8 +237,8 @@ def _step_operations(step: Fields, model: str) -> tuple[str, ...]:
     return ("check",) if step.text("check") else ("compensate", "action")
 
 
-def read_url(fields: Fields, name: str, check_url: CheckUrl, call: Mapping[str, str]) -> str:
-    """Return a URL. `call` has the parameters with which it will be called."""
+def read_url(fields: Fields, name: str, check_url: CheckUrl, call_params: Mapping[str, str]) -> str:
+    """Read and validate a URL field. `call_params` are the query parameters that calls will add to it."""
     url = plain(fields.text(name))
     if not url:
         return ""
@@ -247,7 +247,7 @@ def read_url(fields: Fields, name: str, check_url: CheckUrl, call: Mapping[str, 
     try:
         check_url(url)
         if "?" in url:
-            check_query(url, call)
+            check_query(url, call_params)
     except ValueError as error:
         raise BadRequest(f"{fields.path(name)}: {error}") from None
     return url
@@ -280,13 +280,13 @@ def _orders(custom: Fields, steps: int) -> Mapping[int, tuple[int, ...]]:
     """Return the dependencies of each step. Reject a cycle, which would deadlock the saga."""
     orders: dict[int, set[int]] = {}
     numbers = {str(step): step for step in range(steps)}
-    known = {*numbers.values()}
+    valid_steps = {*numbers.values()}
     for name, earlier in custom.mapping("orders").items():
         if name not in numbers or not isinstance(earlier, list):
             raise BadRequest(
                 f"custom_data.orders: {name!r} is not the number of a step with a list of others"
             )
-        if {*map(type, earlier)} - {int} or not known.issuperset(earlier):
+        if {*map(type, earlier)} - {int} or not valid_steps.issuperset(earlier):
             raise BadRequest(f"custom_data.orders.{name} must have numbers from 0 to {steps - 1}")
         orders[numbers[name]] = {*earlier}
     try:
@@ -329,7 +329,7 @@ def targets_topic(branch: Branch) -> bool:
 
 
 def expand_topics(branches: Iterable[Branch], topics: Mapping[str, Iterable[str]]) -> list[Branch]:
-    """Return the steps of a message with its topics replaced by URLs. `topics` has the URLs by name."""
+    """Return the steps of a message with its topics replaced by URLs. `topics` maps names to URLs."""
     resolved = []
     for branch in branches:
         if not targets_topic(branch):

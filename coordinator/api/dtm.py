@@ -93,6 +93,8 @@ _JSON_RPC_CODES: Final = {409: -32901, 425: -32902}
 
 
 class Transactions:
+    """The endpoints that prepare, submit and abort transactions, and register their branches."""
+
     def __init__(self, coordinator: Coordinator, check_url: bodies.CheckUrl) -> None:
         self._coordinator = coordinator
         self._check_url = check_url
@@ -200,8 +202,8 @@ class Transactions:
 
     async def _resolved_steps(self, message: Transaction) -> list[Branch]:
         bodies.check_new_message(message)
-        known = {topic.name: topic.urls for topic in await self._coordinator.topics()}
-        steps = bodies.expand_topics(message.branches, known)
+        urls_by_topic = {topic.name: topic.urls for topic in await self._coordinator.topics()}
+        steps = bodies.expand_topics(message.branches, urls_by_topic)
         bodies.check_limits(steps)
         return steps
 
@@ -331,8 +333,8 @@ class DtmWorkflows:
         gid, custom_data = bodies.read_gid(body), body.text("custom_data")
         custom = Fields(parse_object(custom_data or "{}", "custom_data"), "custom_data")
         name = custom.text("name") or "workflow"
-        called = {"gid": gid, "trans_type": "workflow", "branch_id": CALLBACK_BRANCH_ID, "op": name}
-        url = bodies.read_url(body, "query_prepared", self._check_url, called)
+        call_params = {"gid": gid, "trans_type": "workflow", "branch_id": CALLBACK_BRANCH_ID, "op": name}
+        url = bodies.read_url(body, "query_prepared", self._check_url, call_params)
         data = _decode_base64(custom, "data")
         transaction = Transaction(
             gid=gid,

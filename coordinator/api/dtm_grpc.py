@@ -202,7 +202,7 @@ class GrpcServer:
 
     async def close(self, timeout_s: float) -> None:
         """Close all connections of both protocols. Requests in flight get `timeout_s` to finish, and calls
-        that wait for a result are answered at once."""
+        that wait for a result return immediately."""
         self._is_closing = True
         for wait_limit in self._running.values():
             wait_limit.end()

@@ -59,6 +59,8 @@ class Next(NamedTuple):
 
 
 class Advice(NamedTuple):
+    """Who has to act on a transaction, and what they should do."""
+
     who_acts: str
     what_to_do: str = ""
     """Empty if no action is needed, or if the reason for attention already describes it."""
@@ -148,7 +150,7 @@ def failing_call(transaction: Transaction, calls: Sequence[CallKey]) -> CallKey 
 
 
 def why_no_rollback(situation: Situation) -> str | None:
-    """Return why an operator's rollback would change nothing; None if it would."""
+    """Return why an operator cannot roll the transaction back, or None if a rollback is possible."""
     transaction, location = situation.transaction, situation.location
     if transaction.status.is_final:
         return "it has ended already"
@@ -267,8 +269,8 @@ def _next_workflow_event(situation: Situation, location: Location) -> str:
 
 
 def advice(situation: Situation, awaited: Sequence[CallKey], expected: str) -> Advice:
-    """Return who has to act, and how. `expected` is the event or message for which a workflow waits, such as
-    "event approval"; or ""."""
+    """Return who has to act, and how. `expected` names the event or message that a workflow is waiting for,
+    if any, such as "event approval"."""
     transaction, participant = situation.transaction, situation.participant
     if transaction.status.is_final:
         return Advice("nobody")
@@ -428,13 +430,13 @@ def relevant_steps(transaction: Transaction, steps: Sequence[Step]) -> list[Step
 
 def left_standing(transaction: Transaction, steps: Sequence[Step]) -> Iterator[tuple[Step, str]]:
     """Yield the steps that would stay uncompensated if the transaction ended now, each with its state."""
-    ended: Mapping[str, Step] = {
+    compensations: Mapping[str, Step] = {
         step.key.branch_id: step
         for step in steps
         if step.is_rollback and step.url and step.call.status is CallStatus.SUCCEED
     }
     for step in steps:
-        undo = ended.get(step.key.branch_id)
+        undo = compensations.get(step.key.branch_id)
         if step.is_rollback or step.state == SKIPPED or (undo and undo.call.has_run):
             continue
         if step.call.status is CallStatus.SUCCEED:

@@ -1,5 +1,4 @@
-"""The endpoint for a workflow's history (`coordinator.workflows.history`). The OpenAPI file has its
-fields."""
+"""The endpoint for a workflow's history (`coordinator.workflows.history`). See also the OpenAPI file."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ NAME_CHARACTERS_MAX: Final = 32
 CACHED_CHARACTERS_MAX: Final = 1_024
 """A longer `custom_data` is parsed every time, which keeps the cache small."""
 SIMILARITY_MIN: Final = 0.75
-"""Low enough for a word of four letters with two of them swapped."""
+"""Low enough to match a four-letter word with two letters transposed."""
 
 
 def lint(request: bytes) -> list[str]:

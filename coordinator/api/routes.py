@@ -70,7 +70,7 @@ class Route(NamedTuple):
     path: str
     """{NAME} matches any non-empty segment."""
     role: Role | None
-    """None if everybody may send it."""
+    """The required role, or None if the route is public."""
     rule: Rule
     handler: Handler
 
@@ -86,7 +86,7 @@ class WrongMethod(CoordinatorError):
 class Routes:
     def __init__(self, routes: Iterable[Route]) -> None:
         self._all: dict[str, dict[str, Route]] = {}
-        """By path, then by method."""
+        """The routes, keyed by path and then by method."""
         for route in routes:
             self._all.setdefault(route.path, {})[route.method] = route
         self._fixed = {path: methods for path, methods in self._all.items() if "{" not in path}
@@ -102,12 +102,12 @@ class Routes:
         segments = [unquote(part) for part in request.path.split("/")]
         for path, methods in self._all.items():
             parts = path.split("/")
-            if len(parts) == len(segments) and all(map(_fits, parts, segments, strict=False)):
+            if len(parts) == len(segments) and all(map(_segment_matches, parts, segments, strict=False)):
                 named = zip(parts, segments, strict=True)
                 request.path_params = {part[1:-1]: value for part, value in named if part.startswith("{")}
                 return methods
         raise NotFound("404: Not Found")
 
 
-def _fits(part: str, value: str) -> bool:
+def _segment_matches(part: str, value: str) -> bool:
     return part == value or (part.startswith("{") and value != "")

@@ -46,6 +46,8 @@ PURGE_PAGE_MAX: Final = 200
 
 
 class V1:
+    """The /v1 endpoints that search, inspect and repair transactions, and report the coordinator's status."""
+
     def __init__(self, coordinator: Coordinator, check_url: CheckUrl, version: str) -> None:
         self._coordinator = coordinator
         self._check_url = check_url
@@ -78,9 +80,9 @@ class V1:
         context = self._context(request.scope)
         flows = self._coordinator.workflows
         summaries = []
-        for each in page.transactions:
-            summaries.append(views.summary(await for_operators(flows, each), context))
-            if len(each.branches) > YIELD_ABOVE_BRANCHES:
+        for transaction in page.transactions:
+            summaries.append(views.summary(await for_operators(flows, transaction), context))
+            if len(transaction.branches) > YIELD_ABOVE_BRANCHES:
                 await asyncio.sleep(0)
         short = {"is_short": True} if page.is_short else {}
         return answer({"transactions": summaries, "next_cursor": page.next_cursor, **short})

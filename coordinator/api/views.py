@@ -58,11 +58,11 @@ def _rows(transaction: Transaction) -> Iterator[_Row]:
             yield _Row(key, shown, branch.payload, transaction.call(key))
 
 
-# --- in DTM's form ------------------------------------------------------------------------------------------
+# --- DTM's format -------------------------------------------------------------------------------------------
 
 
 def dtm_transaction(transaction: Transaction, due_unix_ms: int) -> Json:
-    """Return a transaction in the form of DTM, without its empty fields."""
+    """Render a transaction in DTM's format, omitting empty fields."""
     finished = rfc3339(transaction.finished_unix_ms)
     pause_ms = 0 if transaction.status.is_final else due_unix_ms - transaction.updated_unix_ms
     fields = {
@@ -142,7 +142,7 @@ def dtm_topic(topic: Topic) -> Json:
     return {"cat": "topics", "k": topic.name, "v": json.dumps(subscribers), "version": topic.version}
 
 
-# --- in our own form ----------------------------------------------------------------------------------------
+# --- our own format -----------------------------------------------------------------------------------------
 
 
 def summary(transaction: Transaction, context: Context) -> Json:
@@ -226,7 +226,7 @@ def _explained_steps(
         "progress": explanations.progress(situation, relevant),
         "steps": [*map(view, relevant)],
         "compensations": [*map(view, explanations.pending_compensations(with_calls, steps))],
-        "left_standing": [view(*each) for each in explanations.left_standing(with_calls, steps)],
+        "left_standing": [view(step, state) for step, state in explanations.left_standing(with_calls, steps)],
     }
 
 
@@ -239,9 +239,10 @@ def details(
     with_calls: Transaction | None = None,
     expected: str = "",
 ) -> Json:
-    """Return everything about a transaction.
+    """Return the detailed view of a transaction: its summary, explanation, calls and timeline.
 
-    For a workflow, `with_calls` has its steps as calls, and `expected` names what it waits to receive.
+    For a workflow, `with_calls` is a copy whose steps are represented as calls, and `expected` names the
+    event or message that the workflow is waiting for.
     """
     situation = _situation(transaction, context)
     awaited = dict.fromkeys(explanations.awaited_calls(transaction, situation.now))

@@ -48,10 +48,12 @@ _NO_WORKER: Final = "\n"
 
 CENSUS_LIMIT: Final = 1_000
 CENSUS_LIMIT_MAX: Final = 10_000
-"""The default and the largest `limit`."""
+"""The default and maximum values of the `limit` parameter."""
 
 
 class Workflows:
+    """The endpoints with which programs start, signal and cancel workflows."""
+
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
 
@@ -175,7 +177,7 @@ def _digest(service: str, function: str, arguments_hash: str) -> str:
 class WorkflowActions:
     """The endpoints with which an operator acts on a workflow (`coordinator.workflows.actions`).
 
-    A value is the body of the request, as JSON, so that it appears in no URL and in no log.
+    Values such as event data are sent as the JSON request body, which keeps them out of URLs and logs.
     """
 
     def __init__(self, coordinator: Coordinator, show: Callable[[str, Scope], Awaitable[Response]]) -> None:
@@ -184,7 +186,7 @@ class WorkflowActions:
         self._show = show
 
     def routes(self) -> list[Route]:
-        """`complete` has no route of its own: it shares `done` with the other transaction types."""
+        """Return the routes. `complete` has none: `V1` calls it from `done`, which all models share."""
         handlers = {"send": self.send, "rerun": self.rerun, "release": self.release, "accept": self.accept}
         return [
             Route("POST", f"/v1/transactions/{{gid}}/{name}", Role.OPERATE, Rule.GID_IN_PATH, handler)
@@ -271,10 +273,10 @@ class CensusRoutes:
         params = Params(request, ("service", "function", "limit"))
         function, now_ms = params.text("function"), self._coordinator.workflows.deps.unix_ms()
         found = (
-            worker_view(each, now_ms)
+            worker_view(worker, now_ms)
             for census in self._services(request, params)
-            for each in census.workers()
-            if not function or each.functions is None or function in each.functions
+            for worker in census.workers()
+            if not function or worker.functions is None or function in worker.functions
         )
         return _listing("workers", found, params)
 
@@ -282,10 +284,10 @@ class CensusRoutes:
         params = Params(request, ("service", "unserved", "limit"))
         only_unserved = params.flag("unserved")
         found = (
-            function_view(each)
+            function_view(load)
             for census in self._services(request, params)
-            for each in census.functions()
-            if each.is_unserved or not only_unserved
+            for load in census.functions()
+            if load.is_unserved or not only_unserved
         )
         return _listing("functions", found, params)
 

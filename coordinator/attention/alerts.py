@@ -10,7 +10,7 @@ Delivery is at least once:
     after that, before it is recorded      the next one sends it again, with the same id
 
 A notice that was not delivered is retried with exponential backoff for as long as its cause lasts. Backoffs
-are only in memory, so a new primary executor makes one attempt at once.
+are only in memory, so a new primary executor makes one attempt immediately.
 """
 
 from __future__ import annotations
@@ -68,6 +68,8 @@ class Recipient:
 
 @dataclass(frozen=True, slots=True)
 class Notice:
+    """A notification about all transactions that need attention for the same cause."""
+
     notice_id: str
     """Stays the same across retries, so that the recipient can deduplicate."""
     cause: str
@@ -92,7 +94,7 @@ class Undelivered(NamedTuple):
 class _Backoff(NamedTuple):
     failures: int = 0
     until_s: float = -inf
-    """By the clock of the event loop."""
+    """When the backoff ends, in event loop time."""
 
 
 class TransactionSource(Protocol):
@@ -113,6 +115,8 @@ Notify = Callable[[Recipient, Notice], Awaitable[Undelivered | None]]
 
 
 class Alerts:
+    """Periodically scans for transactions that need attention, and notifies the recipients."""
+
     def __init__(
         self,
         kv: KV,
@@ -189,8 +193,8 @@ class Alerts:
         self._paused_until_s[recipient] = now_s() + pause_s
         return False
 
-    async def _store(self, known: Mapping[str, Any], revision: int) -> int | None:
-        return await self._kv.write(Write({keys.ALERTS: revision}, {keys.ALERTS: encoding.encode(known)}))
+    async def _store(self, causes: Mapping[str, Any], revision: int) -> int | None:
+        return await self._kv.write(Write({keys.ALERTS: revision}, {keys.ALERTS: encoding.encode(causes)}))
 
     async def _next_transactions(self, now: int) -> Iterable[Transaction]:
         """Return the newest transactions that need attention, plus the next page of the rest, oldest first.
@@ -253,7 +257,7 @@ def failure_cause(transaction: Transaction, participant: Participant | None) -> 
 
 
 def workflow_failure(transaction: Transaction) -> str | None:
-    """Return how a workflow fails, without any of its values; None for anything else."""
+    """Summarize a workflow's failure without revealing its values; None if it is not a failing workflow."""
     call = call_of(transaction)
     if call is None or not transaction.last_error:
         return None

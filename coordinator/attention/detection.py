@@ -44,20 +44,20 @@ def waits_for(
 ) -> Participant | None:
     """Return the participant that blocks a transaction, if any: the address or route that has been failing
     longest, or else the one with the longest wait queue. `now` is a time of the coordinator's clock."""
-    blocking = [each for each in participants if each.failing_since_unix_ms or each.waiting]
+    blocking = [state for state in participants if state.failing_since_unix_ms or state.waiting]
     if transaction.status.is_final or not blocking:
         return None
     calls = MODELS[transaction.model].next_calls(transaction, now)
-    found = [(key, each) for key in calls for each in called_by(transaction.url(key), blocking)]
-    failing = [each for _, each in found if each.failing_since_unix_ms]
+    found = [(key, participant) for key in calls for participant in called_by(transaction.url(key), blocking)]
+    failing = [participant for _, participant in found if participant.failing_since_unix_ms]
     if failing:
-        return min(failing, key=lambda each: each.failing_since_unix_ms)
-    busy = [each for key, each in found if not transaction.call(key).is_running]
-    return max(busy, key=lambda each: each.waiting, default=None)
+        return min(failing, key=lambda participant: participant.failing_since_unix_ms)
+    busy = [participant for key, participant in found if not transaction.call(key).is_running]
+    return max(busy, key=lambda participant: participant.waiting, default=None)
 
 
 def why(transaction: Transaction, participant: Participant | None, unix_ms: int) -> str:
-    """Return why a transaction that waits for `participant` needs attention; "" if it does not."""
+    """Return why a transaction needs attention, or "" if it does not. `participant` is its blocker."""
     if reason := transaction.attention():
         return reason
     if participant is None or not participant.failing_since_unix_ms:
@@ -69,6 +69,8 @@ def why(transaction: Transaction, participant: Participant | None, unix_ms: int)
 
 
 class Attention:
+    """Tracks the transactions that need attention: those in the index, and those blocked by an outage."""
+
     def __init__(
         self, kv: KV, timers: TimerQueue, unix_ms: Callable[[], int], why: Callable[[Transaction], str]
     ) -> None:
@@ -119,8 +121,8 @@ class Attention:
                 self._set_blocked(gid, None)
 
     def receive_participants(self, participants: Iterable[Participant]) -> None:
-        known = {each.address: each.failing_since_unix_ms for each in participants}
-        self._failing_since = {address: since for address, since in known.items() if since}
+        by_address = {participant.address: participant.failing_since_unix_ms for participant in participants}
+        self._failing_since = {address: since for address, since in by_address.items() if since}
         if self._failing_since or self._long_failing:
             self._wake.set()
 
@@ -168,9 +170,9 @@ class Attention:
 
     def _set_blocked(self, gid: str, key: str | None) -> None:
         """Record the index key of a blocked transaction. None means that it is no longer blocked."""
-        known = self._blocked.pop(gid, None)
-        if known is not None:
-            del self._blocked_keys[bisect_left(self._blocked_keys, known)]
+        previous = self._blocked.pop(gid, None)
+        if previous is not None:
+            del self._blocked_keys[bisect_left(self._blocked_keys, previous)]
         if key is not None:
             self._blocked[gid] = key
             insort(self._blocked_keys, key)
@@ -178,9 +180,9 @@ class Attention:
     async def range(self, start: str, end: str, *, limit: int = 0, backwards: bool = False) -> list[Item]:
         """Read a range of the stored index, merged with the blocked transactions that are only in memory."""
         items = await self._kv.range(start, end, limit=limit, backwards=backwards)
-        known = self._blocked_keys
-        first, last = bisect_left(known, start), bisect_left(known, end)
+        blocked = self._blocked_keys
+        first, last = bisect_left(blocked, start), bisect_left(blocked, end)
         if limit:
             first, last = (max(first, last - limit), last) if backwards else (first, min(last, first + limit))
-        found = sorted({item.key for item in items}.union(known[first:last]), reverse=backwards)
+        found = sorted({item.key for item in items}.union(blocked[first:last]), reverse=backwards)
         return [Item(key, b"", 0) for key in (found[:limit] if limit else found)]

@@ -49,14 +49,14 @@ async def _write(group: Sequence[Write], kv: KV, epoch: Epoch | None) -> Sequenc
     is_applied = await try_write(group, kv, epoch)
     if is_applied or len(group) == 1:
         return group if is_applied is None else ()
-    return [each for write in group for each in await _write([write], kv, epoch)]
+    return [rejected for write in group for rejected in await _write([write], kv, epoch)]
 
 
 def groups(writes: Iterable[Write]) -> Iterator[Sequence[Write]]:
     """Split writes, in order, into groups that are small enough to be combined."""
     group: list[Write] = []
     operations = size = 0
-    for write in (each for each in writes if each.operations):
+    for write in (write for write in writes if write.operations):
         own_size = sum(map(len, write.puts.values()))
         own_operations = max(write.operations, len(write.conditions))  # etcd limits both
         if group and (operations + own_operations > OPERATIONS_MAX or size + own_size > VALUES_BYTES_MAX):

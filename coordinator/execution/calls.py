@@ -49,6 +49,8 @@ class _Call(NamedTuple):
 
 
 class Calls:
+    """The calls in flight of one transaction."""
+
     def __init__(self, deps: Dependencies, epoch: Epoch, notify: Callable[[], None]) -> None:
         """`notify` is called whenever a call ends."""
         self._deps = deps

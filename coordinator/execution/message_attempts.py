@@ -9,9 +9,9 @@ to be the committed ones:
     ----------------------------------  -----------------------------------------------------------------
     the stored attempt                  is submitted
     its own attempt                     gets its steps, and is submitted in the same write
-    another listed attempt              waits for the submit of that one
+    another listed attempt              waits for that attempt's submit
     an attempt that the cluster lost    is submitted, but only looked up (`redeliveries.py`)
-    nothing                             is checked back at once. If the stored attempt has not committed,
+    nothing                             is checked back now. If the stored attempt has not committed,
                                         it gets the steps of the submit, and is checked back again
 
 Without a submit, the coordinator sends three check-backs, which any barrier can answer with yes or no:
@@ -71,7 +71,7 @@ def admit(message: Transaction, request: Transaction, *, accepts_digest: bool) -
 def submit(message: Transaction, request: Transaction, committed: str) -> bool:
     """Apply a submit to a prepared message with several attempts. Return whether it is submitted now.
 
-    `committed` is the digest of the attempt that has committed; "" if the sender does not say.
+    `committed` is the digest of the attempt that has committed; "" if the sender did not report it.
     """
     request_digest = message.attempt_digests.get(request.digest) if request.branches else None
     if not committed:

@@ -97,13 +97,14 @@ async def _remove(deps: Dependencies, removals: Sequence[_Removal], epoch: Epoch
             return count
         removals = rejected
     else:
-        writes = [removal_write(each.stored, forget_ms, each.result) for each in removals]
+        writes = [removal_write(removal.stored, forget_ms, removal.result) for removal in removals]
         refused = await write_all(writes, kv, epoch)
-        count, rejected = 0, [each for each, write in zip(removals, writes, strict=True) if write in refused]
+        count = 0
+        rejected = [removal for removal, write in zip(removals, writes, strict=True) if write in refused]
     fallback_writes = []
-    for each in rejected:
-        write = removal_write(each.stored, forget_ms, None if each.result else "")
-        if result := await kv.get(keys.result_key(each.gid, encoding.WORKFLOW)):
+    for removal in rejected:
+        write = removal_write(removal.stored, forget_ms, None if removal.result else "")
+        if result := await kv.get(keys.result_key(removal.gid, encoding.WORKFLOW)):
             write.conditions = {**write.conditions, result.key: result.revision}  # fails if it is packed
         fallback_writes.append(write)
     if failed := await write_all(fallback_writes, kv, epoch):
@@ -118,15 +119,16 @@ async def _move_to_segments(
     kv, reader = deps.kv, tombstones.Reader(deps.kv)
 
     async def write(segment: Sequence[_Removal], buckets: Mapping[str, Bucket]) -> bool | None:
-        added = {each.gid: each.tombstone for each in segment}
+        added = {removal.gid: removal.tombstone for removal in segment}
         adding = tombstones.segment_write(added, buckets, forget_ms, deps.clock.steady.at_least())
-        return await try_write([adding, *(deleting_write(each.stored) for each in segment)], kv, epoch)
+        return await try_write([adding, *(deleting_write(removal.stored) for removal in segment)], kv, epoch)
 
     count, conflicts, ids_max = 0, 0, SEGMENT_IDS_MAX
     rejected: list[_Removal] = []
     buckets: dict[str, Bucket] = {}
     while removals and conflicts < CONFLICTS_MAX:
-        previous_buckets, buckets = buckets, {each.gid: await reader.bucket(each.gid) for each in removals}
+        previous_buckets = buckets
+        buckets = {removal.gid: await reader.bucket(removal.gid) for removal in removals}
         segments, deferred = _segments(removals, buckets, ids_max)
         results = await asyncio.gather(*(write(segment, buckets) for segment in segments))
         for segment, is_applied in zip(segments, results, strict=True):
@@ -150,26 +152,26 @@ def _segments(
     segments: list[list[_Removal]] = []
     deferred: list[_Removal] = []
     size, last_bits = 0, None
-    for each in sorted(removals, key=lambda each: buckets[each.gid].bits):
-        bits = buckets[each.gid].bits
-        if not segments or len(segments[-1]) >= ids_max or size + len(each.tombstone) > SEGMENT_BYTES_MAX:
+    for removal in sorted(removals, key=lambda removal: buckets[removal.gid].bits):
+        bits = buckets[removal.gid].bits
+        if not segments or len(segments[-1]) >= ids_max or size + len(removal.tombstone) > SEGMENT_BYTES_MAX:
             if bits == last_bits:
-                deferred.append(each)
+                deferred.append(removal)
                 continue
             segments.append([])
             size = 0
-        segments[-1].append(each)
-        size, last_bits = size + len(each.tombstone), bits
+        segments[-1].append(removal)
+        size, last_bits = size + len(removal.tombstone), bits
     return segments, deferred
 
 
 async def _filter_unchanged(kv: KV, removals: Iterable[_Removal]) -> list[_Removal]:
     unchanged = []
-    for each in removals:
+    for removal in removals:
         with suppress(Unreadable, encoding.UnknownVersion):
-            state = await kv.get(keys.state_key(each.gid))
-            if state is not None and state.revision == each.stored.revision:
-                unchanged.append(each)
+            state = await kv.get(keys.state_key(removal.gid))
+            if state is not None and state.revision == removal.stored.revision:
+                unchanged.append(removal)
     return unchanged
 
 
@@ -287,10 +289,10 @@ async def _is_needed(kv: KV, finished: Transaction, parents: Parents) -> bool:
     return parent is not None and not parent.status.is_final and parent.service != finished.service
 
 
-async def _reread(kv: KV, found: Transaction) -> Stored | None:
+async def _reread(kv: KV, transaction: Transaction) -> Stored | None:
     """Reread a transaction. Return None if it is corrupt, gone, or replaced by another with the same id."""
     with suppress(Unreadable):
-        stored = await records.read(kv, found.gid)
-        if stored is not None and stored.transaction.created_unix_ms == found.created_unix_ms:
+        stored = await records.read(kv, transaction.gid)
+        if stored is not None and stored.transaction.created_unix_ms == transaction.created_unix_ms:
             return stored
     return None

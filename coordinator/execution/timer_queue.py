@@ -38,6 +38,8 @@ class _Entry:
 
 
 class TimerQueue:
+    """Tracks when each unfinished transaction is due, and hands out the due ones that this node owns."""
+
     def __init__(self, kv: KV) -> None:
         self.on_change: Callable[[str, int], None] = lambda gid, revision: None
         """Called with the id and the new revision when a taken transaction changes."""

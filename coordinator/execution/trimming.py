@@ -5,13 +5,13 @@ which must register. So, while the store is full, every node deletes what it can
 
     a transaction past its retention    is *trimmed*: one delete removes its request, branches and journal.
                                         Its state then reads as a tombstone, and retention replaces it by
-                                        one when there is room
+                                        one when there is space
     an expired segment of tombstones    is deleted
     an expired tombstone under `state`  is deleted, and then its index entry
 
 These deletes are not fenced. Trimming is safe because a finished transaction never runs again, and its id
 stays taken. The delete of a tombstone under `state` could hit a new transaction only if, between the read and
-the delete, another node deleted that tombstone, the store got room, and a client reused the id.
+the delete, another node deleted that tombstone, space became available, and a client reused the id.
 """
 
 from __future__ import annotations
@@ -41,6 +41,8 @@ PAUSE_S_MAX: Final = 60.0
 
 
 class Trimmer:
+    """Periodically trims old transactions and deletes expired tombstones while the store is full."""
+
     def __init__(
         self, deps: Dependencies, delete_range: DeleteRange, retention_s: int, is_needed: Callable[[], bool]
     ) -> None:

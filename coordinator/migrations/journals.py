@@ -1,6 +1,6 @@
 """Converts a legacy workflow, which has no journal, and reads its existing records.
 
-    quorumlog/tx/g/GID/outcome/BRANCH/OP         how a step has ended, as for the workflows of DTM's clients
+    quorumlog/tx/g/GID/outcome/BRANCH/OP         the outcome of a step, as in the workflows of DTM's clients
     quorumlog/tx/service/NAME/event/GID/EVENT    its mailbox: an event that was sent to it
 
 These keys are left in place, and the journal's first entry, `converted`, refers to them. Only a worker can
@@ -20,11 +20,11 @@ from quorumlog._protocol.entries import Entry
 from quorumlog._protocol.state import Run
 
 RECEIVED: Final = b"{}"
-"""The value of an event in a mailbox that its workflow has received, or for which its wait has timed out."""
+"""Marks a mailbox event as consumed: the workflow received it, or timed out waiting for it."""
 
 
 def conversion(stored: Stored, state: Item, unix_ms: int) -> Write:
-    """Return the write that begins the journal of an unfinished workflow. `state` has its `Run`."""
+    """Return the write that begins the journal of an unfinished workflow. `state` is its stored `Run`."""
     transaction = stored.transaction
     run, entries = converted(transaction, workflows.run(state.value), unix_ms)
     transaction.has_journal = True
@@ -47,7 +47,7 @@ def converted(transaction: Transaction, run: Run, unix_ms: int) -> tuple[Run, li
 
 
 async def history(kv: KV, service: str, gid: str) -> list[dict[str, Any]]:
-    """Return what a workflow stored before its conversion, for its worker: its steps, then its mailbox."""
+    """Return a workflow's pre-conversion records for its worker: its steps, then its mailbox."""
     steps = [
         {
             "branch": key.branch_id,

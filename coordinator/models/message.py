@@ -5,8 +5,8 @@
     submitted -> succeed    every action is done
 
 If the initiator has not decided in time, the coordinator asks it (the check-back), and retries until the
-answer is clear. Steps run one after the other, or all at once if the message is concurrent. A step that goes
-to a topic calls all subscribers at once. Actions are retried until they succeed: a message is never rolled
+answer is clear. Steps run sequentially, or in parallel if the message is concurrent. A step that targets a
+topic calls all subscribers in parallel. Actions are retried until they succeed: a message is never rolled
 back.
 """
 

@@ -49,7 +49,7 @@ def _describe_cycle(orders: Orders, done: Collection[int], step: int) -> str:
     path: list[int] = []
     while step not in path:
         path.append(step)
-        step = next(dependencies for dependencies in orders[step] if dependencies not in done)
+        step = next(dependency for dependency in orders[step] if dependency not in done)
     return " after ".join(map(str, [*path[path.index(step) :], step]))
 
 

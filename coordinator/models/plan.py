@@ -22,7 +22,7 @@ from coordinator.transaction import Call, CallKey, CallStatus, Transaction
 PLAN_CACHE_SIZE: Final = 64
 """How many plans to cache. Most transactions have a few steps with the same ids, and can share a plan."""
 UNTRIED_MAX: Final = 40
-"""The most not yet attempted calls per URL that are reported as ready at a time. This keeps each step from
+"""The limit on untried calls per URL that are reported as ready at a time. This keeps each step from
 scanning a thousand calls. It exceeds the concurrency limit of a route (`coordinator.participants.admission`),
 so it never delays a call."""
 
@@ -115,10 +115,10 @@ class _TopologicalSort:
         sort = cls([*plan.calls.values()], {}, {}, [], {})
         for step, position in positions.items():
             dependencies = plan.dependencies.get(step, ())
-            for each in dependencies:
+            for dependency in dependencies:
                 sort.in_degree[position] = sort.in_degree.get(position, 0) + 1
-                if each in positions:  # a dependency outside the plan never completes
-                    sort.dependents.setdefault(positions[each], []).append(position)
+                if dependency in positions:  # a dependency outside the plan never completes
+                    sort.dependents.setdefault(positions[dependency], []).append(position)
             if not dependencies:
                 sort.frontier.append(position)
         return sort

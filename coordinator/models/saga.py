@@ -2,13 +2,13 @@
 
     submitted -> succeed    every action and every follow-up call is done
     submitted -> aborting   a participant refuses, the saga times out, or an action exceeds its retry limit
-    aborting  -> failed     every action that was ever called is compensated, also the one that refused
+    aborting  -> failed     every action that was ever called is compensated, including a refused one
 
 A saga that reuses the id of an earlier one may wait for an operator instead of failing
 (`coordinator.execution.reused_ids`).
 
-Steps run one after the other. Those of a concurrent saga run at once, except that a step waits for the steps
-that `orders` names. Compensations run in reverse order.
+Steps run sequentially. In a concurrent saga they run in parallel, except that each waits for its dependencies
+in `orders`. Compensations run in reverse order.
 
 When all actions are done, the saga is decided (`Transaction.is_decided`), and can no longer be rolled back.
 All follow-up calls (`then`) are then made concurrently, and each is retried until it succeeds. If one has a

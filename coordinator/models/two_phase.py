@@ -5,8 +5,8 @@
     submitted -> succeed    every branch has committed: `confirm` (TCC), `commit` (XA)
     aborting  -> failed     every branch has rolled back: `cancel` (TCC), `rollback` (XA)
 
-In TCC (try, confirm, cancel), a branch reserves something by an ordinary transaction of its database. In XA,
-its database prepares the transaction itself, and keeps its locks until the end.
+In TCC (try, confirm, cancel), a branch makes a reservation in an ordinary database transaction. In XA, the
+database itself prepares the transaction, and holds its locks until phase two.
 
 Each branch is registered before it prepares. Phase two calls all branches concurrently, beginning with the
 last one, so that none waits for a participant that is down. A nested branch, which another branch registered,

@@ -4,9 +4,10 @@ The coordinator stores the results (`coordinator.workflows`). Workers that use o
 workflows themselves. Services that use a DTM client rely on the coordinator for that:
 
     prepared  -> succeed, failed   the service reports the outcome at the end of its function
-    prepared                       if it does not in time, the coordinator calls it back until it has
+    prepared                       if it does not in time, the coordinator calls it back until it does
 
-The callback replays the function, which then reports its own outcome. So the response adds nothing.
+The callback replays the function, which then reports its own outcome. The response to the callback therefore
+does not decide the workflow.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ REFUSABLE_OPS: Final[frozenset[str]] = frozenset()
 NEVER: Final = 10**13
 """The due time of a workflow that needs nothing from the executor: about 300 years on the clock."""
 DEFAULT_TIMEOUT_S: Final = 35
-"""How long the service has before it is called back. The sender of a message has the same time."""
+"""How long the service has before it is called back. The same timeout precedes a message's check-back."""
 CALLBACK_BRANCH_ID: Final = "00"
 """The branch id of the callback that resumes the function. Its operation is the name of the workflow."""
 

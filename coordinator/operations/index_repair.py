@@ -2,7 +2,7 @@
 
 The coordinator updates a state and its index entries atomically, but a manual edit changes single keys:
 
-    the operator                       without this module                    so it
+    the operator                       without a repair                       the repair
     ---------------------------------  -------------------------------------  ------------------------------
     deletes the entry of pending work  the transaction would never run        writes the entry again
     changes the status, adds an entry  a runner would find no work, forever   writes the right entries
@@ -46,6 +46,8 @@ _INDEXES: Final = (
 
 
 class IndexRepair:
+    """Checks suspect transactions in the background, and corrects their index entries."""
+
     def __init__(self, kv: KV, timers: TimerQueue, index: Index) -> None:
         self._kv = kv
         self._timers = timers

@@ -48,6 +48,8 @@ class _Queue:
 
 
 class Registrations:
+    """Batches the concurrent branch registrations of each transaction."""
+
     def __init__(self, store: Callable[[str, Change, Mapping[str, bytes]], Awaitable[None]]) -> None:
         """`store` applies a change to a transaction, and writes the result together with additional keys that
         the change may fill in."""
@@ -76,30 +78,31 @@ class Registrations:
 
         def add_all(transaction: Transaction) -> bool:
             puts.clear()
-            for each in batch:
-                each.error = None
+            for registration in batch:
+                registration.error = None
                 try:
-                    if each.add(transaction):
-                        puts[each.key] = each.value
+                    if registration.add(transaction):
+                        puts[registration.key] = registration.value
                 except CoordinatorError as error:
-                    each.error = error
+                    registration.error = error
             return bool(puts)
 
         try:
             await self._store(gid, add_all, puts)
         except CoordinatorError as error:
-            for each in batch:  # a rejection, too, may have been caused by a branch that was not stored
-                each.error = error
-        for each in batch:
-            each.is_done = True
+            # Even a rejection may have been caused by a branch that was not stored.
+            for registration in batch:
+                registration.error = error
+        for registration in batch:
+            registration.is_done = True
 
 
 def _next_batch(registrations: Iterable[_Registration]) -> Iterator[_Registration]:
     """Yield the pending registrations that fit in one write. A large one is written alone, so that its
     rejection affects no others."""
     size_bytes = 0
-    for count, each in enumerate(each for each in registrations if not each.is_done):
-        size_bytes += len(each.key) + len(each.value)
+    for count, pending in enumerate(each for each in registrations if not each.is_done):
+        size_bytes += len(pending.key) + len(pending.value)
         if count and (count == WRITE_BRANCHES_MAX or size_bytes > ACCEPTED_BYTES):
             return
-        yield each
+        yield pending

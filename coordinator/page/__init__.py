@@ -26,7 +26,7 @@ class File(NamedTuple):
 
 
 def files(directory: Path = _STATIC) -> dict[str, File]:
-    """Return the files by the paths under which to serve them, with `HEADERS`."""
+    """Return the page's files, keyed by URL path. Serve them with `HEADERS`."""
     return {
         f"/{file.name}".removesuffix("index.html"): File(file.read_bytes(), f"{media_type}; charset=utf-8")
         for file in directory.iterdir()

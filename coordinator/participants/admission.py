@@ -5,8 +5,8 @@ every route has a circuit breaker and a concurrency limit (`circuit_breaker.py`)
 A failure to connect counts against the address. A timeout or a bad response counts against the route.
 
 The levels are bulkheads. A route may start a call only while it has fewer in flight than its address has free
-slots, and an address only while it has fewer than this process has free. So a slow one leaves room for the
-others.
+slots, and an address only while it has fewer than this process has free. A slow route or address thus leaves
+room for the others.
 
 A transaction whose call gets no slot joins the wait queue of that route. The queue holds only its id, and no
 task or payload. When the transaction is dequeued, a slot is reserved for it and `on_dequeue` is called; it
@@ -258,10 +258,10 @@ class Admission:
     def inherit(self, participants: Iterable[Participant]) -> None:
         """Adopt the open breakers of a departed executor, unless its failures have expired."""
         recent_unix_ms = self._clocks.unix_ms() - FAILURE_EXPIRY_S * 1000
-        for known in participants:
-            if known.failing_since_unix_ms and known.paused_until_unix_ms > recent_unix_ms:
-                route = self._route(known.address)
-                (route if route.name == known.address else route.address).breaker.inherit(known)
+        for participant in participants:
+            if participant.failing_since_unix_ms and participant.paused_until_unix_ms > recent_unix_ms:
+                route = self._route(participant.address)
+                (route if route.name == participant.address else route.address).breaker.inherit(participant)
 
     def receive_reports(self, others: Iterable[Iterable[Participant]]) -> None:
         """Apply the latest report of each other executor: divide the limits, and follow their breakers."""

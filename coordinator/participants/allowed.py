@@ -77,7 +77,7 @@ MEMBER_LOOKUP_S_MAX: Final = 0.5
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """One rule. It allows either a host by its name, or a network."""
+    """An allow rule for a range of ports, on either a named host or a network."""
 
     host: str | None
     network: Network | None

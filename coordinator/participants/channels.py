@@ -65,6 +65,8 @@ class _Entry:
 
 
 class Channels:
+    """A pool of gRPC channels, keyed by origin and IP address."""
+
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._current: dict[tuple[Origin, Address], _Entry] = {}

@@ -80,6 +80,8 @@ class Services:
 
 
 class Participants:
+    """The coordinator's client for calls to participants. Call `start` before use."""
+
     def __init__(
         self,
         allowed: AllowList,
@@ -123,8 +125,8 @@ class Participants:
             with self._timeouts.within(request.timeout_s):
                 target = parse_url(request.url)
                 exchange = self._exchange if target.service is None else self._exchange_with_service
-                meaning = await exchange(request, target, note_sending)
-                result, status, detail, body, retry_after_s, is_unclear = meaning
+                response = await exchange(request, target, note_sending)
+                result, status, detail, body, retry_after_s, is_unclear = response
         except TimeoutError:
             missing = "complete answer" if was_sent else "connection"
             result, detail = Result.TIMEOUT, f"no {missing} within {request.timeout_s:g} s"
@@ -167,7 +169,7 @@ class Participants:
         raise NoConnection(failure)
 
     async def _exchange(self, request: Request, target: Target, note_sending: Callable[[], None]) -> Meaning:
-        """Send the request, follow safe redirects, and return the meaning of the last response."""
+        """Send the request, follow safe redirects, and interpret the last response."""
         assert self._connections is not None, "start() was not called"
         if target.is_grpc:
             return await self._exchange_over_grpc(request, target, note_sending)
@@ -188,7 +190,7 @@ class Participants:
             if destination is None:
                 break
             target = destination
-        return _meaning(request, reply)
+        return _interpret(request, reply)
 
     async def _exchange_over_grpc(
         self, request: Request, target: Target, note_sending: Callable[[], None]
@@ -207,10 +209,10 @@ class Participants:
             raise NoConnection(f"no connection: {error.strerror or error}") from error
 
 
-def _meaning(request: Request, reply: Reply) -> Meaning:
+def _interpret(request: Request, reply: Reply) -> Meaning:
     status, body, problem = reply.status, None, ""
     if 300 <= status < 400:
-        # Without its query, which may be a secret.
+        # Drop the query, which may contain a secret.
         location = reply.headers.get(b"location", b"nowhere").decode("latin-1").partition("?")[0]
         problem = f"a redirect to {location}, which is not followed"
     elif reply.body is None:

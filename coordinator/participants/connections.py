@@ -56,7 +56,7 @@ class NoConnection(OSError):
 
 
 class Broken(OSError):
-    """The connection broke before the answer was complete. The request may have been handled."""
+    """The connection broke before the response was complete. The request may have been handled."""
 
 
 class Stale(Broken):
@@ -64,19 +64,19 @@ class Stale(Broken):
 
 
 class NotHttp(ValueError):
-    """The answer is not HTTP."""
+    """The response is not valid HTTP."""
 
 
 class _TooLong(ValueError):
-    """The body of the answer is too long."""
+    """The response body exceeds the size limit."""
 
 
 class Reply(NamedTuple):
     status: int
     headers: dict[bytes, bytes]
-    """Names in lower case."""
+    """The headers, with lowercase names."""
     body: bytes | None
-    """None if it is too long."""
+    """None if the body exceeds the size limit."""
 
 
 def _no_op() -> None:
@@ -115,7 +115,7 @@ class Connections:
         is_idempotent: bool = True,
         needs_new_connection: bool = False,
     ) -> Reply:
-        """Send a request to one of the addresses of `origin`, and return its answer. `before_sending` is
+        """Send a request to one of the addresses of `origin`, and return the response. `before_sending` is
         called once a connection is established. Only an idempotent request may be sent twice.
 
         Raises NoConnection, Broken, NotHttp, and Stale unless the request is idempotent.
@@ -294,7 +294,7 @@ class _Connection(asyncio.Protocol):
         return self.idle_since_s > 0 and age_s < STALE_FAILS_WITHIN_S
 
     def send(self, request: bytes) -> asyncio.Future[Reply]:
-        """Send a request. The future gets its answer, or raises what `Connections.exchange` does."""
+        """Send a request. The future resolves to the response, or raises like `Connections.exchange`."""
         if self._transport is None:
             raise Broken("the connection broke: it was closed before the request")
         loop = self._owner.loop
@@ -308,7 +308,7 @@ class _Connection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
-    # What the event loop calls --------------------------------------------------------------------------
+    # Event loop callbacks -------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -358,7 +358,7 @@ class _Connection(asyncio.Protocol):
             kind = Stale if self._awaits_first_byte and self._may_be_stale else Broken
             self._fail(kind(f"the connection broke: {error or 'it was closed before an answer'}"))
 
-    # What the parser calls ------------------------------------------------------------------------------
+    # Parser callbacks -----------------------------------------------------------------------------------
 
     def on_message_begin(self) -> None:
         if self._reply is None:
@@ -380,7 +380,7 @@ class _Connection(asyncio.Protocol):
     def on_message_complete(self) -> None:
         status = self._parser.get_status_code()
         if status < 200:
-            self._begin()  # "100 Continue" and the like: the answer is yet to come
+            self._begin()  # "100 Continue" and the like: the final response is yet to come
             return
         if status == 408 and self._may_be_stale:
             self._fail(Stale("the connection broke: no request came in time"))

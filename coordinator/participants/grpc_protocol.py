@@ -1,6 +1,6 @@
 """Turns a request into the call of a gRPC method, and its status into a result.
 
-`quorumlog._protocol.grpc_calls` has the rules, which the library shares. The response message is ignored.
+The rules are in `quorumlog._protocol.grpc_calls`, shared with the library. The response message is ignored.
 """
 
 from __future__ import annotations
@@ -45,6 +45,7 @@ def compose(request: Request, method: str, keys: Keys) -> tuple[bytes, Metadata]
 
 
 def meaning(status: Status) -> Meaning:
+    """Map the status of a gRPC call to its result."""
     code, details, pushback = status
     if code == "OK":
         return _DONE

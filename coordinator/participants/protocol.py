@@ -239,7 +239,7 @@ def _json_rpc_call(request: Request, target: Target) -> bytes:
 
 
 def reason(status: int, body: str) -> str:
-    """Return the explanation in an answer: its `message`, if it is JSON and has one."""
+    """Return the reason that a response gives: its JSON `message` field, or else its status and body."""
     with suppress(ValueError):
         answer = _parse_json(body)
         if isinstance(answer, dict) and isinstance(answer.get("message"), str):

@@ -60,7 +60,7 @@ class Target:
     scheme: str
     """http, https, grpc or grpcs."""
     host: str
-    """A name in lower case, an address as `ipaddress` writes it, or a name of go-zero or Kratos."""
+    """A lowercase host name, a canonical IP address, or a go-zero or Kratos service name."""
     port: int
     address: Address | None
     """None if the host is a name."""
@@ -114,12 +114,12 @@ def parse_url(url: str) -> Target:
 
 
 def listed_instances(service: str) -> list[str]:
-    """Return the addresses (HOST:PORT) that the name of a service lists; none if it is a registered one."""
+    """Return the addresses (HOST:PORT) listed in a direct:/// service name. Other names list none."""
     return service.removeprefix(DIRECT).split(",") if service.startswith(DIRECT) else []
 
 
 def _named_target(name: str, method: str) -> Target:
-    """Return a method of a service of go-zero or Kratos. It has no address until `Target.at`."""
+    """Return the target for a method of a go-zero or Kratos service. `Target.at` binds it to an address."""
     port = DEFAULT_PORTS["grpc"]
     origin = Origin(name, port, is_tls=False)
     return Target("grpc", name, port, None, name, name + method, "", method, name, origin, name, is_grpc=True)

@@ -25,7 +25,8 @@ def digest(request: Transaction) -> str:
     if not request.branches and request.model != "workflow":
         return ""
     steps = [
-        (each.branch_id, [*each.urls.values()], write_payload(each.payload)) for each in request.branches
+        (branch.branch_id, [*branch.urls.values()], write_payload(branch.payload))
+        for branch in request.branches
     ]
     return sha256(encode([steps, _order(request)])).hexdigest()[:DIGEST_CHARACTERS]
 
@@ -36,12 +37,12 @@ def _order(request: Transaction) -> str:
     return "" if request.model == "msg" else request.custom_data
 
 
-def compare(request: Transaction, known: Transaction) -> Match:
-    """Return how `request` is related to the known transaction with its id. It may omit the steps."""
-    if request.model != known.model:
+def compare(request: Transaction, existing: Transaction) -> Match:
+    """Compare a request with the existing transaction of the same id. The request may omit the steps."""
+    if request.model != existing.model:
         return Match.OTHER_USE
-    by_digest = bool(request.digest and known.digest)
-    return _identity(request, by_digest=by_digest).compare(_identity(known, by_digest=by_digest))
+    by_digest = bool(request.digest and existing.digest)
+    return _identity(request, by_digest=by_digest).compare(_identity(existing, by_digest=by_digest))
 
 
 def _identity(transaction: Transaction, *, by_digest: bool) -> Identity:

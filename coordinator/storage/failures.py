@@ -34,11 +34,13 @@ FUNCTION: Final = CallKey("", "action")
 
 @dataclass(frozen=True, slots=True)
 class Failure:
+    """A failed attempt of a step, of its compensation, or of the workflow's function."""
+
     id: str
     op: str
     type: str
     name: str
-    """These four describe the step, which may have no entry in the journal yet."""
+    """`id`, `op`, `type` and `name` describe the step, which may have no entry in the journal yet."""
     number: int
     """The ordinal of this failure within its step, starting at 1."""
     worker: str
@@ -68,15 +70,15 @@ async def read(kv: KV, gid: str, step: CallKey | None = None) -> list[Failure]:
     prefix = _prefix(gid, step)
     stored = [encoding.decode(item.value) for item in await kv.range(prefix, prefix_end(prefix))]
     found = [
-        Failure(**{name: each[name] for name in Failure.__dataclass_fields__ if name in each})
-        for each in sorted(stored, key=lambda each: each["number"])
+        Failure(**{name: failure[name] for name in Failure.__dataclass_fields__ if name in failure})
+        for failure in sorted(stored, key=lambda failure: failure["number"])
     ]
-    tracebacks = {(each.key, each.number): each.traceback for each in found}
+    tracebacks = {(failure.key, failure.number): failure.traceback for failure in found}
     return [
-        replace(each, traceback=tracebacks.get((each.key, each.same_traceback_as), ""))
-        if each.same_traceback_as
-        else each
-        for each in found
+        replace(failure, traceback=tracebacks.get((failure.key, failure.same_traceback_as), ""))
+        if failure.same_traceback_as
+        else failure
+        for failure in found
     ]
 
 

@@ -3,12 +3,12 @@
     quorumlog/tx/g/GID/journal/POSITION    the entries that one write has appended, the first at POSITION
     quorumlog/tx/g/GID/event/NAME          a digest of the event with this name, to recognize duplicates
     quorumlog/tx/g/GID/message/ID          the same for the message with this id
-    quorumlog/tx/g/GID/sent/NUMBER         the id of a recent message, by which that key is deleted later
-    quorumlog/tx/g/GID/progress            what the function has last published
-    quorumlog/tx/g/GID/arguments           those of its current run, if it has continued as new
-    quorumlog/tx/g/GID/parent              once it has ended: the workflow that waited for it
+    quorumlog/tx/g/GID/sent/NUMBER         the id of a recent message, kept to delete its key later
+    quorumlog/tx/g/GID/progress            the latest progress that the function has published
+    quorumlog/tx/g/GID/arguments           the arguments of the current run, after `continue_as_new`
+    quorumlog/tx/g/GID/parent              the workflow that awaited this one, stored when this one ends
 
-Entries never change. `Run.length` says how many there are, and `Run.first` at which position they begin.
+Entries are immutable. `Run.length` is their count, and `Run.first` is the position of the first.
 """
 
 from __future__ import annotations

@@ -11,20 +11,20 @@
     quorumlog/tx/g/GID/state                     the state of a transaction, and the beginning of its timeline
     quorumlog/tx/g/GID/request                   the request of its initiator
     quorumlog/tx/g/GID/branch/ID                 a branch that was registered later (TCC, XA)
-    quorumlog/tx/g/GID/result/ID                 the answer of a branch, if later payloads refer to it
+    quorumlog/tx/g/GID/result/ID                 the response of a branch, if later payloads refer to it
     quorumlog/tx/g/GID/attempt/NUMBER            the rest of its timeline
-    quorumlog/tx/g/GID/call/NUMBER               of a long, unfinished transaction: an entry of its call log
-    quorumlog/tx/g/GID/head                      of the same: the fields of `state` that seldom change
-    quorumlog/tx/g/GID/packed                    only in etcd, once it has finished: most of the above, packed
+    quorumlog/tx/g/GID/call/NUMBER               a call log entry (long, unfinished transactions only)
+    quorumlog/tx/g/GID/head                      with a call log: the fields of `state` that seldom change
+    quorumlog/tx/g/GID/packed                    only in etcd: most records of a finished transaction, packed
     quorumlog/tx/status/STATUS/AGE/GID           index by status: when it is due, or when it finished
-    quorumlog/tx/late/AGE/GID                    index of those that finished with a call in flight
+    quorumlog/tx/late/AGE/GID                    index of transactions that finished with a call in flight
     quorumlog/tx/model/MODEL/AGE/GID             index by model
     quorumlog/tx/models                          the epoch in which the index by model is complete
     quorumlog/tx/tag/TAG/AGE/GID                 index by tag
-    quorumlog/tx/attention/AGE/GID               index of those that need an operator
+    quorumlog/tx/attention/AGE/GID               index of transactions that need an operator
     quorumlog/tx/forget/TIME/GID                 index of tombstones under `state`, by when they expire
     quorumlog/tx/removed/TIME/NUMBER             the other tombstones (`coordinator.storage.tombstones`)
-    quorumlog/tx/ids/BITS                        their index
+    quorumlog/tx/ids/BITS                        the hash index of those tombstones
     quorumlog/tx/topic/NAME                      the subscribers of a topic
 
 GID is the id of a transaction. AGE is its creation time, inverted so that the newest sort first. `AGE/GID` is
@@ -34,8 +34,8 @@ Each step rewrites `state`. The indexes are a function of it, and the same write
 changed. A reader must treat an index as a hint, because the state may have changed since: read it before
 acting.
 
-Every member writes every key, so a transaction has few. A saga of two quick steps makes eight changes.
-Once it has finished, `state` has all its records (`coordinator.storage.packed_kv`).
+Every member writes every key, so a transaction uses few keys: a saga of two quick steps makes eight changes.
+Once a transaction has finished, all its records are packed into `state` (`coordinator.storage.packed_kv`).
 """
 
 from __future__ import annotations

@@ -273,7 +273,7 @@ def derive_record_keys(gid: str, final_state: Mapping[str, Any], previous: Item 
 
 
 async def timeline(kv: KV, gid: str) -> list[Attempt]:
-    """Return the first and the last attempts of a transaction, as this node has them."""
+    """Return the first and the last attempts of a transaction, from this node's local state."""
     state_item = await kv.get(state_key(gid))
     state = decode_state(gid, state_item) if state_item else {}
     if state and has_log(state) and (head := await kv.get(head_key(gid))):
@@ -328,13 +328,13 @@ def _assemble(
     branches += [branch_from(decode(item.value)) for item in registered]
     results = {gid_of(item.key): item.value.decode() for item in parts if item.key.startswith(result_prefix)}
     transaction = transaction_from(gid, state, request, branches, results)
-    known = indexes(transaction)
+    index_entries = indexes(transaction)
     if not has_model_entry(request):  # the next write adds it
-        del known[model_entry(transaction)]
+        del index_entries[model_entry(transaction)]
     return Stored(
         transaction,
         revision,
-        known,
+        index_entries,
         frozenset(transaction.results),
         state.get("timeline", ()),
         log=log,

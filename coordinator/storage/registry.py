@@ -53,7 +53,7 @@ def layout_of(name: str) -> Layout:
 
 
 async def addresses_of(store: Store, name: str) -> list[str]:
-    """Return the addresses of the instances of a service, as this node knows them. Raises OSError."""
+    """Return the addresses of the instances of a service, from the local store. Raises OSError."""
     start, end, read = layout_of(name)
     try:
         found = await store.scan(start, end, INSTANCES_MAX, bytes_max=REGISTRATIONS_BYTES_MAX)

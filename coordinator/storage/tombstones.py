@@ -2,7 +2,7 @@
 
     quorumlog/tx/removed/TIME/NUMBER    a *segment*: the tombstones of one write, packed. They expire at TIME
     quorumlog/tx/ids/BITS               a *bucket*: for each id whose hash begins with BITS, the hash and its
-                                        segment. An empty value says that it was split: look one bit further
+                                        segment. An empty value marks a split: descend by one more bit
 
 The buckets form a binary trie. A missing bucket has no ids, and a split is permanent. Adding a tombstone for
 an id therefore always changes the bucket that any reader last saw for that id. A write that is conditional on
@@ -45,10 +45,12 @@ _Entry = tuple[int, int]
 
 
 class Bucket(NamedTuple):
+    """A leaf of the trie: the index entries of all ids whose hash begins with `bits`."""
+
     bits: str
     value: bytes = b""
     revision: int = 0
-    """0 if it is missing."""
+    """0 if the bucket is not stored."""
 
     @property
     def key(self) -> str:
@@ -64,16 +66,17 @@ def hash_of(gid: str) -> int:
 
 
 class Reader:
-    """Reads this node's copy of the store. Its methods raise KVUnavailable, and `tombstone` Unreadable."""
+    """Looks up tombstones in this node's copy of the store. All methods may raise KVUnavailable, and
+    `tombstone` may also raise Unreadable."""
 
     def __init__(self, kv: KV) -> None:
         self._kv = kv
         self._depth = 0
-        """The depth of the last bucket. Most others have the same, so the next search begins there."""
+        """The depth of the last bucket found. Most are equally deep, so the next search starts there."""
         self._repairs: dict[str, asyncio.Task[None]] = {}
 
     async def bucket(self, gid: str) -> Bucket:
-        """Return the bucket that has an id, or would have it."""
+        """Return the bucket that an id belongs in."""
         bits, depth = f"{hash_of(gid):064b}", self._depth
         while (item := await self._get(bits[:depth])) is None and depth:
             depth -= 1
@@ -127,7 +130,7 @@ class Reader:
         return None
 
     async def bucket_deletions(self, segments: Iterable[Item], now_steady_ms: int) -> list[Write]:
-        """Return writes that delete those buckets of these segments whose ids have all expired."""
+        """Return writes that delete each bucket that indexes these segments and has only expired ids left."""
         deletions = {}
         for name in (name for segment in segments for name in packing.unpack(segment.value)):
             bucket = await self.bucket(keys.unescape(name))

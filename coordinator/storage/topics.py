@@ -26,11 +26,12 @@ class Topic:
 
 
 async def topics(kv: KV) -> list[Topic]:
-    """Return all topics by name, as this node has them."""
+    """Return all topics, in key order, from this node's local state."""
     return [_topic(item) for item in await kv.range(keys.TOPIC, prefix_end(keys.TOPIC))]
 
 
 def subscription(url: str, remark: str) -> Callable[[Topic], None]:
+    """Return the change that adds a URL to a topic."""
 
     def subscribe(topic: Topic) -> None:
         if url in topic.urls:
@@ -73,6 +74,7 @@ async def changed(kv: KV, name: str, change: Callable[[Topic], None]) -> Write:
 
 
 async def removed(kv: KV, name: str) -> Write:
+    """Return the write that deletes a topic, even a corrupt one. Raises NotFound."""
     key = keys.topic_key(name)
     try:
         item = await kv.get(key)

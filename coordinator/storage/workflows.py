@@ -1,15 +1,15 @@
 """The records of workflows, other than their transactions (`records.py`) and their journals (`journals.py`).
 
     quorumlog/tx/service/NAME/run/GID            the state of an unfinished workflow
-    quorumlog/tx/service/NAME/queue/FUNCTION     with limits: which of its workflows have a slot
+    quorumlog/tx/service/NAME/queue/FUNCTION     for a function with limits: the workflows that hold a slot
     quorumlog/tx/service/NAME/process/ID         the lease of a worker, which its heartbeats renew
-    quorumlog/tx/lock/NAME/KEY/GID               a workflow holds or awaits a lock
-    quorumlog/tx/schedule/NAME                   when a workflow begins by itself
+    quorumlog/tx/lock/NAME/KEY/GID               the ticket of a workflow that holds or awaits a lock
+    quorumlog/tx/schedule/NAME                   a schedule that starts workflows
 
-The workflows of DTM's clients have no journal, but these keys:
+The workflows of DTM's clients have these keys instead of a journal:
 
-    quorumlog/tx/g/GID/outcome/BRANCH/OP         how a step has ended, and its result
-    quorumlog/tx/g/GID/outcomes                  their number and size, for the limit
+    quorumlog/tx/g/GID/outcome/BRANCH/OP         the outcome of a step, with its result
+    quorumlog/tx/g/GID/outcomes                  the count and total size of the outcomes, to enforce limits
 """
 
 from __future__ import annotations
@@ -100,18 +100,18 @@ class Schedule:
     service: str
     function: str
     arguments: str
-    """As JSON."""
+    """The function's arguments, as JSON."""
     cron: str
-    """The times (`coordinator.cron`)."""
+    """The cron expression (`coordinator.cron`)."""
     zone: str
     missed: Missed
     at_once: int = 0
     """The concurrency limit of its function. `per_minute` is the rate limit."""
     per_minute: int = 0
     due: int = 0
-    """The next time, in Unix time."""
+    """When the schedule is next due, in Unix seconds."""
     paused: str = ""
-    """The operator who has paused it."""
+    """The operator who paused the schedule; "" if it is active."""
 
     def encode(self) -> bytes:
         return encoding.encode(self)
@@ -171,7 +171,7 @@ class Queue:
     begun: tuple[int, ...] = ()
     """The start times within the last minute, by the coordinator's clock."""
     written: tuple[int, ...] = ()
-    """When `begun` was updated, by that clock and by the steady one. It may be missing."""
+    """When `begun` was updated, by the coordinator's clock and by the steady clock. Empty if unknown."""
 
     def encode(self) -> bytes:
         return encoding.encode(self)
@@ -225,9 +225,9 @@ class Outcome:
     process: str = ""
     attempts: int = 1
     start: int = 1
-    """Which start of the workflow made it (`Run.starts`)."""
+    """The start of the workflow (`Run.starts`) during which the step ran."""
     is_unsure: bool = False
-    """Refused, but an earlier attempt may have had an effect."""
+    """Whether the step was refused after an earlier attempt that may have had an effect."""
     undo: str = ""
     """The compensation, if any: a function or a URL."""
 
@@ -273,7 +273,7 @@ async def outcome_puts(kv: KV, gid: str, key: CallKey, outcome: Outcome) -> dict
 
 
 async def steps(kv: KV, gid: str) -> list[Step]:
-    """Return the steps of a workflow that have ended, in that order."""
+    """Return the finished steps of a workflow, in order of completion."""
     prefix = keys.group(gid) + "outcome/"
     found = map(_step, await kv.range(prefix, prefix_end(prefix)))
     return sorted(found, key=lambda step: step.revision)
@@ -296,7 +296,7 @@ async def is_hidden(kv: KV, service: str, function: str | None) -> bool:
 
 
 async def hide_values_write(kv: KV, service: str, announced: Mapping[str, bool]) -> Write | None:
-    """Return the write that stores what a worker has announced; None if that changes nothing.
+    """Return the write that stores a worker's `hide_values` settings; None if they are unchanged.
 
         quorumlog/tx/hidden/SERVICE    true or false for each function; for "", the default of the others
 

@@ -30,7 +30,8 @@ LISTED_STEPS_MAX: Final = 20
 class Actions:
     """The actions of one operator on one workflow.
 
-    The methods return sentences that say what happens, or would in a dry run. They raise CoordinatorError.
+    Each method returns sentences that describe the action's effects, even in a dry run. Errors are raised as
+    CoordinatorError.
     """
 
     def __init__(self, flows: Workflows, transaction: Transaction, operator: Operator) -> None:
@@ -62,7 +63,7 @@ class Actions:
         effects = [f"It gets the {kind} {name}."]
         awaited = await self._awaited_deliveries() if self._operator.is_dry_run else []
         if awaited and (kind, name) not in awaited:
-            others = ", ".join(f"the {each} {called}" for each, called in awaited[:LISTED_STEPS_MAX])
+            others = ", ".join(f"the {type_} {label}" for type_, label in awaited[:LISTED_STEPS_MAX])
             effects.append(f"It is not waiting for that now, but for {others}.")
         return effects
 
@@ -95,10 +96,10 @@ class Actions:
             await self._apply(decide, f"cannot complete {step}")
         except NotRunning:
             with TRANSLATING_ERRORS:
-                known = _find_completion(without_void(await journals.read_all(kv, self._gid)), step, result)
-            if known is None:
+                earlier = _find_completion(without_void(await journals.read_all(kv, self._gid)), step, result)
+            if earlier is None:
                 raise Conflict(f"workflow {self._gid} has ended") from None
-            name = known.name
+            name = earlier.name
         label = "compensation" if step.op == "compensate" else "step"
         return [
             f"The {label} {name} is not retried, and counts as done.",
@@ -195,7 +196,7 @@ def _find_completion(journal: Sequence[Entry], step: CallKey, result: str) -> En
 
 
 def _refuse_to_complete(failing: Sequence[Entry]) -> NoReturn:
-    named = ", ".join(f"{each.id}/{each.type} ({redact(each.name)})" for each in failing[:LISTED_STEPS_MAX])
+    named = ", ".join(f"{step.id}/{step.type} ({redact(step.name)})" for step in failing[:LISTED_STEPS_MAX])
     raise NotFound(f"what is failing is {named}" if failing else "none of its steps is failing")
 
 

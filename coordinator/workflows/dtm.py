@@ -38,6 +38,7 @@ class DtmRequests:
         self._existing = existing
 
     async def progress(self, transaction: Transaction) -> tuple[str, Sequence[Step]]:
+        """Return a workflow's result, if it has one, and its recorded steps."""
         kv, gid = self._deps.kv, transaction.gid
         stored = await self._existing(gid)
         return await workflows.result(kv, stored), await workflows.steps(kv, gid)

@@ -37,11 +37,11 @@ class State(StrEnum):
     DONE = "done"
     REFUSED = "refused"
     FAILED = "failed"
-    """It has used up its attempts."""
+    """The step has exhausted its attempts."""
     TIMED_OUT = "timed out"
-    """Its event or message has not come in time."""
+    """The awaited event or message did not arrive in time."""
     CANCELLED = "cancelled"
-    """It has no outcome, and the workflow no longer waits for one."""
+    """The step has no outcome, and the workflow no longer waits for one."""
 
     @property
     def is_open(self) -> bool:
@@ -69,13 +69,13 @@ class Step:
     """When the attempt with the outcome began."""
     result: str | None = None
     reason: str = ""
-    """Why it was refused or has failed."""
+    """Why the step was refused or failed."""
     error: str = ""
-    """If it has failed: the class of the exception, as `module:name`."""
+    """If the step failed: the class of the exception, as `module:name`."""
     undo: str = ""
     """The name of its compensation."""
     child: str = ""
-    """The workflow that it runs."""
+    """The id of the child workflow that the step runs."""
     failures: list[Failure] = field(default_factory=list)
 
     @property
@@ -89,6 +89,8 @@ class Step:
 
 
 class Records(NamedTuple):
+    """The stored records from which a workflow's history is built."""
+
     outcomes: Sequence[workflows.Step] = ()
     """The steps that were stored without a journal, as DTM's clients do."""
     mailbox: Sequence[tuple[str, str]] = ()
@@ -98,7 +100,7 @@ class Records(NamedTuple):
 
 class History(NamedTuple):
     steps: list[Step]
-    """In the order first recorded."""
+    """The steps, in the order in which they were first recorded."""
     children: list[str]
     unreceived: list[Entry]
     """The events and messages for which no step has waited."""
@@ -107,7 +109,8 @@ class History(NamedTuple):
 
 
 def build_history(records: Records, deadlines: Mapping[str, int], now: int, *, has_ended: bool) -> History:
-    """Return a workflow's history. `deadlines` are those of its running timers, in Unix time like `now`."""
+    """Return a workflow's history. `deadlines` maps each running timer to its deadline. All times are Unix
+    milliseconds."""
     reader = _Reader(deadlines)
     for outcome in records.outcomes:
         reader.read_outcome(outcome, now)
@@ -136,6 +139,8 @@ def build_history(records: Records, deadlines: Mapping[str, int], now: int, *, h
 
 
 class _Reader:
+    """Builds the list of steps by reading a workflow's records in order."""
+
     def __init__(self, deadlines: Mapping[str, int]) -> None:
         self.steps: dict[CallKey, Step] = {}
         self.children: dict[str, None] = {}
@@ -396,12 +401,12 @@ def _attempts(step: Step, *, is_hidden: bool) -> Iterator[Attempt]:
     def attempt(worker: str, began: int, ended: int, result: Result, detail: str) -> Attempt:
         return Attempt(0, *step.key, worker, step.claim, began, max(ended - began, 0), result, detail=detail)
 
-    for each in step.failures:
-        detail = f"{each.error.rpartition(':')[2]}: {MASK if is_hidden else each.message}"
+    for failure in step.failures:
+        detail = f"{failure.error.rpartition(':')[2]}: {MASK if is_hidden else failure.message}"
         failed = attempt(
-            each.worker, each.began_unix_ms, each.ended_unix_ms, _error_result(each.error), detail
+            failure.worker, failure.began_unix_ms, failure.ended_unix_ms, _error_result(failure.error), detail
         )
-        yield replace(failed, retry_unix_ms=each.retry_unix_ms)
+        yield replace(failed, retry_unix_ms=failure.retry_unix_ms)
     began, reason = step.last_began or step.began, MASK if is_hidden else step.reason
     if step.state in (State.DONE, State.TIMED_OUT):
         detail = step.type if step.state is State.DONE else f"the {step.type} did not come in time"

@@ -27,13 +27,13 @@ class Inspection(NamedTuple):
     history: History
     function: str
     is_hidden: bool
-    """Whether its service hides its values."""
+    """Whether the workflow's service hides its values from operators."""
     arguments: str
     progress: str
     result: str
     parent: str
     generation: int | None
-    """How often it has continued as new; None once it has ended."""
+    """How many times the workflow has continued as new; None once it has ended."""
 
 
 async def inspect(flows: Workflows, transaction: Transaction) -> Inspection:

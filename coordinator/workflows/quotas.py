@@ -48,7 +48,7 @@ class Quotas:
     def check_service(self, name: str) -> None:
         if self._index.service(name).is_in_use:
             return
-        names = {name for name, each in self._index.services.items() if each.is_in_use}
+        names = {name for name, service in self._index.services.items() if service.is_in_use}
         names.update(self._scheduled())
         if name not in names and len(names) >= SERVICES_MAX:
             raise TooMany(
@@ -69,9 +69,9 @@ class Quotas:
     def check_workflow(self, service: str, queue: str) -> None:
         """Check a new workflow. `queue` is its function if that has limits, and otherwise ""."""
         self.check_service(service)
-        known = self._index.service(service)
-        is_new = queue and queue not in known.queues and queue not in known.limited
-        if is_new and len(known.queues.keys() | known.limited.keys()) >= QUEUES_MAX:
+        indexed = self._index.service(service)
+        is_new = queue and queue not in indexed.queues and queue not in indexed.limited
+        if is_new and len(indexed.queues.keys() | indexed.limited.keys()) >= QUEUES_MAX:
             raise TooMany(
                 f"{service} has reached its limit of {QUEUES_MAX} functions with at_once or per_minute"
             )
@@ -87,7 +87,7 @@ class Quotas:
         if now_s < self._sweep_at_s:
             return
         self._sweep_at_s = now_s + SWEEP_INTERVAL_S
-        unused = (key for each in self._index.services.items() for key in self._obsolete_keys(*each, is_full))
+        unused = (key for item in self._index.services.items() for key in self._obsolete_keys(*item, is_full))
         if revisions := dict(islice(unused, SWEPT_KEYS_MAX)):
             await self._write(Write(revisions, deletes=[*revisions]))
 

@@ -31,7 +31,7 @@ class Appended(NamedTuple):
 class Ended(NamedTuple):
     transaction: Transaction
     result: str
-    """As JSON; "" if it was rolled back."""
+    """The result as JSON; "" if the workflow was rolled back."""
 
 
 class Busy(NamedTuple):
@@ -52,27 +52,29 @@ class Hints(NamedTuple):
     """Hints for a worker, which must confirm each one with a request."""
 
     free: list[str]
-    """Workflows that it can claim."""
+    """Workflows that the worker can claim."""
     suspects: list[str]
     """Claimable workflows that may have crashed their earlier workers."""
     changed: list[str]
-    """Its own workflows that have new entries, or that it has lost."""
+    """The worker's own workflows that have new entries, or that it no longer owns."""
 
 
 class Location(NamedTuple):
+    """Where an unfinished workflow runs, and what it is waiting for."""
+
     service: str
     process: str
-    """The worker; "" if none runs it."""
+    """The id of the worker that runs the workflow; "" if there is none."""
     waits_for: Literal["", "operator", "turn", "lock", "wait"] = ""
     """What blocks the workflow. "wait" is a suspended workflow's timer, message or child."""
     locks: Sequence[str] = ()
-    """The keys that it holds, or waits for."""
+    """The lock keys that the workflow holds or awaits."""
     blocked_by: Sequence[str] = ()
-    """The holders of the keys that it waits for."""
+    """The workflows that hold the awaited lock keys."""
     blocks: Sequence[str] = ()
     """The next few workflows that wait for one of its keys."""
     state: RunState = RunState.RUNNING
     host: str = ""
     """The worker's host, if it has reported one."""
     is_irreversible: bool = False
-    """Whether it is past its point of no return."""
+    """Whether the workflow is past its point of no return."""

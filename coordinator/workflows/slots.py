@@ -30,7 +30,7 @@ class NoSlot(Exception):
 class _Claim:
     gid: str
     run: Run
-    """Its state before the claim, with its limits."""
+    """The workflow's state before the claim, including its limits."""
     write: Write
     outcome: int | Exception | None = None
     is_done: bool = False
@@ -38,13 +38,15 @@ class _Claim:
 
 @dataclass
 class _Waiters:
-    """The claims that wait for a write of one queue. The request that holds the lock writes for all."""
+    """The pending claims of one queue. The request that holds the lock writes on behalf of all of them."""
 
     claims: list[_Claim] = field(default_factory=list)
     writer: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class Slots:
+    """Takes slots on behalf of claims, batching the writes to each queue."""
+
     def __init__(self, deps: Dependencies, index: Index, write: Writer) -> None:
         self._deps = deps
         self._index = index
@@ -72,7 +74,7 @@ class Slots:
         return claim.outcome
 
     async def _write_next(self, service: str, claims: Sequence[_Claim]) -> None:
-        """Settle as many claims as fit into a write."""
+        """Resolve as many pending claims as fit into one write."""
         waiting = [claim for claim in claims if not claim.is_done]
         group = waiting[: len(next(bulk.groups(claim.write for claim in waiting)))]
         key, clock = workflows.queue_key(service, group[0].run.queue), self._deps.clock
@@ -106,12 +108,12 @@ class Slots:
         return Queue(tuple(running), recent_starts(queue, clock), (clock.now(), clock.steady.now()))
 
     async def _has_slot(self, service: str, gid: str) -> bool:
-        """Return whether a workflow has its slot according to the store. One that cannot be read has none."""
+        """Return whether the store shows that a workflow holds a slot. A corrupt workflow holds none."""
         try:
-            found = await self._deps.kv.get(workflows.run_key(service, gid))
+            item = await self._deps.kv.get(workflows.run_key(service, gid))
         except Unreadable:
             return False
-        return found is not None and machine.has_slot(workflows.run(found.value))
+        return item is not None and machine.has_slot(workflows.run(item.value))
 
 
 def _with_slot(queue: Queue, claim: _Claim, now: int) -> Queue:

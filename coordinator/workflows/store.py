@@ -1,7 +1,7 @@
 """Updates workflows with optimistic concurrency control.
 
-An update reads a workflow, lets the state machine make a `Decision`, and writes that on condition that no key
-that was read has changed. If one has, the update starts over.
+An update reads a workflow, asks the state machine for a `Decision`, and stores it in a write that is
+conditional on every key that was read. If any of those keys has changed, the update starts over.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from quorumlog._protocol.state import Run
 EMPTY_WRITE: Final = Write()
 
 OUTCOMES_BYTES_MAX: Final = 400_000
-"""About how many bytes of children's outcomes one write appends. The owner fetches the rest itself."""
+"""The approximate limit on the child outcomes that one write appends. The owner fetches the rest itself."""
 
 
 class NotRunning(NotFound):
@@ -254,7 +254,7 @@ class WorkflowStore:
     async def _build_write(
         self, workflow: Workflow, decision: Decision, operator: Operator | None
     ) -> tuple[Write, Transaction | None]:
-        """Return the whole write of a decision, and the transaction if that changes."""
+        """Return the complete write for a decision, and the updated transaction (None if it is unchanged)."""
         has_new_format = decision.run.format != workflow.run.format
         operator = operator if workflow.action else None
         if decision.status is None and decision.attention is None and not (has_new_format or operator):

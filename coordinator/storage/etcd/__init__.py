@@ -12,12 +12,12 @@ the marker's revision identifies the latest write by any process:
 
 Neither needs etcd's progress notifications, which can overtake events before 3.5.13.
 
-    what happens                      what follows
+    failure                           consequence
     --------------------------------  ------------------------------------------------------------------------
-    the watch breaks, or falls silent it resumes at the mirror's revision, at a member that answers
-    that revision has been compacted  the mirror is loaded again, and followers are told to read everything
-    etcd has no majority              writes fail. Reads of the mirror go on
+    the watch breaks or stalls        it resumes at the mirror's revision, on a responsive member
+    that revision has been compacted  the mirror is reloaded, and followers are notified to reload their state
+    etcd has no majority              writes fail. Reads from the mirror continue
     etcd is full                      the same, but `delete_range` works
-    etcd was restored from a backup   its revisions mean something else now: the process must start again
-    the process dies                  the mirror is gone. All that counts is in etcd
+    etcd was restored from a backup   its revisions no longer match the mirror's: the process must restart
+    the process dies                  the mirror is lost. All durable state is in etcd
 """
