@@ -32,12 +32,14 @@ async def query_members(client: Client) -> tuple[Answers, tuple[Member, ...]]:
         return answers, ()
     # Other members may have a stale list, for example after a partition or data loss.
     # Learners reject member list requests.
-    most_recent = max(statuses, key=lambda at: (not statuses[at].is_learner, statuses[at].raft_applied_index))
-    async with client.elsewhere([most_recent]) as one:
-        members = (await one.member_list(linearizable=False)).members
+    most_recent = max(
+        statuses, key=lambda name: (not statuses[name].is_learner, statuses[name].raft_applied_index)
+    )
+    async with client.elsewhere([most_recent]) as source:
+        members = (await source.member_list(linearizable=False)).members
     seen_ids = {answer.header.member_id for answer in statuses.values()}
     queried = {endpoint.removeprefix("https://") for endpoint in answers}
-    addresses = [one.client_urls[0] for one in members if one.client_urls and one.member_id not in seen_ids]
+    addresses = [m.client_urls[0] for m in members if m.client_urls and m.member_id not in seen_ids]
     remaining = [address for address in addresses if urlsplit(address).netloc not in queried]
     if remaining:
         async with client.elsewhere(remaining) as others:

@@ -144,7 +144,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     This way, a project that treats all warnings as errors fails on these only if it opts in.
     """
     named: list[Any] = [
-        each for each in warnings.filters if getattr(each[2], "__module__", "").startswith("quorumlog_cli.")
+        rule for rule in warnings.filters if getattr(rule[2], "__module__", "").startswith("quorumlog_cli.")
     ]
     action: Any = "error" if item.config.getoption("quorumlog_strict") else "default"
     warnings.filterwarnings(action, "quorumlog: ", UserWarning)
@@ -199,5 +199,5 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
 
 def _clusters(item: pytest.Item) -> set[LocalCluster]:
     """Return the clusters among a test's fixtures."""
-    kind = getattr(sys.modules.get("quorumlog_cli.testing"), "LocalCluster", ())
-    return {value for value in (getattr(item, "funcargs", None) or {}).values() if isinstance(value, kind)}
+    cls = getattr(sys.modules.get("quorumlog_cli.testing"), "LocalCluster", ())
+    return {value for value in (getattr(item, "funcargs", None) or {}).values() if isinstance(value, cls)}

@@ -1,5 +1,5 @@
 """`quorumlog bench`, and the load generator that it shares with the programs in bench/ of the source tree.
 
-Start reading at `run`. `transactions`, `http1` and `histogram` import only the standard library, because the
-DBOS benchmark uses them in an environment without our dependencies.
+The entry point is `run`. `transactions`, `http1` and `histogram` import only the standard library, because
+the DBOS benchmark uses them in an environment without our dependencies.
 """

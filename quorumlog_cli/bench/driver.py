@@ -1,4 +1,4 @@
-"""Sends the key-value requests of a load over gRPC, and classifies their failures.
+"""Sends a benchmark's key-value requests over gRPC, and classifies their failures.
 
 `client` is the module of the gRPC client: `ngrpc`, or `grpc.aio`, which has the same API.
 """

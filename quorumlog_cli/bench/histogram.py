@@ -66,10 +66,10 @@ class Histogram:
         if not self.count:
             return 0
         rank = max(1, min(self.count, -int(-fraction * self.count // 1)))
-        seen = 0
+        cumulative = 0
         for index, count in enumerate(self._counters):
-            seen += count
-            if seen >= rank:
+            cumulative += count
+            if cumulative >= rank:
                 return max(self.min_us, min(_upper_bound(index), self.max_us))
         raise AssertionError("the counters hold fewer values than were counted")
 

@@ -30,6 +30,8 @@ preceding entry, which makes the interval slightly wider."""
 
 @dataclass(frozen=True, slots=True)
 class Result:
+    """The measurements of one step, in one round or in total."""
+
     seconds: float
     ok: int
     latencies: Histogram

@@ -91,7 +91,7 @@ class Client:
 
 @dataclass(slots=True)
 class Outcome:
-    """The results of a load of transactions."""
+    """The results of a run of `keep_in_flight`."""
 
     seconds: float = 0.0
     """The time from the start of the first transaction to the end of the last."""

@@ -1,4 +1,4 @@
-"""The key-value requests of a load, already serialized."""
+"""Generates the serialized key-value requests of a benchmark."""
 
 from __future__ import annotations
 

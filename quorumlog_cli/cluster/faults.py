@@ -31,7 +31,7 @@ TIMEOUT_S: Final = 3.0
 
 type Request = dict[str, Any]
 type Requests = dict[Node, Request]
-type Answers = dict[Node, dict[str, Any] | AskError]
+type Responses = dict[Node, dict[str, Any] | AskError]
 
 
 def _set_request(*links: dict[str, Any]) -> Request:
@@ -81,13 +81,13 @@ def isolate(cluster: Cluster, node: Node) -> Requests:
     return dict.fromkeys(cluster.nodes, request) | {node: _set_request({"peers": "all", "cut": True})}
 
 
-def cut(_: Cluster, sender: Node, to: Node) -> Requests:
+def cut(_: Cluster, sender: Node, receiver: Node) -> Requests:
     """Cut the link in one direction. Raises UsageError."""
-    if sender == to:
+    if sender == receiver:
         raise UsageError("a node has no link to itself")
     return {
-        sender: _set_request({"peers": [to.peer_url], "direction": "out", "cut": True}),
-        to: _set_request({"peers": [sender.peer_url], "direction": "in", "cut": True}),
+        sender: _set_request({"peers": [receiver.peer_url], "direction": "out", "cut": True}),
+        receiver: _set_request({"peers": [sender.peer_url], "direction": "in", "cut": True}),
     }
 
 
@@ -106,10 +106,10 @@ def slow_links(cluster: Cluster, one_way_ms: int) -> Requests:
     )
 
 
-def flaky(_: Cluster, node: Node, share: str) -> Requests:
+def flaky(_: Cluster, node: Node, percent: str) -> Requests:
     """Drop a percentage of the messages to and from a node. Raises UsageError."""
     try:
-        return {node: _set_request({"peers": "all", "loss_percent": loss_percent(share)})}
+        return {node: _set_request({"peers": "all", "loss_percent": loss_percent(percent)})}
     except ValueError as error:
         raise UsageError(str(error)) from None
 
@@ -122,30 +122,30 @@ def show(cluster: Cluster) -> Requests:
     return {node: {"op": "show"} for node in cluster.nodes}
 
 
-def ask(requests: Mapping[Node, Request], timeout_s: float | None = None) -> Answers:
+def ask(requests: Mapping[Node, Request], timeout_s: float | None = None) -> Responses:
     """Send the requests to all running nodes concurrently, and return the responses."""
     pending: dict[Node, PendingRequest] = {}
-    answers: Answers = {}
+    responses: Responses = {}
     for node, request in requests.items():
         if node.state == "running":
             try:
                 pending[node] = PendingRequest(str(node.data_dir), request, timeout_s or TIMEOUT_S)
             except NotRunning:
-                answers[node] = NotRunning("it is still starting, or was started without fault injection")
+                responses[node] = NotRunning("it is still starting, or was started without fault injection")
     for node, sent in pending.items():
         try:
-            answers[node] = sent.answer()
+            responses[node] = sent.answer()
         except AskError as error:
-            answers[node] = error
-    return answers
+            responses[node] = error
+    return responses
 
 
 def active(cluster: Cluster) -> dict[int, str]:
     """Return the faults of each responding node, as one word: "none" or e.g. cut=n2;slow=100ms:n3."""
     return {
-        node.number: describe_links(answer["links"])
-        for node, answer in ask(show(cluster)).items()
-        if isinstance(answer, dict) and answer.get("ok")
+        node.number: describe_links(response["links"])
+        for node, response in ask(show(cluster)).items()
+        if isinstance(response, dict) and response.get("ok")
     }
 
 
@@ -153,19 +153,19 @@ def send_and_report(requests: Requests, output: Output, program: str, *, first_l
     """Send the requests, print each node's result, and return the exit status.
 
     0: every running node accepted its request. 1: some node did not. 6 or 141: only the output failed."""
-    answers = ask(requests)  # before printing: stdout may be closed, or the disk full
+    responses = ask(requests)  # before printing: stdout may be closed, or the disk full
     is_query = all(request["op"] == "show" for request in requests.values())
     report = _Report(output, program)
     if first_line:
         report.line(first_line)
     for node in sorted(requests, key=lambda node: node.number):
-        answer, state = answers.get(node), node.state
-        if isinstance(answer, dict) and answer.get("ok"):
-            counters = f"  ({describe_counters(answer['counters'])})" if is_query else ""
-            links = describe_links(answer["links"]) if answer["links"] else "no faults"
+        response, state = responses.get(node), node.state
+        if isinstance(response, dict) and response.get("ok"):
+            counters = f"  ({describe_counters(response['counters'])})" if is_query else ""
+            links = describe_links(response["links"]) if response["links"] else "no faults"
             report.line(f"{node.name}  {links}{counters}")
-        elif answer is not None:
-            reason = answer if isinstance(answer, AskError) else answer.get("error")
+        elif response is not None:
+            reason = response if isinstance(response, AskError) else response.get("error")
             report.add_error(f"{node.name} could not be {'asked' if is_query else 'told'}: {reason}")
         elif state == "paused":
             report.add_error(f"{node.name} is paused, and keeps its faults")
@@ -176,17 +176,17 @@ def send_and_report(requests: Requests, output: Output, program: str, *, first_l
 
 def compact_logs(cluster: Cluster, output: Output) -> int:
     """Make all running nodes compact their Raft logs. Return the exit status, as `send_and_report` does."""
-    answers = ask({node: {"op": "compact"} for node in cluster.nodes}, COMPACT_TIMEOUT_S + TIMEOUT_S)
+    responses = ask({node: {"op": "compact"} for node in cluster.nodes}, COMPACT_TIMEOUT_S + TIMEOUT_S)
     report = _Report(output, cluster.name)
     for node in cluster.nodes:
-        match answers.get(node):
+        match responses.get(node):
             case None:
                 report.line(f"{node.name}  {node.state}: keeps its log")
             case {"compacted_index": index}:
                 report.line(f"{node.name}  compacted its log up to entry {index}")
             case {"error": reason} | reason:
                 report.add_error(f"{node.name}: {reason}")
-    if not answers:
+    if not responses:
         report.add_error("no node is running")
     return report.exit_status()
 

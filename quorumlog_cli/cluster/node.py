@@ -19,6 +19,8 @@ class ClusterError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Node:
+    """A node's paths and ports, and a handle to its process through its pid file."""
+
     number: int
     home: Path
     client_port: int

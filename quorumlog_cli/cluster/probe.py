@@ -26,6 +26,8 @@ PROBE_TIMEOUT_S: Final = 5.0
 
 
 class Serving(NamedTuple):
+    """The Raft state of a node that answered a read."""
+
     role: str
     term: int
     applied: int

@@ -36,6 +36,8 @@ LOCK_S: Final = 120
 
 
 class Settings(NamedTuple):
+    """The user's settings for the local cluster, mostly from the environment."""
+
     directory: Path
     port: int | None = None
     """The first client port, if the user chose one."""
@@ -72,6 +74,8 @@ def default_directory(environ: Mapping[str, str], source_tree: Path | None = SOU
 
 @dataclass(slots=True)
 class Cluster:
+    """A local cluster's configuration, as stored in the file `cluster`."""
+
     directory: Path
     program: str
     port: int

@@ -1,7 +1,7 @@
 """Creates the nodes of a new cluster from a backup.
 
-    DIR/cluster.restoring/nI/     the nodes are built here, in time proportional to the backup's size
-    DIR/nI/                       and then moved here
+    DIR/cluster.restoring/nI/     each node is staged here, which takes time proportional to the backup's size
+    DIR/nI/                       and is then moved into place
 
 If the command is killed before the nodes move, there is no cluster yet, and the next `restore` starts over.
 """

@@ -41,7 +41,7 @@ def has_moved(node: Node) -> bool:
 def find_outdated(nodes: Iterable[Node]) -> list[Node]:
     """Return the running nodes that were started before the last code change, such as a `git pull`."""
     now_s = time.time()  # ignore future mtimes (clock skew): no restart would clear the warning
-    changed_s = max((each for each in map(_modified_s, _code_files()) if each <= now_s), default=0)
+    changed_s = max((mtime for mtime in map(_modified_s, _code_files()) if mtime <= now_s), default=0)
     return [node for node in nodes if _modified_s(node.pid_file) < changed_s and node.state != "stopped"]
 
 

@@ -347,9 +347,9 @@ async def _query_all(
     """Return the ack status by endpoint, and the errors of the endpoints that failed."""
     from kvstore.client import ClientError
 
-    answers = await client.ack_status_all(timeout_s=timeout_s)
-    statuses = {e: a for e, a in answers.items() if not isinstance(a, ClientError)}
-    return statuses, [error for error in answers.values() if isinstance(error, ClientError)]
+    results = await client.ack_status_all(timeout_s=timeout_s)
+    statuses = {url: status for url, status in results.items() if not isinstance(status, ClientError)}
+    return statuses, [error for error in results.values() if isinstance(error, ClientError)]
 
 
 async def _find_leaderless(client: Client) -> list[str]:
@@ -361,15 +361,15 @@ async def _find_leaderless(client: Client) -> list[str]:
     return [e for e, a in answers.items() if not isinstance(a, ClientError) and not a.leader]
 
 
-def _most_recent(answers: Mapping[str, AckStatus]) -> AckStatus:
+def _most_recent(statuses: Mapping[str, AckStatus]) -> AckStatus:
     """Return the leader's own response, or else the most recent view of the leader's state."""
     return max(
-        answers.values(),
-        key=lambda answer: (
-            bool(answer.leader),
-            answer.header.raft_term,
-            answer.leader == answer.header.member_id,
-            answer.commit_index,
+        statuses.values(),
+        key=lambda status: (
+            bool(status.leader),
+            status.header.raft_term,
+            status.leader == status.header.member_id,
+            status.commit_index,
         ),
     )
 
@@ -419,15 +419,15 @@ def _member_cells(member: AckMember, *, tells_applied: bool) -> tuple[str, ...]:
     )
 
 
-def _print_counters(output: Output, answers: Mapping[str, AckStatus]) -> None:
+def _print_counters(output: Output, statuses: Mapping[str, AckStatus]) -> None:
     """Print the nonzero counters in one column per endpoint, since each counts its own clients' writes."""
-    nonzero = {name for answer in answers.values() for name, value in answer.counters.items() if value}
+    nonzero = {name for status in statuses.values() for name, value in status.counters.items() if value}
     names = sorted(nonzero, key=_natural_order)
     if not names:
         return
     output.line("")
-    rows = [(name, *(str(a.counters.get(name, 0)) for a in answers.values())) for name in names]
-    output.rows(("COUNTER", *answers), rows)
+    rows = [(name, *(str(a.counters.get(name, 0)) for a in statuses.values())) for name in names]
+    output.rows(("COUNTER", *statuses), rows)
 
 
 def _natural_order(name: str) -> list[tuple[str, int]]:

@@ -138,10 +138,10 @@ def run_configure(args: argparse.Namespace) -> Exit:
     status = print_locally(args, lambda output: _print(output, changes), default_output="table")
     if advice := _next_step_after_move(hosts[0], changes[-1].folder) if args.move else _next_step(changes):
         complain(_COMMAND, advice)
-    for each in changes:
-        if each.files and each.folder == Path(args.dir, "clients", directory.ARCHIVE_HOST):
+    for change in changes:
+        if change.files and change.folder == Path(args.dir, "clients", directory.ARCHIVE_HOST):
             advice = "for the continuous backup, run this with a machine that has no member"
-            complain(_COMMAND, f"{advice}: {_install_script(each.folder)} root@HOST")
+            complain(_COMMAND, f"{advice}: {_install_script(change.folder)} root@HOST")
     if args.move:
         complain(_COMMAND, _UPDATE_OTHER_HOSTS)
     return status
@@ -159,14 +159,14 @@ def _print(output: Output, changes: Sequence[Change]) -> None:
             [{"folder": str(c.folder), "state": c.state, "expires": c.expires.isoformat()} for c in changes]
         )
     else:
-        rows = [(str(each.folder), each.state, f"{each.expires:%Y-%m-%d}") for each in changes]
+        rows = [(str(change.folder), change.state, f"{change.expires:%Y-%m-%d}") for change in changes]
         output.table(("FOLDER", "STATE", "EXPIRES"), rows)
 
 
 def _next_step(changes: Sequence[Change]) -> str | None:
     """Return the next step for the user, if any."""
-    hosts = [each for each in changes if each.files and each.folder.parent.name == "hosts"]
-    if updated := [each.folder for each in hosts if each.state == "updated"]:
+    hosts = [change for change in changes if change.files and change.folder.parent.name == "hosts"]
+    if updated := [change.folder for change in hosts if change.state == "updated"]:
         return (
             "new settings restart a member. Install each host's folder once the previous member serves "
             f"again, as in: {_install_script(updated[0])} --replace-settings root@HOST"
@@ -176,7 +176,7 @@ def _next_step(changes: Sequence[Change]) -> str | None:
         cluster = "a new cluster" if is_new else "the directory's existing cluster"
         script = _install_script(hosts[0].folder)
         return f"these hosts belong to {cluster}. Install each one's folder, as in: {script} root@HOST"
-    if not any(each.files for each in changes):
+    if not any(change.files for change in changes):
         return "these folders exist, and were left as they are; --renew replaces their certificates"
     return None
 

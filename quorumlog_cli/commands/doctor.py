@@ -106,8 +106,8 @@ async def _examine_cluster(args: argparse.Namespace, client: Client, output: Out
     output.flush()
     # Scripts compare standard output with "all is well", and cron mails whatever else is printed.
     if not output.is_json and (status != Exit.OK or (sys.stderr is not None and sys.stderr.isatty())):
-        for remark in _tolerance_notes(tolerance):
-            complain("quorumlog doctor", remark)
+        for note in _tolerance_notes(tolerance):
+            complain("quorumlog doctor", note)
     return status
 
 
@@ -135,14 +135,14 @@ def _tolerance_notes(tolerance: Tolerance | None) -> list[str]:
 def _as_json(findings: Sequence[Finding]) -> list[dict[str, object]]:
     return [
         {
-            "where": each.where,
-            "what": each.what,
-            "advice": each.advice,
-            "section": each.section.heading if each.section else None,
-            "page": each.section.page if each.section else None,
-            "urgent": each.is_urgent,
+            "where": finding.where,
+            "what": finding.what,
+            "advice": finding.advice,
+            "section": finding.section.heading if finding.section else None,
+            "page": finding.section.page if finding.section else None,
+            "urgent": finding.is_urgent,
         }
-        for each in findings
+        for finding in findings
     ]
 
 

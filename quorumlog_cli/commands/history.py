@@ -86,5 +86,5 @@ def _print_rows(output: Output, rows: list[tuple[str, ...]]) -> None:
 
 def _note_compacted(output: Output, event: HistoryEvent) -> None:
     output.flush()
-    fate = f"cannot be listed ({event.reason})" if event.reason else "are compacted"
-    complain("quorumlog history", f"note: changes up to revision {event.revision} {fate}")
+    status = f"cannot be listed ({event.reason})" if event.reason else "are compacted"
+    complain("quorumlog history", f"note: changes up to revision {event.revision} {status}")

@@ -128,7 +128,7 @@ def run_elect(args: argparse.Namespace) -> Exit:
 
 
 def _hold(args: argparse.Namespace, value: bytes | None) -> Exit:
-    """Hold a lock, or lead with `value`."""
+    """Acquire and hold a lock or, if `value` is given, the leadership of an election."""
     check_program(args.program)
     if not args.ttl:
         raise UsageError("--ttl must be at least 1")

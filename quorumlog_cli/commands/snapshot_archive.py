@@ -225,10 +225,10 @@ def _find_archive(
 
     newest = newest_archive(archives)
     searched = archives if target != NEWEST else [newest] if newest else []
-    surveys = {each: survey_for(each.files, target, on_progress) for each in searched}
-    if candidates := [each for each in surveys if surveys[each].plan]:
+    surveys = {archive: survey_for(archive.files, target, on_progress) for archive in searched}
+    if candidates := [archive for archive in surveys if surveys[archive].plan]:
         if (best := newest_archive(candidates)) and all(
-            each is best or best.is_same_cluster_as(each) for each in candidates
+            archive is best or best.is_same_cluster_as(archive) for archive in candidates
         ):
             return best, surveys[best]
         return f"the archives of several clusters have this moment. {_describe_choices(candidates)}"
@@ -238,7 +238,7 @@ def _find_archive(
     if (tail := survey.tail) and tail.passes_moment and (target.revision or 0) > tail.moment.revision:
         survey.plan = tail  # the tail may contain the revision, but only replaying it can tell
         return newest, survey
-    others = [each for each in archives if each is not newest]
+    others = [archive for archive in archives if archive is not newest]
     advice = f". The directory also has older archives. {_describe_choices(others)}" if others else ""
     return _explain_unrestorable(survey, target, survey.damage[:1]) + advice
 

@@ -118,10 +118,10 @@ def _leader_reason(answers: Mapping[str, MemberStatus | ClientError]) -> str | N
     """Explain why the latest known leader was elected; None if no endpoint reports a reason."""
     from kvstore.client import MemberStatus
 
-    statuses = [each for each in answers.values() if isinstance(each, MemberStatus) and each.leader_reason]
+    statuses = [item for item in answers.values() if isinstance(item, MemberStatus) and item.leader_reason]
     if not statuses:
         return None
-    newest = max(statuses, key=lambda each: each.raft_term)
+    newest = max(statuses, key=lambda answer: answer.raft_term)
     return f"{newest.leader:x} leads term {newest.raft_term} because {newest.leader_reason}"
 
 

@@ -41,7 +41,7 @@ def crop(text: str, columns_max: int) -> str:
 
 
 def columns(rows: Iterable[Sequence[str]]) -> Iterator[str]:
-    """Align the cells of `rows`. A row with a single cell is a separate line, and widens no column."""
+    """Align the cells of `rows`. A row with a single cell is yielded as is, and widens no column."""
     lines = list(rows)
     widths = [max(map(width, column)) for column in zip(*(row for row in lines if len(row) > 1), strict=True)]
     for row in lines:

@@ -3,6 +3,6 @@
 `quorumlog demo NAME` runs a demo. It announces each step, shows live which nodes respond, and writes an HTML
 report with a timeline. Both should make sense to a reader who knows nothing about Raft.
 
-Start at `run`. The scenarios `partition`, `failover` and `semisync` share `harness`. `saga`, `three_phase`
-and `patterns` are about distributed transactions.
+The entry point is `run`. The scenarios `partition`, `failover` and `semisync` share `harness`. `saga`,
+`three_phase` and `patterns` are about distributed transactions.
 """

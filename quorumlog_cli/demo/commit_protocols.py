@@ -45,6 +45,8 @@ class Message(NamedTuple):
 
 @dataclass(slots=True)
 class Node(ABC):
+    """A simulated node. Each handler returns the messages that the node sends in response."""
+
     name: str
     others: tuple[str, ...]
     protocol: Protocol
@@ -186,6 +188,8 @@ decide. The others can then query again and learn the decision."""
 
 
 class _Simulation:
+    """Simulates one transaction before, during and after a fault."""
+
     def __init__(self, protocol: Protocol, fault: Fault, participants: Sequence[str]) -> None:
         self._fault = fault
         self._coordinator = Coordinator("C", tuple(participants), protocol, "waiting")

@@ -43,6 +43,8 @@ Verdict = Literal["torn", "locked", "half done", "reserved", "undone", "done"]
 
 
 class Outcome(NamedTuple):
+    """The states of the services at three points of a transaction that suffers a fault."""
+
     at_fault: Parts
     during: Parts
     """The states during the fault."""
@@ -116,7 +118,7 @@ async def _begin_message(shop: Shop) -> None:
     """Commit in the order service, and send a message to the other services."""
     _, *others = _branches("action").values()
     await shop.coordinator.prepare(_transaction("msg", *others, query_prepared="http://order"))
-    shop.do("order", _GID, "msg", "00", "msg")
+    shop.execute("order", _GID, "msg", "00", "msg")
     if shop.unreachable != "order":  # otherwise the coordinator checks back later
         await shop.coordinator.submit(_transaction("msg", *others, query_prepared="http://order"))
 
@@ -166,11 +168,11 @@ def _play(protocol: Protocol, fault: Fault) -> Outcome:
     after = fault.after if fault.after <= len(SERVICES) else fault.after + len(SERVICES)
     node = "C" if fault.node == "coordinator" else fault.node
     run = commit_protocols.play(protocol, Fault(fault.kind, node, after), SERVICES)
-    trouble: Outage = "down" if fault.kind == "crash" else "cut off"
+    outage: Outage = "down" if fault.kind == "crash" else "cut off"
 
     def parts(states: tuple[State, ...], unreachable: str) -> Parts:
         return tuple(
-            Part(_PROGRESS[state], trouble if name == unreachable else "")
+            Part(_PROGRESS[state], outage if name == unreachable else "")
             for name, state in zip(SERVICES, states, strict=True)
         )
 

@@ -197,7 +197,7 @@ def _parts(parts: Parts) -> str:
     return f'<ul class="parts">{"".join(items)}</ul>'
 
 
-def _names(parts: Parts, *has: Progress) -> str:
+def _names(parts: Parts, *states: Progress) -> str:
     """Name the services that are in one of these states."""
-    names = [name for name, part in zip(SERVICES, parts, strict=True) if part.has in has]
+    names = [name for name, part in zip(SERVICES, parts, strict=True) if part.has in states]
     return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))

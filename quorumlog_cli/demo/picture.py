@@ -265,7 +265,7 @@ def _failures(answers: Iterable[Answer], x: Scale, y: float) -> list[str]:
         summary = (
             f"{answer.node}, {answer.kind}: {answer.outcome} after {answer.end_s - answer.begin_s:.2f} s"
         )
-        title = f"<title>{escape(f'{summary}. {answer.words}')}</title>"
+        title = f"<title>{escape(f'{summary}. {answer.message}')}</title>"
         marker = ""
         if right - last >= MARKER_SPACING:
             last = right
@@ -316,6 +316,6 @@ def _line(x1: float, y1: float, x2: float, y2: float, name: str) -> str:
     return f'<line x1="{x1:.1f}" y1="{y1:.1f}" x2="{x2:.1f}" y2="{y2:.1f}" class="{name}"/>'
 
 
-def _text(x: float, y: float, words: str, name: str, *, is_end: bool = False, is_middle: bool = False) -> str:
+def _text(x: float, y: float, text: str, css: str, *, is_end: bool = False, is_middle: bool = False) -> str:
     anchor = ' text-anchor="end"' if is_end else ' text-anchor="middle"' if is_middle else ""
-    return f'<text x="{x:.1f}" y="{y:.1f}" class="{name}"{anchor}>{escape(words)}</text>'
+    return f'<text x="{x:.1f}" y="{y:.1f}" class="{css}"{anchor}>{escape(text)}</text>'

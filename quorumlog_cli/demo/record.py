@@ -36,7 +36,7 @@ class Answer(NamedTuple):
     begin_s: float
     end_s: float
     outcome: Outcome
-    words: str = ""
+    message: str = ""
     """The server's message, if the answer was an error."""
 
 
@@ -190,7 +190,7 @@ class ErrorGroup(NamedTuple):
     nodes: tuple[str, ...]
     kind: Kind
     outcome: Outcome
-    words: str
+    message: str
     times: int
     median_s: float
     longest_s: float
@@ -220,14 +220,14 @@ def group_errors(answers: Iterable[Answer]) -> list[ErrorGroup]:
     groups: dict[tuple[Kind, Outcome, str], list[Answer]] = defaultdict(list)
     for answer in answers:
         if answer.outcome not in ("acknowledged", "degraded"):
-            groups[answer.kind, answer.outcome, answer.words].append(answer)
-    lines = []
-    for (kind, outcome, words), group in groups.items():
+            groups[answer.kind, answer.outcome, answer.message].append(answer)
+    errors = []
+    for (kind, outcome, message), group in groups.items():
         waits_s = [answer.end_s - answer.begin_s for answer in group]
         nodes = tuple(sorted({answer.node for answer in group}))
         median_s = statistics.median(waits_s)
-        lines.append(ErrorGroup(nodes, kind, outcome, words, len(group), median_s, max(waits_s)))
-    return sorted(lines, key=lambda line: (KINDS.index(line.kind), OUTCOMES.index(line.outcome), -line.times))
+        errors.append(ErrorGroup(nodes, kind, outcome, message, len(group), median_s, max(waits_s)))
+    return sorted(errors, key=lambda row: (KINDS.index(row.kind), OUTCOMES.index(row.outcome), -row.times))
 
 
 def format_duration(seconds: float) -> str:

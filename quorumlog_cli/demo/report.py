@@ -114,8 +114,8 @@ def _picture(recording: Recording) -> str:
     shown = {answer.outcome for answer in recording.answers}
     legend = "".join(
         f'<li><svg viewBox="0 0 22 14" width="22" height="14" aria-hidden="true">{sign}</svg>'
-        f"{escape(words)}</li>"
-        for outcome, sign, words in LEGEND
+        f"{escape(label)}</li>"
+        for outcome, sign, label in LEGEND
         if outcome in shown
     )
     return (
@@ -152,9 +152,9 @@ def _answers(recording: Recording) -> str:
     )
 
 
-def _quoted(line: ErrorGroup) -> str:
-    words = escape(line.words)
-    return words if line.outcome == "unreached" else f"<q>{words}</q>"
+def _quoted(group: ErrorGroup) -> str:
+    message = escape(group.message)
+    return message if group.outcome == "unreached" else f"<q>{message}</q>"
 
 
 def _section(section: Section) -> str:

@@ -126,8 +126,8 @@ class ReportNotWritable(Exception):
 
 
 def _report_path(name: str, given: str | None) -> Path:
-    """Return the path of a demo's report. Raises Unwritable now, rather than after the run, if the file
-    cannot be written. The check leaves no file behind."""
+    """Return the path of a demo's report. Raises ReportNotWritable now, rather than after the run, if the
+    file cannot be written. The check leaves no file behind."""
     if given is None:
         directory = SOURCE_TREE / "build" if SOURCE_TREE else Path.cwd()
         given = str(directory / f"demo-{name}.html")

@@ -172,7 +172,7 @@ def _latest_write(answers: Sequence[Answer], node: str, now_s: float, space: int
 def _error_texts(answer: Answer) -> list[str]:
     """Return alternative descriptions of an error, longest first. The report has the full text."""
     took = f"{answer.outcome} after {format_duration(answer.end_s - answer.begin_s)}"
-    message = answer.words.partition(": ")[2] or answer.words  # without the code's name
+    message = answer.message.partition(": ")[2] or answer.message  # without the code's name
     plain = message.removeprefix("etcdserver: ")
     variants = (message, plain, plain.partition(" (")[0], plain.partition(",")[0])
     return [*(f"{took}: {variant}" for variant in variants), took, answer.outcome]

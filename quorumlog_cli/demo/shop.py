@@ -43,7 +43,7 @@ Outage = Literal["", "down", "cut off"]
 
 
 class Part(NamedTuple):
-    """The state of a service at one moment."""
+    """The state of a service at one moment: its progress (`has`), and any outage (`trouble`)."""
 
     has: Progress
     trouble: Outage
@@ -62,11 +62,11 @@ class Service:
     def close(self) -> None:
         self._database.close()
 
-    def has(self) -> Progress:
+    def progress(self) -> Progress:
         progress: Progress = self._database.execute("SELECT has FROM part").fetchone()[0]
         return progress
 
-    def do(self, gid: str, model: str, branch_id: str, op: str) -> None:
+    def execute(self, gid: str, model: str, branch_id: str, op: str) -> None:
         """Execute an operation. The barrier makes it idempotent."""
 
         def work(cursor: sqlite3.Cursor) -> None:
@@ -116,9 +116,9 @@ class Shop(cluster.Cluster):
 
     def snapshot(self) -> tuple[Part, ...]:
         """Return the states of the services."""
-        trouble: Outage = "down" if self._fault.kind == "crash" else "cut off"
+        outage: Outage = "down" if self._fault.kind == "crash" else "cut off"
         return tuple(
-            Part(service.has(), trouble if name == self.unreachable else "")
+            Part(service.progress(), outage if name == self.unreachable else "")
             for name, service in self._services.items()
         )
 
@@ -131,12 +131,12 @@ class Shop(cluster.Cluster):
             return Result.UNREACHABLE
         if op == "msg":
             return Result.DONE if self._services[name].has_committed(gid) else Result.REFUSED
-        self.do(name, gid, model, branch_id, op)
+        self.execute(name, gid, model, branch_id, op)
         return Result.UNREACHABLE if self.unreachable in (name, by) else Result.DONE
 
-    def do(self, name: str, gid: str, model: str, branch_id: str, op: str) -> None:
+    def execute(self, name: str, gid: str, model: str, branch_id: str, op: str) -> None:
         """Execute an operation on a service. The fault may start before the response arrives."""
-        self._services[name].do(gid, model, branch_id, op)
+        self._services[name].execute(gid, model, branch_id, op)
         self._operations += 1
         if self._operations == self._fault.after:
             self.begin_fault()

@@ -18,7 +18,7 @@ from quorumlog_cli.demo.commit_protocols import (
 )
 from quorumlog_cli.demo.screen import Screen
 
-_WORDS: Final = (
+_STATE_LEGEND: Final = (
     ("ready", "has promised that it can do its part, and keeps its locks"),
     ("pre-commit", "the same, and knows that all are ready"),
 )
@@ -32,7 +32,7 @@ def run_three_phase(screen: Screen) -> bool:
         "node is lost, another one knows the decision. In the model, a single coordinator C decides. A and B "
         "take part, and both agree."
     )
-    screen.show_lines(columns(_WORDS))
+    screen.show_lines(columns(_STATE_LEGEND))
     runs = {
         protocol: [(fault, play(protocol, fault)) for fault in faults(protocol)]
         for protocol in (TWO_PHASE, THREE_PHASE, TIMEOUTS_ONLY)

@@ -48,14 +48,14 @@ def time_left(
     """Return the time left for a member's certificates and for their CAs. `chain` comes from
     `presented_chain`, and `numbers` holds the values of `metrics` without labels."""
     leaves = {CLIENTS: chain[0].expires_s} if chain else {}
-    authorities = {Authority(each.common_name, CLIENTS, False): each.expires_s for each in chain[1:]}
-    for each in samples(metrics, EXPIRY_METRIC, "port", "role", "common_name"):
-        audience, role = _AUDIENCES.get(each.labels["port"], each.labels["port"]), each.labels["role"]
+    authorities = {Authority(ca.common_name, CLIENTS, False): ca.expires_s for ca in chain[1:]}
+    for sample in samples(metrics, EXPIRY_METRIC, "port", "role", "common_name"):
+        audience, role = _AUDIENCES.get(sample.labels["port"], sample.labels["port"]), sample.labels["role"]
         if role == Role.LEAF:
-            leaves.setdefault(audience, each.value)
+            leaves.setdefault(audience, sample.value)
         else:
-            authority = Authority(each.labels["common_name"], audience, role == Role.TRUSTED)
-            authorities.setdefault(authority, each.value)
+            authority = Authority(sample.labels["common_name"], audience, role == Role.TRUSTED)
+            authorities.setdefault(authority, sample.value)
     peer_s = numbers.get(PEER_METRIC)
     if peer_s is not None and (PEERS not in leaves or not peer_s):  # unlisted or rejected certificate
         leaves[PEERS] = peer_s

@@ -47,7 +47,7 @@ _QUARANTINE_ADVICE: Final = (
 
 def parse_stop_cause(metrics: str) -> Cause | None:
     """Return why a member stopped serving according to its metrics, or None if it did not stop."""
-    reported = {each.labels["cause"] for each in samples(metrics, ASIDE_METRIC, "cause") if each.value}
+    reported = {sample.labels["cause"] for sample in samples(metrics, ASIDE_METRIC, "cause") if sample.value}
     return next((cause for cause in Cause if cause.value in reported), None)
 
 
@@ -67,7 +67,7 @@ def diagnose_stopped(name: str, observed: Observation) -> Iterator[Finding]:
 
 def parse_space_left(metrics: str) -> Mapping[str, float]:
     series = samples(metrics, SPACE_LEFT_METRIC, "limit")
-    return {each.labels["limit"]: each.value for each in series if each.labels["limit"] in _SPACE_REMEDIES}
+    return {item.labels["limit"]: item.value for item in series if item.labels["limit"] in _SPACE_REMEDIES}
 
 
 def diagnose_space(name: str, observed: Observation) -> Iterator[Finding]:
@@ -99,7 +99,7 @@ async def try_read(client: Client, endpoint: str, status: MemberStatus, metrics:
     if not status.leader:  # reported separately
         return None
     if status.is_learner:
-        failed = [each.labels["name"] for each in samples(metrics, HEALTH_CHECK, "name") if not each.value]
+        failed = [check.labels["name"] for check in samples(metrics, HEALTH_CHECK, "name") if not check.value]
         return "its health check got no result in time" if "linearizable_read" in failed else None
     try:
         async with client.elsewhere([endpoint]) as member:

@@ -47,11 +47,11 @@ class Observation:
     """The error, if the endpoint did not respond."""
     metrics: Mapping[str, float] = field(default_factory=dict)
     clock_ahead_s: float | None = None
-    """How far its clock is ahead of this machine's."""
+    """How far the member's clock is ahead of this machine's."""
     certificates_left_s: Mapping[str, float] = field(default_factory=dict)
-    """The time until each of its certificates expires, by audience."""
+    """The time until each of the member's certificates expires, by audience."""
     unreadable: Mapping[str, str] = field(default_factory=dict)
-    """The records that its coordinator failed to read, as in `ClusterState`."""
+    """The records that the member's coordinator failed to read, as in `ClusterState`."""
     unserved: Sequence[UnservedFunction] | None = None
     """The functions without a worker; None if the member runs no coordinator."""
     stop_cause: Cause | None = None
@@ -60,7 +60,7 @@ class Observation:
     """The addresses of recently connected outsiders, such as copies or members of other clusters."""
     authorities_left_s: Mapping[Authority, float] = field(default_factory=dict)
     space_left_s: Mapping[str, float] = field(default_factory=dict)
-    """The time until its disk, or its quota, is full."""
+    """The time until the member's disk or quota is full."""
     read_failure: str | None = None
     """The error from a linearizable read that failed although the member has a leader."""
 
@@ -103,7 +103,7 @@ class ClusterState:
 
     @property
     def statuses(self) -> list[MemberStatus]:
-        return [each.status for each in self.observations if each.status is not None]
+        return [observed.status for observed in self.observations if observed.status is not None]
 
 
 def samples(metrics: str, name: str, *labels: str) -> list[Sample]:
@@ -111,8 +111,8 @@ def samples(metrics: str, name: str, *labels: str) -> list[Sample]:
     lines = [line for line in metrics.splitlines() if line.startswith(name + "{")]
     try:
         series = [
-            each for family in text_string_to_metric_families("\n".join(lines)) for each in family.samples
+            sample for family in text_string_to_metric_families("\n".join(lines)) for sample in family.samples
         ]
     except ValueError:
         return []
-    return [each for each in series if each.labels.keys() >= {*labels}]
+    return [sample for sample in series if sample.labels.keys() >= {*labels}]

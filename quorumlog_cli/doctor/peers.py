@@ -115,13 +115,13 @@ def diagnose_links(statuses: Sequence[MemberStatus], names: Mapping[int, str]) -
 
 def parse_outsiders(metrics: str) -> Mapping[OutsiderKind, Sequence[str]]:
     """Return the outsiders in a member's metrics, each as its address or else its id."""
-    series = [each.labels for each in samples(metrics, OUTSIDER, *OUTSIDER_LABELS)]
+    series = [sample.labels for sample in samples(metrics, OUTSIDER, *OUTSIDER_LABELS)]
     return {
         kind: addresses
         for kind in OutsiderKind
         if (
             addresses := [
-                each["address"] or each["member_id"] for each in series if each["kind"] == kind.value
+                labels["address"] or labels["member_id"] for labels in series if labels["kind"] == kind.value
             ]
         )
     }

@@ -80,7 +80,8 @@ async def _is_from_newer_release(client: Client, key: str) -> bool:
 def parse_unreadable(metrics: str) -> dict[str, str]:
     """Return the keys that a member's metrics report as unreadable, with their problems."""
     return {
-        each.labels["key"]: each.labels["problem"] for each in samples(metrics, _METRIC, "key", "problem")
+        sample.labels["key"]: sample.labels["problem"]
+        for sample in samples(metrics, _METRIC, "key", "problem")
     }
 
 

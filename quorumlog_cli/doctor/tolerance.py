@@ -43,24 +43,24 @@ def find_tolerance(state: ClusterState) -> Tolerance | None:
     if not state.members or len({status.header.cluster_id for status in statuses}) != 1:
         return None
     membership = Membership(
-        voters=frozenset(each.member_id for each in state.members if not each.is_learner),
-        learners=frozenset(each.member_id for each in state.members if each.is_learner),
+        voters=frozenset(member.member_id for member in state.members if not member.is_learner),
+        learners=frozenset(member.member_id for member in state.members if member.is_learner),
     )
     running = {status.header.member_id for status in statuses}
     if state.acks is not None:
         membership = _apply_ack_status(membership, state.acks)
         # Prefer the leader's view: this machine may not reach every member.
-        running = {each.member_id for each in state.acks.members if each.is_heard} or running
+        running = {member.member_id for member in state.acks.members if member.is_heard} or running
     down = membership.members - running
     names = state.names
     majority = _evaluate(membership, lambda lost: bootstrap.fault_tolerance(membership, down | lost).majority)
     policy = _evaluate(membership, lambda lost: bootstrap.fault_tolerance(membership, down | lost).policy)
     return Tolerance(
-        down=sorted(names[each] for each in down),
+        down=sorted(names[member_id] for member_id in down),
         majority=majority,
         ack_policy=policy if membership.ack.policy.is_on else None,
         unlabelled={
-            label: sorted(names[each] for each in unlabelled)
+            label: sorted(names[member_id] for member_id in unlabelled)
             for label, zones in sorted(bootstrap.zones_of(membership).items())
             if (unlabelled := membership.voters.difference(*zones.values()))
         },
@@ -87,7 +87,7 @@ def _apply_ack_status(membership: Membership, acks: AckStatus) -> Membership:
         rules=tuple(LabelRule(*rule) for rule in settings.rules or ()),
         counts_learners=bool(settings.counts_learners),
     )
-    labels = tuple((each.member_id, each.labels) for each in acks.members)
+    labels = tuple((member.member_id, member.labels) for member in acks.members)
     return replace(membership, labels=labels, ack=replace(membership.ack, policy=AckPolicy(required)))
 
 

@@ -22,7 +22,7 @@ FUNCTIONS_MAX: Final = 5
 
 def diagnose_missing_tokens(metrics: Mapping[str, Mapping[str, float]]) -> Iterator[Finding]:
     """Yield a finding for the members whose coordinator has no token file. `metrics` is keyed by member."""
-    closed = {name: each for name, each in metrics.items() if each.get("quorumlog_coordinator_closed")}
+    closed = {name: values for name, values in metrics.items() if values.get("quorumlog_coordinator_closed")}
     if closed:
         yield Finding(
             ", ".join(closed),
@@ -31,7 +31,7 @@ def diagnose_missing_tokens(metrics: Mapping[str, Mapping[str, float]]) -> Itera
             "Give your services tokens, and restart with --coordinator-token-file. If you use only the "
             "store: --listen-coordinator-urls none",
             Section.TOKENS,
-            is_urgent=any(each.get("quorumlog_transactions_unfinished") for each in closed.values()),
+            is_urgent=any(values.get("quorumlog_transactions_unfinished") for values in closed.values()),
         )
 
 
@@ -83,13 +83,13 @@ def _duration(seconds: float) -> str:
 def parse_unserved(metrics: str) -> list[UnservedFunction]:
     """Return the functions that have no worker according to a member's metrics."""
     counts = {
-        (each.labels["service"], each.labels["function"], each.labels["state"]): int(each.value)
-        for each in samples(metrics, UNFINISHED, "service", "function", "state")
+        (sample.labels["service"], sample.labels["function"], sample.labels["state"]): int(sample.value)
+        for sample in samples(metrics, UNFINISHED, "service", "function", "state")
     }
     unserved = []
-    for each in samples(metrics, FUNCTION_WORKERS, "service", "function"):
-        if not each.value:
-            name = each.labels["service"], each.labels["function"]
+    for sample in samples(metrics, FUNCTION_WORKERS, "service", "function"):
+        if not sample.value:
+            name = sample.labels["service"], sample.labels["function"]
             numbers = {state: counts.get((*name, state), 0) for state in RunState}
             unserved.append(UnservedFunction(*name, numbers[RunState.QUEUED], sum(numbers.values())))
     return unserved
@@ -99,10 +99,10 @@ def diagnose_workers(state: ClusterState) -> Iterator[Finding]:
     """Yield a finding for each service. Leaderless members are ignored: they receive no heartbeats."""
     with_leader = [observed for observed in state.observations if observed.status and observed.status.leader]
     services: dict[str, list[UnservedFunction]] = {}
-    for each in next((observed.unserved for observed in with_leader if observed.unserved is not None), ()):
-        services.setdefault(each.service, []).append(each)
+    for function in next((member.unserved for member in with_leader if member.unserved is not None), ()):
+        services.setdefault(function.service, []).append(function)
     for service, functions in islice(services.items(), SERVICES_MAX):
-        queued = sum(each.queued for each in functions)
+        queued = sum(function.queued for function in functions)
         yield Finding(
             f"service {service}",
             f"no running worker defines {_names(functions)}. {_consequence(functions, queued)}",
@@ -114,13 +114,13 @@ def diagnose_workers(state: ClusterState) -> Iterator[Finding]:
 
 
 def _names(functions: Sequence[UnservedFunction]) -> str:
-    names = ", ".join(each.function or "its workflows" for each in functions[:FUNCTIONS_MAX])
+    names = ", ".join(unserved.function or "its workflows" for unserved in functions[:FUNCTIONS_MAX])
     return names + (" and more" if len(functions) > FUNCTIONS_MAX else "")
 
 
 def _consequence(functions: Sequence[UnservedFunction], queued: int) -> str:
     if queued:
         return f"Workflows that are queued for a worker: {queued:,}"
-    if unfinished := sum(each.unfinished for each in functions):
+    if unfinished := sum(function.unfinished for function in functions):
         return f"Workflows that will need a worker: {unfinished:,}"
     return "Until one does, its schedules start nothing"

@@ -260,7 +260,7 @@ class Reader:
         if lease and not self.leases[lease].revisions:
             candidates = (self._revision, mod_revision)  # with --rev, etcdctl's header has a later revision
             self.leases[lease].revisions = tuple(
-                each for each in candidates if type(each) is int and 0 < each < 2**63
+                number for number in candidates if type(number) is int and 0 < number < 2**63
             )
         return Entry(self._position[0], key, value, lease)
 

@@ -114,7 +114,7 @@ class Importer:
         await self._plan_leases(batch)
         kept = _deduplicate(self.leases.importable(batch))
         try:
-            await probe(self._client, (Put(each.key, lease=each.lease) for each in kept), repair=self._repair)
+            await probe(self._client, (Put(kv.key, lease=kv.lease) for kv in kept), repair=self._repair)
         except RequestRefused as error:
             if not is_too_large(error):
                 for entry in kept:  # find the line of the rejected key

@@ -44,11 +44,11 @@ _FIRST_REVISION: Final = 1
 class Origin:
     """Determines the origin of one file's leases."""
 
-    def __init__(self, client: Client, in_file: Mapping[int, FileLease], user: str) -> None:
+    def __init__(self, client: Client, file_leases: Mapping[int, FileLease], user: str) -> None:
         """Prepare to query `client`. `user` is the name in its login or certificate, if any."""
         self._client = client
         self._user = user
-        self._file_leases = in_file
+        self._file_leases = file_leases
         self._cluster_id = 0
         self._source = Source()
         self._readable: list[KeyRange] | None = None
@@ -58,20 +58,20 @@ class Origin:
 
     async def is_local(self, lease: int, key: bytes) -> bool:
         """Return whether the lease of `key` in the file comes from this cluster. Raises ClientError."""
-        in_file = self._file_leases[lease]
-        if in_file.cluster_id and not self._cluster_id:
+        record = self._file_leases[lease]
+        if record.cluster_id and not self._cluster_id:
             self._source = await fetch_source(self._client._calls)
             self._cluster_id = (await self._client.member_list(linearizable=False)).header.cluster_id
-        is_foreign = bool(in_file.cluster_id) and not self._matches_cluster_id(in_file)
-        may_be_imported = is_foreign and in_file.ttl_s is not None  # no import grants a lease without a TTL
-        revisions, scan_revision = in_file.revisions, next(iter(in_file.revisions), None)
-        if in_file.put_revision and (not revisions or in_file.cluster_id not in (0, self._cluster_id)):
-            revisions, scan_revision = (*revisions, in_file.put_revision), None
+        is_foreign = bool(record.cluster_id) and not self._matches_cluster_id(record)
+        may_be_imported = is_foreign and record.ttl_s is not None  # no import grants a lease without a TTL
+        revisions, scan_revision = record.revisions, next(iter(record.revisions), None)
+        if record.put_revision and (not revisions or record.cluster_id not in (0, self._cluster_id)):
+            revisions, scan_revision = (*revisions, record.put_revision), None
         for revision in revisions or (_FIRST_REVISION,):
             try:
                 kv = await self._client.get(key, revision=revision)
             except RequestRefused as error:
-                if error.message != FUTURE_REVISION_TEXT and self._matches_cluster_id(in_file):
+                if error.message != FUTURE_REVISION_TEXT and self._matches_cluster_id(record):
                     return True
             else:
                 if kv is not None and kv.lease == lease and self._is_exported_put(kv):
@@ -81,15 +81,15 @@ class Origin:
 
     def _is_exported_put(self, kv: KeyValue) -> bool:
         """Return whether `kv` has one of the file's leases, and was put at the revision given in the file."""
-        in_file = self._file_leases.get(kv.lease)
-        return in_file is not None and in_file.put_revision in (0, kv.mod_revision)
+        record = self._file_leases.get(kv.lease)
+        return record is not None and record.put_revision in (0, kv.mod_revision)
 
-    def _matches_cluster_id(self, in_file: FileLease) -> bool:
-        if not in_file.cluster_id:
-            return in_file.ttl_s is None
+    def _matches_cluster_id(self, record: FileLease) -> bool:
+        if not record.cluster_id:
+            return record.ttl_s is None
         # etcdctl prints the id as a JSON number, which jq 1.6 and JavaScript round to a float.
-        local_ids = {float(self._cluster_id), float(self._source.cluster_at(in_file.put_revision))}
-        return any(float(id_) in local_ids for id_ in (in_file.cluster_id, in_file.restored_from) if id_)
+        local_ids = {float(self._cluster_id), float(self._source.cluster_at(record.put_revision))}
+        return any(float(id_) in local_ids for id_ in (record.cluster_id, record.restored_from) if id_)
 
     async def _was_attached_to_any_key(self, lease: int, key: bytes, revision: int | None) -> bool:
         async with self._scan_lock:

@@ -26,7 +26,7 @@ from kvstore.pb import rpc_pb2
 
 KeyRequest = rpc_pb2.PutRequest | rpc_pb2.DeleteRangeRequest | rpc_pb2.RangeRequest | rpc_pb2.TxnRequest
 
-# Each in the order of its protobuf enum.
+# These tuples are in the order of the protobuf enums.
 _TARGETS: Final[tuple[Target, ...]] = ("version", "create", "mod", "value", "lease")
 _OPERATORS: Final[tuple[Operator, ...]] = ("=", ">", "<", "!=")
 _SORT_FIELDS: Final = ("key", "version", "create_revision", "mod_revision", "value")

@@ -33,7 +33,7 @@ from quorumlog_cli.history.messages import result_from
 CONNECT_MS = 1000
 """The timeout for connecting and for the first bytes of HTTP/2. gRPC calls it min_reconnect_backoff_ms.
 
-With 50 ms, a member that was busy for a moment seemed to be down. The limit is shorter than the request
+A very short limit would make a briefly busy member appear to be down. The limit is shorter than the request
 timeout of the recording clients, so a write that was never sent is reported as such.
 """
 CHANNEL_OPTIONS = [
@@ -123,9 +123,9 @@ class Rpc:
         return call(request, timeout=timeout_s or self.timeout_s, metadata=metadata)
 
     async def _call[Reply: Message](
-        self, method: str, request: Any, kind: type[Reply], timeout_s: float | None
+        self, method: str, request: Any, reply_type: type[Reply], timeout_s: float | None
     ) -> Reply:
-        reply: Reply = await self.start(method, request, kind.FromString, timeout_s)
+        reply: Reply = await self.start(method, request, reply_type.FromString, timeout_s)
         return reply
 
     async def range(self, request: Any, timeout_s: float | None = None) -> rpc_pb2.RangeResponse:

@@ -73,7 +73,7 @@ class Authority:
         old = self._verify(certificate)
         key = old.public_key()
         assert isinstance(key, ec.EllipticCurvePublicKey)
-        purposes = [each.value for each in old.extensions if isinstance(each.value, x509.ExtendedKeyUsage)]
+        purposes = [ext.value for ext in old.extensions if isinstance(ext.value, x509.ExtendedKeyUsage)]
         return self._sign(
             old.subject, key, [*purposes, _alternative_names(addresses)] if addresses else purposes
         )
@@ -86,7 +86,7 @@ class Authority:
 
     def get_addresses(self, certificate: bytes) -> list[str]:
         """Return the DNS names and IP addresses for which a certificate is valid."""
-        values = (each.value for each in self._verify(certificate).extensions)
+        values = (extension.value for extension in self._verify(certificate).extensions)
         return [
             str(n.value) for names in values if isinstance(names, x509.SubjectAlternativeName) for n in names
         ]
@@ -118,8 +118,8 @@ class Authority:
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         )
         # Python's clients reject a certificate that does not identify its issuer's key.
-        for each in (x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), *extensions):
-            builder = builder.add_extension(each, critical=False)
+        for ext in (x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), *extensions):
+            builder = builder.add_extension(ext, critical=False)
         return builder.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 
@@ -151,7 +151,7 @@ def _builder(
 
 def _alternative_names(addresses: Sequence[str]) -> x509.SubjectAlternativeName:
     return x509.SubjectAlternativeName(
-        x509.IPAddress(ip) if (ip := parse_ip(each)) else x509.DNSName(each) for each in addresses
+        x509.IPAddress(ip) if (ip := parse_ip(address)) else x509.DNSName(address) for address in addresses
     )
 
 

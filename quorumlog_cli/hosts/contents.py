@@ -33,7 +33,7 @@ def listener(host: Host) -> Host:
 
 
 def initial_cluster(members: Sequence[Host]) -> str:
-    lines = "".join(f'    "{each.name}={each.url(PEER_PORT)}",\n' for each in members)
+    lines = "".join(f'    "{host.name}={host.url(PEER_PORT)}",\n' for host in members)
     return f"initial-cluster = [\n{lines}]"
 
 
@@ -90,8 +90,8 @@ def client_variables(members: Sequence[Host], coordinator_token: str) -> str:
     return f"""\
 # Tells the commands where the cluster is, and who you are. In bash or zsh, run: source FOLDER/env
 
-export QUORUMLOG_ENDPOINTS='{",".join(each.url(_CLIENT_PORT) for each in members)}'
-export QUORUMLOG_COORDINATOR='{",".join(each.url(_COORDINATOR_PORT) for each in members)}'
+export QUORUMLOG_ENDPOINTS='{",".join(host.url(_CLIENT_PORT) for host in members)}'
+export QUORUMLOG_COORDINATOR='{",".join(host.url(_COORDINATOR_PORT) for host in members)}'
 export QUORUMLOG_COORDINATOR_TOKEN='{coordinator_token}'
 
 quorumlog_folder=$(CDPATH='' cd -- "$(dirname -- "${{BASH_SOURCE[0]:-$0}}")" >/dev/null && pwd)
@@ -134,8 +134,8 @@ def add_endpoints(text: str, added: Sequence[Host], members: Sequence[Host]) -> 
 
     def extend_urls(line: re.Match[str]) -> str:
         port, urls = ENDPOINT_PORTS[line[1]], line[2].split(",")
-        if any(each.url(port) in urls for each in members):
-            urls += [each.url(port) for each in added if each.url(port) not in urls]
+        if any(host.url(port) in urls for host in members):
+            urls += [host.url(port) for host in added if host.url(port) not in urls]
         return f"export {line[1]}='{','.join(urls)}'"
 
     return re.sub(rf"(?m)^export ({'|'.join(ENDPOINT_PORTS)})='([^']*)'", extend_urls, text)

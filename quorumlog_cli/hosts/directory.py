@@ -93,7 +93,7 @@ class _Cluster(NamedTuple):
 
         try:
             record = json.loads((folder / "cluster.json").read_bytes())
-            initial = [Host.parse(each) for each in record["founders"]]
+            initial = [Host.parse(text) for text in record["founders"]]
             cluster_token, operator_token = record["cluster_token"], record["operator_token"]
             options = (
                 tuple(map(normalize_address, record.get("load_balancers", []))),
@@ -164,7 +164,7 @@ def configure(
                     updated.get(name) or _plan_client(directory, cluster, name, members, host_files)
                 )
         # Write the hosts last. A rerun adds only hosts without a folder to the clients' endpoints.
-        _write(directory, sorted(changes, key=lambda each: each.folder.parent == directory / "hosts"))
+        _write(directory, sorted(changes, key=lambda change: change.folder.parent == directory / "hosts"))
         return changes
 
 
@@ -173,8 +173,8 @@ def move(directory: Path, new: Host, host_files: Mapping[str, bytes]) -> list[Ch
     with _locked(directory):
         cluster = _read_cluster(directory)
         present = _existing_hosts(directory, cluster)
-        others = [each for each in present if each.name != new.name]
-        old = next((each for each in present if each.name == new.name), None)
+        others = [host for host in present if host.name != new.name]
+        old = next((host for host in present if host.name == new.name), None)
         if old is None:
             raise _no_host_error(new.name, "move", present)
         if old == new:
@@ -183,7 +183,7 @@ def move(directory: Path, new: Host, host_files: Mapping[str, bytes]) -> list[Ch
         edit = partial(contents.readdress_endpoints, old=old, new=new)
         changes = list(_plan_client_updates(directory, cluster, edit).values())
         edit = partial(contents.readdress_peer, old=old, new=new)
-        changes += [_plan_host_update(directory, cluster, each, edit, host_files) for each in others]
+        changes += [_plan_host_update(directory, cluster, host, edit, host_files) for host in others]
         edit = partial(contents.readdress_settings, old=old, new=new, members=members)
         changes.append(_plan_host_update(directory, cluster, new, edit, host_files))
         _write(directory, changes)
@@ -288,7 +288,7 @@ def _members(cluster: _Cluster, present: Sequence[Host], new: Sequence[Host]) ->
             )
     hosts = list(dict.fromkeys([*present, *new]))
     _check_distinct(hosts)
-    return [*hosts, *(each for each in cluster.initial_members if not any(map(each.collides_with, hosts)))]
+    return [*hosts, *(host for host in cluster.initial_members if not any(map(host.collides_with, hosts)))]
 
 
 def _plan_new_host(
@@ -372,7 +372,7 @@ def _plan_client(
         "env": contents.client_variables(members, cluster.operator_token if name == ADMIN else "").encode(),
     }
     if name == ARCHIVE_HOST:
-        files |= {each: host_files[each] for each in _ARCHIVER_FILES}
+        files |= {filename: host_files[filename] for filename in _ARCHIVER_FILES}
     return Change(folder, "created", cluster.store_ca.get_expiry(pair.certificate), files)
 
 

@@ -57,7 +57,7 @@ class ClientLink(Relay):
     async def filter(self, splice: Splice, data: bytes, *, is_outward: bool) -> bytes:
         if splice not in self._conversations:
             self._conversations = {
-                old: each for old, each in self._conversations.items() if old in self.splices
+                old: state for old, state in self._conversations.items() if old in self.splices
             }
             self._conversations[splice] = Conversation(splice, self._target[1])
         conversation = self._conversations[splice]

@@ -365,8 +365,8 @@ class LocalCluster:
 
     def flaky(self, node: LocalNode, loss_percent: float) -> None:
         """Drop a random share of the messages between a node and the others. 0 removes the loss."""
-        share = f"{loss_percent:g}%"
-        self._inject(f"drop {share} of the messages of {node}", faults.flaky, *self._members(node), share)
+        percent = f"{loss_percent:g}%"
+        self._inject(f"drop {percent} of the messages of {node}", faults.flaky, *self._members(node), percent)
 
     def force_snapshot(self, node: LocalNode, **options: Any) -> None:
         """Isolate a node until `heal`, and make the others compact their logs, so that it needs a snapshot to

@@ -32,8 +32,9 @@ _HOP_BY_HOP: Final = frozenset({"connection", "keep-alive", "transfer-encoding",
 
 
 class ParticipantLinks:
+    """Starts one proxy per service on demand, and registers its cleanup with `resources`."""
+
     def __init__(self, resources: AsyncExitStack, interceptor: Callable[[], Interceptor]) -> None:
-        """Register each proxy's cleanup with `resources`."""
         self._resources = resources
         self._interceptor = interceptor
         self._starting = asyncio.Lock()

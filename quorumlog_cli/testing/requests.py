@@ -50,12 +50,10 @@ OPERATIONS: Final = {
     "resign": Operation(election_pb2.ResignRequest, "Resign", "election/resign"),
 }
 
-_BY_GRPC_METHOD: Final = {each.grpc_method: name for name, each in OPERATIONS.items()} | {
-    "RangeStream": "range"
-}
+_BY_GRPC_METHOD: Final = {op.grpc_method: name for name, op in OPERATIONS.items()} | {"RangeStream": "range"}
 _BY_JSON_PATH: Final = {
-    f"/{version}/{prefix}{each.json_route}": name
-    for name, each in OPERATIONS.items()
+    f"/{version}/{prefix}{op.json_route}": name
+    for name, op in OPERATIONS.items()
     for version in ("v3", "v3beta")
     for prefix in (("", "kv/") if name.startswith("lease_") else ("",))
 }
@@ -150,7 +148,7 @@ class Request:
         if self.operation == OTHER:
             return shown(f"{self.method} {self.path}".strip())
         operation = f"serializable {self.operation}" if self.is_serializable else self.operation
-        return f"{operation} {join_truncated([keys_text(*each) for each in self.keys])}".strip()
+        return f"{operation} {join_truncated([keys_text(*keys) for keys in self.keys])}".strip()
 
 
 def join_truncated(items: Sequence[str]) -> str:
@@ -161,7 +159,7 @@ def join_truncated(items: Sequence[str]) -> str:
 def keys_written_by(*messages: Message) -> list[Keys]:
     """Return the keys of all puts and deletes within these messages."""
     writes = rpc_pb2.PutRequest | rpc_pb2.DeleteRangeRequest
-    return _extract_keys([part for each in messages for part in _walk(each) if isinstance(part, writes)])
+    return _extract_keys([part for root in messages for part in _walk(root) if isinstance(part, writes)])
 
 
 def _walk(message: Message) -> Iterator[Message]:
@@ -169,8 +167,8 @@ def _walk(message: Message) -> Iterator[Message]:
     yield message
     for field, value in message.ListFields():
         if field.message_type is not None:
-            for each in [value] if isinstance(value, Message) else value:
-                yield from _walk(each)
+            for child in [value] if isinstance(value, Message) else value:
+                yield from _walk(child)
 
 
 def _extract_keys(parts: list[Message]) -> list[Keys]:

@@ -46,13 +46,13 @@ class Response:
     @cached_property
     def message(self) -> Any:
         """The response as protobuf. None for an error, and for operations whose results are not decoded."""
-        request, kind = self.request, _TYPES.get(self.request.operation)
-        if kind is not None and not self.error and not request.path.endswith("/RangeStream"):
+        request, response_type = self.request, _TYPES.get(self.request.operation)
+        if response_type is not None and not self.error and not request.path.endswith("/RangeStream"):
             with suppress(DecodeError, json_format.ParseError):
                 if request.is_grpc:
-                    return kind.FromString(self.body)
+                    return response_type.FromString(self.body)
                 fields = self._json.get("result", self._json)
-                return json_format.ParseDict(fields, kind(), ignore_unknown_fields=True)
+                return json_format.ParseDict(fields, response_type(), ignore_unknown_fields=True)
         return None
 
     @cached_property
@@ -108,6 +108,6 @@ def _watch_text(message: rpc_pb2.WatchResponse) -> str:
     if message.canceled:
         return f"cancelled: {shown(message.cancel_reason) or 'as requested'}"
     if message.events:
-        events = [f"{'delete' if each.type else 'put'} {data_text(each.kv.key)}" for each in message.events]
+        events = [f"{'delete' if e.type else 'put'} {data_text(e.kv.key)}" for e in message.events]
         return f"event {join_truncated(events)}, revision {message.events[-1].kv.mod_revision}"
     return f"{'created' if message.created else 'progress'}, revision {message.header.revision}"

@@ -117,7 +117,7 @@ def judge(
         raise Inconclusive(f"the search reached its limit: {error}") from None
     if not violations:
         return
-    text = "\n".join(_describe(each, calls[0].call_ns) for each in violations[:VIOLATIONS_SHOWN])
+    text = "\n".join(_describe(violation, calls[0].call_ns) for violation in violations[:VIOLATIONS_SHOWN])
     if is_compacted:
         raise Inconclusive(f"the store has compacted the revisions that might explain this:\n{text}")
     if violations[0].kind == "gap":

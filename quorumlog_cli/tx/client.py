@@ -115,7 +115,7 @@ class CoordinatorClient:
         if not self._addresses:
             raise UsageError("no address of a coordinator is given")
         self._token = token
-        self._tls = _client_tls(tls_files) if any(each.is_tls for each in self._addresses) else None
+        self._tls = _client_tls(tls_files) if any(address.is_tls for address in self._addresses) else None
         self._timeout_s = timeout_s
         self._ready_until_s = -inf
         self.now = datetime.now().astimezone()
@@ -189,7 +189,7 @@ class CoordinatorClient:
         return self._request("GET", "/v1/schedules", expects="schedules")
 
     def census(self, kind: str, query: Query) -> Json:
-        """Return {what: [...], "more": ...}, for "workers" or "functions"."""
+        """List the "workers" or the "functions". The result is {kind: [...], "more": ...}."""
         return self._request("GET", f"/v1/{kind}?{urlencode(list(query))}", expects=kind)
 
     def change_schedule(self, name: str, action: str) -> Json:

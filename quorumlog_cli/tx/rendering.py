@@ -308,18 +308,18 @@ def why_blocked(participant: Json, now: datetime) -> str:
 
 def participant_rows(participants: Sequence[Json], now: datetime) -> Iterator[Sequence[str]]:
     """Yield a row for each address, and for each route that is failing or has a queue."""
-    failing = {each["address"] for each in participants if each.get("failing_since")}
+    failing = {entry["address"] for entry in participants if entry.get("failing_since")}
     partly_failing = {_split_route(address)[0] for address in failing}
-    for each in participants:
-        address, route = _split_route(each["address"])
-        if address in failing and each["address"] not in failing:
+    for participant in participants:
+        address, route = _split_route(participant["address"])
+        if address in failing and participant["address"] not in failing:
             continue  # the whole address is failing, and has its own row
         yield (
             printable(address),
             printable(route),
-            f"{each['running']} of {each['limit']}",
-            str(each.get("waiting") or ""),
-            _problem(each, now) or ("its other routes work" if address in partly_failing else "works"),
+            f"{participant['running']} of {participant['limit']}",
+            str(participant.get("waiting") or ""),
+            _problem(participant, now) or ("its other routes work" if address in partly_failing else "works"),
         )
 
 

@@ -40,7 +40,7 @@ def summary(history: Json, now: datetime) -> Iterator[tuple[str, str]]:
     if history["generation"]:
         yield ("continued", f"as new {_times(history['generation'])}; the steps are those of its current run")
     yield from ((name, short(history[name])) for name in ("progress", "result") if history[name])
-    yield from _rows("waits for", [_wait_text(each, now) for each in history["waits"]], len(history["waits"]))
+    yield from _rows("waits for", [_wait_text(wait, now) for wait in history["waits"]], len(history["waits"]))
     yield from _rows("unreceived", [*map(_delivery_text, history["unreceived"])], history["unreceived_total"])
     if history["parent"]:
         yield "parent", _link_text(history["parent"])
@@ -102,9 +102,9 @@ def _wait_text(wait: Json, now: datetime) -> str:
     return step + texts.get(kind, f"{printable(kind)} {name}")
 
 
-def _delivery_text(sent: Json) -> str:
-    return f"{printable(sent['type'])} {short(sent['name'])}" + (
-        f": {_cell(sent['value'])}" if sent["value"] else ""
+def _delivery_text(delivery: Json) -> str:
+    return f"{printable(delivery['type'])} {short(delivery['name'])}" + (
+        f": {_cell(delivery['value'])}" if delivery["value"] else ""
     )
 
 

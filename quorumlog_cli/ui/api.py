@@ -111,6 +111,8 @@ class Access:
 
 
 class Api:
+    """The request handlers: views that read the timeline, and actions that change the cluster."""
+
     def __init__(self, sampler: Sampler, access: Access, load: Load, scenario: Scenario) -> None:
         self._cluster = sampler.cluster
         self._sampler = sampler

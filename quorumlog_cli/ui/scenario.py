@@ -71,7 +71,7 @@ class TemporaryPolicy:
                 self._cluster.name,
                 f"a scenario changes the ack policy until it ends. If it cannot restore it, run: {line}",
             )
-        wanted = _flags(
+        requested = _flags(
             AckSettings(
                 replicas,
                 on_timeout="degrade",
@@ -79,9 +79,9 @@ class TemporaryPolicy:
                 recover_hold_ms=RECOVER_HOLD_MS,
             )
         )
-        if wanted not in self._changes:
-            self._changes.append(wanted)
-        return await commands.run_checked(self._cluster, _command(wanted))
+        if requested not in self._changes:
+            self._changes.append(requested)
+        return await commands.run_checked(self._cluster, _command(requested))
 
     async def restore(self) -> None:
         """Restore the settings that the user has not changed since. Safe to retry after a failure."""
@@ -130,6 +130,8 @@ def _command(flags: Flags) -> list[str]:
 
 
 class Scenario:
+    """The guided scenario in progress, if any, with its lease and its cleanup."""
+
     def __init__(self, sampler: Sampler) -> None:
         self._sampler = sampler
         self._cluster = sampler.cluster

@@ -56,7 +56,8 @@ class Timeline:
             self._add_role_changes(change for report in reports for change in report.role_changes)
         previous, self.states, self._sampled_s = self.states, dict(states), now_s
         overwritten = {
-            each.state.name: self.tails[each.state.name].update(each.state, each.entries) for each in reports
+            report.state.name: self.tails[report.state.name].update(report.state, report.entries)
+            for report in reports
         }
         self._rows = logs.rows([*states.values()], self.tails)
         if is_first:
@@ -65,9 +66,9 @@ class Timeline:
         elif (new_policy := current_policy([*states.values()])) != policy:
             self._add_event(now_s, "policy", policy=new_policy)
         for name, entries in overwritten.items():
-            if named := entries[:REPLACED_SHOWN_MAX]:
-                rows = logs.rows([*states.values()], self.tails, pinned=[entry.index for entry in named])
-                texts = [entry.text for entry in named]
+            if shown := entries[:REPLACED_SHOWN_MAX]:
+                rows = logs.rows([*states.values()], self.tails, pinned=[entry.index for entry in shown])
+                texts = [entry.text for entry in shown]
                 self._add_event(now_s, "replaced", rows, node=name, count=len(entries), texts=texts)
         for name in () if is_first else sorted(previous.keys() & states.keys()):
             self._add_compaction(previous[name], states[name])

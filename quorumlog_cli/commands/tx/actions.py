@@ -72,7 +72,7 @@ class WorkflowInterventionRun(InterventionRun):
 
     def _add_effects(self, workflows: list[Json]) -> list[Json]:
         """Add each workflow's effects, or the coordinator's reason to reject it. Raises RequestError."""
-        existing = {each["gid"]: dict(each) for each in workflows if each["status"]}
+        existing = {workflow["gid"]: dict(workflow) for workflow in workflows if workflow["status"]}
         dry_runs = run_concurrently(lambda gid: self._request(gid, dry_run="true"), [*existing])
         with Progress() as progress, closing(dry_runs):
             for number, (gid, response) in enumerate(dry_runs, 1):
@@ -85,7 +85,7 @@ class WorkflowInterventionRun(InterventionRun):
                     raise RequestError(
                         f"a dry run has failed, so nothing was done: {response}", Exit.UNAVAILABLE
                     )
-        return [existing.get(each["gid"], each) for each in workflows]
+        return [existing.get(workflow["gid"], workflow) for workflow in workflows]
 
     def _skip_reason(self, transaction: Json) -> str | None:
         return transaction.get("refusal") or super()._skip_reason(transaction)

@@ -54,7 +54,7 @@ def _received_placeholders(workflow: Json) -> dict[str, str]:
     """Return code for the `events` and `messages` that a workflow received. The export omits their values, so
     the test fails until they are filled in, rather than taking a different path."""
     names = {call["branch"]: call["url"] for call in workflow["calls"] if call["op"] == "action"}
-    waits = [(each["detail"], names.get(each["branch"])) for each in workflow["timeline"]]
+    waits = [(attempt["detail"], names.get(attempt["branch"])) for attempt in workflow["timeline"]]
     events = {name: "..." for kind, name in waits if kind == "event"}
     counts = Counter(name for kind, name in waits if kind == "message")
     messages = {name: f"[{', '.join(['...'] * count)}]" for name, count in counts.items()}

@@ -20,7 +20,7 @@ def census_lines(kind: str, items: Sequence[Json], *, is_table: bool) -> Iterabl
     """Format a listing of "workers" or "functions"."""
     header, row = (_WORKERS_HEADER, _worker_row) if kind == "workers" else (_FUNCTIONS_HEADER, _function_row)
     if not is_table:
-        return (", ".join(row(each)) for each in items)
+        return (", ".join(row(item)) for item in items)
     return columns([header, *map(row, items)]) if items else [f"No {kind.removesuffix('s')} matches."]
 
 
@@ -42,7 +42,7 @@ def _remark(function: Json) -> str:
 
 
 def schedule_rows(schedules: Sequence[Json], now: datetime) -> Iterator[Sequence[str]]:
-    for each in schedules:
-        next_run = until(parse_time(each["next"]), now) if each["next"] else f"paused by {each['paused_by']}"
-        when = f"{each['cron']} ({each['zone']})"
-        yield tuple(map(printable, (each["name"], each["service"], each["workflow"], when, next_run)))
+    for item in schedules:
+        next_run = until(parse_time(item["next"]), now) if item["next"] else f"paused by {item['paused_by']}"
+        when = f"{item['cron']} ({item['zone']})"
+        yield tuple(map(printable, (item["name"], item["service"], item["workflow"], when, next_run)))

@@ -133,7 +133,7 @@ def is_searched(request: Request) -> bool:
 
 
 def explain_no_cases(kind: Kind) -> str:
-    """Return the reason why no event of a run suits this kind."""
+    """Return why a run has no event at which this kind of fault can be injected."""
     match _SOURCES.get(kind):
         case ("watch event",):
             return "no watch had an event"
@@ -149,7 +149,7 @@ def identifying_keys(request: Request) -> list[bytes]:
     if isinstance(request, Call):
         step = f"{request.branch_id}/{request.op}"
         return [b"", f"{step}{request.path}".encode(), step.encode()]
-    keys = [request.path.encode()] if request.operation == OTHER else [each.key for each in request.keys]
+    keys = [request.path.encode()] if request.operation == OTHER else [span.key for span in request.keys]
     return list(dict.fromkeys([b"", *keys]))
 
 
@@ -210,7 +210,7 @@ def _action_skip_reason(kind: Kind, event: Event, events: Sequence[Event]) -> st
         return "the step has no compensation"
     if step.has_check_back:
         return "the step has a check-back"
-    calls = (each.request for each in events if isinstance(each.request, Call))
+    calls = (other.request for other in events if isinstance(other.request, Call))
     if step.can_give_up or (kind == "late action" and any(call.compensates(action) for call in calls)):
         return None
     return "a saga without timeout_to_fail_s or retry_limit never gives up"

@@ -32,6 +32,8 @@ class Hidden(NamedTuple):
 
 
 class Events:
+    """The points in one run at which a fault can be injected, and the requests that were hidden."""
+
     def __init__(self) -> None:
         self.recorded: list[Event] = []
         self.pauses = 0
@@ -47,7 +49,7 @@ class Events:
 
     @property
     def hidden(self) -> list[Hidden]:
-        renewals = [each for leases, each in self._hidden_renewals.items() if not leases <= self._renewed]
+        renewals = [item for leases, item in self._hidden_renewals.items() if not leases <= self._renewed]
         return [*self._hidden, *renewals]
 
     def resume(self) -> None:

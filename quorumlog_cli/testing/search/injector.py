@@ -1,4 +1,4 @@
-"""Monitors the traffic of one run, and injects its fault. It runs on the cluster's event loop."""
+"""The interceptor that monitors the traffic of one run and injects its fault, on the cluster's loop."""
 
 from __future__ import annotations
 
@@ -133,9 +133,9 @@ class Injector(Interceptor):
             for gid in self.transactions.note(json_fields(request.body)):
                 if self.is_armed:
                     self.events.on_transaction(gid)
-        named = self._connection_leases.setdefault(exchange.conversation, set())
+        connection_leases = self._connection_leases.setdefault(exchange.conversation, set())
         if request.is_grpc:
-            named |= request.leases
+            connection_leases |= request.leases
         if self.fault is not None:
             await self.fault.before_request(exchange)
         if not self.is_armed:
@@ -210,9 +210,9 @@ class Injector(Interceptor):
         elif case.kind == "slow call":
             self.fault = SlowCall(call, self._timeline, self._limit_s)
         else:
-            kind = LateAction if case.kind == "late action" else LostAction
+            fault_type = LateAction if case.kind == "late action" else LostAction
             hold_s = self._hold_s if self.transactions.get_step(call).can_give_up else 0
-            self.fault = kind(call, self._timeline, self._limit_s, hold_s)
+            self.fault = fault_type(call, self._timeline, self._limit_s, hold_s)
         self._start(event, self.fault.run())
 
     async def _inject(self, case: Case, event: Event, exchange: Exchange) -> None:
@@ -235,8 +235,8 @@ class Injector(Interceptor):
                 async with self._lease_lookup:
                     await self._hold_until_expiry(case, event, exchange)
             case "slow request" | "abandoned write":
-                slow = SlowRequest if case.kind == "slow request" else AbandonedWrite
-                self.fault = slow(exchange, self._hold_s, self._timeline)
+                fault_type = SlowRequest if case.kind == "slow request" else AbandonedWrite
+                self.fault = fault_type(exchange, self._hold_s, self._timeline)
                 self._start(event, self.fault.run())
             case "isolated leader":
                 await self._cut(event, IsolatedLeader(self.cluster, self._timeline))

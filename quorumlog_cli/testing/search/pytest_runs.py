@@ -58,6 +58,8 @@ _NOT_REPEATABLE: Final = (
 
 
 class SharedCluster:
+    """The cluster that all runs of a test share. It is reset between runs, or replaced if that fails."""
+
     store: Client
     """The search's own client, which runs on the cluster's event loop and bypasses the client links."""
 

@@ -47,7 +47,7 @@ _REMEDIES: Final = {
     ENDED_TOO_SOON: "wait until the transaction has finished, and check within without_faults()",
     _STALLED: "use `async with` for without_faults(), so that it does not block the event loop",
 }
-"""The remedy for each reason for skipping a case that deserves a warning."""
+"""The skip reasons that deserve a warning, each with its remedy."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -129,6 +129,8 @@ class Run[Report]:
 
 
 class Search[Report]:
+    """Runs a test once per case, and collects the failures and the skipped cases."""
+
     def __init__(self, options: Options, run: Callable[[Case | None, Sequence[float]], Run[Report]]) -> None:
         """Prepare a search. `run` executes a case, reproducing the given event loop stalls."""
         self._options = options
@@ -166,12 +168,12 @@ class Search[Report]:
         )
         # Slow calls have their own budget, so that they cannot starve other cases and fail a strict test.
         slow_calls_s = 0.0
-        for turn, case, reason in _round_robin(cases):
+        for round_number, case, reason in _round_robin(cases):
             now_s = time.monotonic()
             spent_s = slow_calls_s if case.kind == "slow call" else now_s - self._start_s - slow_calls_s
             if not reason and (self.unrepeatable or (self.failures and not keep_going)):
                 reason = _AFTER_FAILURE
-            elif not reason and turn > 1 and spent_s > options.budget_s:
+            elif not reason and round_number > 1 and spent_s > options.budget_s:
                 reason = _NO_BUDGET
             if reason := reason or self._run_case(case):
                 self._skipped.setdefault(reason, []).append(case)
@@ -252,7 +254,7 @@ class Search[Report]:
         return None if control.injected_at else _NOT_REACHED
 
     def _fails_without_fault(self, stalls_s: Sequence[float]) -> bool:
-        return self._run(None, [STALL_FACTOR * each for each in stalls_s]).error is not None
+        return self._run(None, [STALL_FACTOR * stall_s for stall_s in stalls_s]).error is not None
 
     def _count(self, run: Run[Report]) -> None:
         self._cases_run += 1
@@ -278,7 +280,7 @@ class Search[Report]:
         lines += self._service_gaps
         if self._hidden:
             requests = Counter(
-                str(each.request) if verbose else each.request.operation for each in self._hidden
+                str(item.request) if verbose else item.request.operation for item in self._hidden
             )
             hidden = ", ".join(f"{request} ({count})" for request, count in requests.items())
             lines.append(f"requests left out because of without_faults(): {hidden}")
@@ -299,7 +301,7 @@ class Search[Report]:
             )
         if self._cases_run == self._raised.total():
             return "every case ended early with an error that `raises` allows: catch it, and assert something"
-        writes = dict.fromkeys(str(each.request) for each in self._hidden if each.may_be_app_write)
+        writes = dict.fromkeys(str(hidden.request) for hidden in self._hidden if hidden.may_be_app_write)
         # Warn only if the test chose its faults: warnings can be errors, and default searches must pass.
         if writes and self._options.faults is not None:
             return (
@@ -315,13 +317,13 @@ def _round_robin(cases: Iterable[tuple[Case, str | None]]) -> list[tuple[int, Ca
     A skipped case does not use up a round. Faults at calls count as separate kinds, and come first in each
     round, since they are the most likely to expose a transaction's bugs.
     """
-    turns: Counter[tuple[Kind, bool]] = Counter()
+    rounds: Counter[tuple[Kind, bool]] = Counter()
     numbered = []
     for case, reason in cases:
         kind = case.kind, case.operation == CALL
-        turns[kind] += not reason
-        numbered.append((turns[kind], case, reason))
-    return sorted(numbered, key=lambda each: (each[0], each[1].operation != CALL))
+        rounds[kind] += not reason
+        numbered.append((rounds[kind], case, reason))
+    return sorted(numbered, key=lambda item: (item[0], item[1].operation != CALL))
 
 
 def _cases(count: int) -> str:

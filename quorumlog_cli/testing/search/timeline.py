@@ -115,12 +115,12 @@ class Timeline:
         revisions = [
             revision
             for revision in sorted(changes, reverse=True)
-            if not all(each.kv.key.startswith(RESERVED_PREFIX) for each in changes[revision])
+            if not all(event.kv.key.startswith(RESERVED_PREFIX) for event in changes[revision])
         ]
 
         def changes_up_to(revision: int) -> Iterator[Line]:
             while revisions and revisions[-1] <= revision:
-                events = [f"{each.kind.lower()} {data_text(each.kv.key)}" for each in changes[revisions[-1]]]
+                events = [f"{e.kind.lower()} {data_text(e.kv.key)}" for e in changes[revisions[-1]]]
                 yield Line(None, "store", f"revision {revisions.pop()}: {join_truncated(events)}")
 
         for line in self._lines:
@@ -155,7 +155,7 @@ def _is_notable(response: Response) -> bool:
 
 def _collapse_repeats(lines: Sequence[Line]) -> Iterator[Line]:
     for _, group in itertools.groupby(lines, lambda line: line.text):
-        equal = list(group)
-        yield from equal[:REPEATS_SHOWN]
-        if more := equal[REPEATS_SHOWN:]:
+        repeats = list(group)
+        yield from repeats[:REPEATS_SHOWN]
+        if more := repeats[REPEATS_SHOWN:]:
             yield Line(more[-1].at_s, "", f"and {len(more)} more like this")

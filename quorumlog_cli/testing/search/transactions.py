@@ -31,7 +31,7 @@ class Transactions:
 
     def note(self, fields: Mapping[str, Any]) -> list[str]:
         """Process the body of a coordinator request, which may be invalid. Return its transaction ids."""
-        parts = [each for each in (fields, *_dict_items(fields.get("commands"))) if "gid" in each]
+        parts = [body for body in (fields, *_dict_items(fields.get("commands"))) if "gid" in body]
         for part in parts:
             self._note_steps(str(part["gid"]), part)
         self.has_any |= bool(parts)
