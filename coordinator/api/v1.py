@@ -145,7 +145,7 @@ class V1:
         if bool(query.gids) == any(map(params.text, PURGE_FILTERS)):
             raise BadRequest(f"give either ids, or some of the filters {', '.join(PURGE_FILTERS)}")
         if len(query.gids) > PURGE_PAGE_MAX:
-            raise BadRequest(f"give at most {PAGE_MAX} ids")
+            raise BadRequest(f"give at most {PURGE_PAGE_MAX} ids")
         if query.status is not None and not query.status.is_final:
             raise BadRequest(f"only finished transactions can be purged: status cannot be {query.status}")
         for name in ("until", "finished_before"):

@@ -80,6 +80,16 @@ async def test_an_unclear_selection_removes_nothing(query: str) -> None:
 
 
 @virtually
+async def test_too_many_ids_are_refused_with_the_limit() -> None:
+    async with World() as world:
+        ids = [f"id={number}" for number in range(201)]
+        refusal = await Api(world).ask(OPERATOR, f"POST /v1/purge?{'&'.join(ids)}")
+        assert refusal.status == 400
+        assert "at most 200 ids" in refusal.json["error"]
+        await Api(world).ok(OPERATOR, f"POST /v1/purge?{'&'.join(ids[:200])}")
+
+
+@virtually
 async def test_what_has_finished_since_the_preview_stays() -> None:
     async with World() as world:
         await finish(world, "a")
