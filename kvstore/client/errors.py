@@ -37,6 +37,7 @@ SESSION_EXPIRED_TEXT = "etcdserver: the session has expired"
 FUTURE_REVISION_TEXT = "etcdserver: mvcc: required revision is a future revision"
 COMPACTED_TEXT = "etcdserver: mvcc: required revision has been compacted"
 LEASE_NOT_FOUND_TEXT = "etcdserver: requested lease not found"
+LEARNER_NOT_READY_TEXT = "etcdserver: can only promote a learner member which is in sync with leader"
 _REQUEST_TOO_LARGE_TEXT = "etcdserver: request is too large"
 _TOO_MANY_OPERATIONS_TEXT = "etcdserver: too many operations in txn request"
 

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from kvstore.client import Client, ClientError, OutcomeUnknown, Unavailable
+from kvstore.client.errors import LEARNER_NOT_READY_TEXT
 from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.record import Cluster
 from quorumlog_cli.console.exits import login_hint
@@ -66,7 +67,8 @@ def promote(cluster: Cluster, node: Node, timeout_s: float) -> None:
             request(cluster, lambda client: client.member_promote(member or 0), f"{node.name} has no vote")
             return
         except ClusterError as error:
-            is_lagging = "in sync with leader" in str(error) or isinstance(error.__cause__, Unavailable)
-            if not is_lagging or time.monotonic() >= deadline:
+            cause = error.__cause__
+            is_lagging = isinstance(cause, ClientError) and cause.message == LEARNER_NOT_READY_TEXT
+            if not (is_lagging or isinstance(cause, Unavailable)) or time.monotonic() >= deadline:
                 raise
         time.sleep(RETRY_INTERVAL_S)

@@ -243,6 +243,7 @@ async def _read_state(member: Client, revision: int, timeout_s: float) -> State:
     from kvstore.checking.acknowledged import State
     from kvstore.checking.history import Kv
     from kvstore.client import RequestRefused
+    from kvstore.client.errors import FUTURE_REVISION_TEXT
 
     deadline_s = time.monotonic() + timeout_s
     while True:
@@ -256,7 +257,7 @@ async def _read_state(member: Client, revision: int, timeout_s: float) -> State:
                         )
                 return State(member.endpoints[0], revision, kvs)
             except RequestRefused as error:
-                if "future revision" not in error.message or time.monotonic() > deadline_s:
+                if error.message != FUTURE_REVISION_TEXT or time.monotonic() > deadline_s:
                     raise
         await asyncio.sleep(0.1)
 

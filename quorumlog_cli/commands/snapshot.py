@@ -420,7 +420,7 @@ async def _receive_once(client: Client, part: PartFile) -> SnapshotSummary:
 def _verify(file: BinaryIO) -> SnapshotSummary:
     """Read the written file back, and verify it. Raises UsageError, OSError."""
     file.flush()
-    return verify_backup(file, "a file that")[0]
+    return verify_backup(file, "the written file")[0]
 
 
 # status
