@@ -69,6 +69,8 @@ class _BadSetting(Exception):
 
 
 class _Parser(argparse.ArgumentParser):
+    """A parser whose errors explain how to pass an id that starts with a hyphen."""
+
     def error(self, message: str) -> NoReturn:
         if "ID" in message.replace(",", " ").split() or message.startswith("unrecognized arguments"):
             message += ". Put -- before an id that begins with a hyphen"
@@ -115,10 +117,10 @@ def build_parser(program: str) -> argparse.ArgumentParser:
     commands = parser.add_subparsers(title="commands", dest="command", metavar="COMMAND", required=True)
 
     def command(name: str, run: Command, text: str) -> argparse.ArgumentParser:
-        added = commands.add_parser(name, help=text, description=f"{text[0].upper()}{text[1:]}.")
-        added.add_argument("source", metavar="SOURCE", help="MODULE:NAME, such as shop:connect")
-        added.set_defaults(run=run)
-        return added
+        subparser = commands.add_parser(name, help=text, description=f"{text[0].upper()}{text[1:]}.")
+        subparser.add_argument("source", metavar="SOURCE", help="MODULE:NAME, such as shop:connect")
+        subparser.set_defaults(run=run)
+        return subparser
 
     command("relay", _relay, "deliver messages until interrupted")
     text = "deliver the messages of a Kafka topic or a RabbitMQ queue to a service, until interrupted"
@@ -189,7 +191,7 @@ def _one_line(text: str) -> str:
 
 
 def _printable(text: str) -> str:
-    return "".join(each if each.isprintable() else " " for each in text)
+    return "".join(char if char.isprintable() else " " for char in text)
 
 
 def _relay(args: argparse.Namespace, source: Source, resolve: Resolve) -> None:
@@ -203,8 +205,9 @@ def _consume(args: argparse.Namespace, source: Source, resolve: Resolve) -> None
         handler = args.url if "://" in args.url else import_object(args.url)
     except (Exception, SystemExit) as error:
         raise _BadSetting(f"{args.url}: {describe_mistake(error)}") from None
-    new = partial(Consumer, source, args.broker, handler, **{name: getattr(args, name) for name in names})
-    resolve(_serve(new, source, Requirements([OUTBOX, BARRIER], inspect.iscoroutinefunction(handler))))
+    options = {name: getattr(args, name) for name in names}
+    requirements = Requirements([OUTBOX, BARRIER], inspect.iscoroutinefunction(handler))
+    resolve(_serve(partial(Consumer, source, args.broker, handler, **options), source, requirements))
 
 
 def _serve(new_relay: Callable[[], Relay], source: Source, requirements: Requirements) -> Awaitable[None]:
@@ -219,17 +222,18 @@ def _serve(new_relay: Callable[[], Relay], source: Source, requirements: Require
 def _list(args: argparse.Namespace, source: Source, resolve: Resolve) -> None:
     summary, has_more, unreadable = resolve(use(source, read_backlog))
     if args.json:
-        stuck = [each._asdict() for each in summary.stuck]
+        stuck = [message._asdict() for message in summary.stuck]
         fields = {"stuck": stuck, "has_more_stuck": has_more, "unreadable": unreadable}
         sys.stdout.write(json.dumps(summary._asdict() | fields) + "\n")
         return
     age = f", the oldest for {summary.oldest_s:.0f} s" if summary.waiting else ""
-    sys.stdout.write(f"{summary.waiting} messages wait{age}\n")
-    for each in summary.stuck:
-        key = f"key {each.key}, " if each.key else ""
+    waiting = "1 message waits" if summary.waiting == 1 else f"{summary.waiting} messages wait"
+    sys.stdout.write(f"{waiting}{age}\n")
+    for message in summary.stuck:
+        key = f"key {message.key}, " if message.key else ""
         sys.stdout.write(
-            f"{each.id}: {each.state}, {key}{each.failures} failures, {each.behind} behind it\n"
-            f"  {each.reason}\n"
+            f"{message.id}: {message.state}, {key}{message.failures} failures, {message.behind} behind it\n"
+            f"  {message.reason}\n"
         )
     if has_more:
         sys.stdout.write(f"more keys are stuck than these {STUCK_MAX}\n")
@@ -248,9 +252,9 @@ def _show(args: argparse.Namespace, source: Source, resolve: Resolve) -> str | N
     is_missing = not infos and not args.after and (args.id is not None or args.key is not None)
     payloads: dict[int, str] = resolve(read_payloads(source, infos)) if args.payload else {}
     if args.json:
-        messages = [each._asdict() for each in infos]
+        messages = [info._asdict() for info in infos]
         if args.payload:
-            messages = [each | {"payload": payloads.get(each["number"])} for each in messages]
+            messages = [message | {"payload": payloads.get(message["number"])} for message in messages]
         sys.stdout.write(json.dumps({"messages": messages, "next_after": after}) + "\n")
     elif infos:
         sys.stdout.write(_table(infos, payloads) + (f"next page: --after {after}\n" if after else ""))
@@ -265,20 +269,21 @@ def _show(args: argparse.Namespace, source: Source, resolve: Resolve) -> str | N
 def _table(messages: Sequence[MessageInfo], payloads: Mapping[int, str]) -> str:
     """Format a table with a line per message, each followed by its payload if given."""
     rows = [["ID", "KEY", "STATE", "ATTEMPTS", "REASON"]]
-    for each in messages:
-        reason = ": ".join(filter(None, (each.cause, each.reason)))
-        cells = (each.id, each.key, each.state, str(each.attempts), reason)
+    for message in messages:
+        reason = ": ".join(filter(None, (message.cause, message.reason)))
+        cells = (message.id, message.key, message.state, str(message.attempts), reason)
         rows.append([_one_line(cell) or "-" for cell in cells])
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(map(str.ljust, row, widths, strict=False)).rstrip() + "\n" for row in rows]
-    for index, each in enumerate(messages, 1):
-        if each.number in payloads:
-            lines[index] += f"  {_printable(payloads[each.number])}\n"
+    for index, message in enumerate(messages, 1):
+        if message.number in payloads:
+            lines[index] += f"  {_printable(payloads[message.number])}\n"
     return "".join(lines)
 
 
 def _retry(args: argparse.Namespace, source: Source, resolve: Resolve) -> str | None:
-    if not (missing := [each for each in args.ids if not resolve(retry(source, each, dropped=args.dropped))]):
+    missing = [id_ for id_ in args.ids if not resolve(retry(source, id_, dropped=args.dropped))]
+    if not missing:
         return None
     advice = "To reopen one that was dropped, add --dropped."
     if args.dropped:
@@ -290,7 +295,7 @@ def _drop(args: argparse.Namespace, source: Source, resolve: Resolve) -> str | N
     if bool(args.ids) == bool(args.unreadable):
         raise _BadSetting("give either ids or --unreadable CONSUMER")
     if args.ids:
-        missing = [each for each in args.ids if not resolve(drop(source, each))]
+        missing = [id_ for id_ in args.ids if not resolve(drop(source, id_))]
         return f"no pending message: {', '.join(missing)}" if missing else None
     if not (count := resolve(drop_unreadable(source, args.unreadable))):
         return f"the consumer {args.unreadable} has no unreadable records"
