@@ -98,7 +98,7 @@ def test_digests_never_change() -> None:
 def test_a_name_is_tested_once_and_the_cache_is_bounded(monkeypatch) -> None:
     tested: list[str] = []
     monkeypatch.setattr(payload_digests, "_included_names", cache := set())
-    monkeypatch.setattr(payload_digests, "is_left_out", tested.append)
+    monkeypatch.setattr(payload_digests, "is_excluded", tested.append)
     digest([{"sku": number} for number in range(100)])
     assert tested == ["sku"]
     digest([dict.fromkeys(map(str, range(5_000))), {"a" * 100: 1}])

@@ -15,7 +15,7 @@ from quorumlog.outbox.brokers.interface import Transport
 from quorumlog.outbox.brokers.workflows import START_URL, WorkflowRequests
 from quorumlog.outbox.relay import leases, poller
 from quorumlog.outbox.relay.delivery import Delivery
-from quorumlog.outbox.results import Verdict
+from quorumlog.outbox.results import ResultKind
 from quorumlog.testing.relay import outbox_clock
 from quorumlog.tls import TlsFiles
 from tests.workflow_simulator.loop import now
@@ -102,7 +102,7 @@ class RelayProcess(ClientProcess, Transport):
         delivery = Delivery(TIMEOUT_S, relay._brokers, relay._credentials)
         delivery._transports["workflow"] = self
         delivery.workflow_requests = lambda: self._requests
-        delivery.calls_workflows.set()
+        delivery.has_workflow_transport.set()
         thread, never = _ThisThread(), asyncio.get_running_loop().create_future()
         await asyncio.gather(
             relay._work(delivery, thread, never), relay._resend_after_restores(delivery, thread)
@@ -123,7 +123,7 @@ class RelayProcess(ClientProcess, Transport):
         if cluster is self.simulation.cluster and not cluster.is_replaced and gid not in history.rewound:
             if "HTTP 4" in result.reason and (is_start or history.records[gid].status == "submitted"):
                 history.fail("rejected", f"{what} gets: {result.reason}")
-            elif result.verdict is Verdict.SUCCEEDED and not is_start:
+            elif result.kind is ResultKind.SUCCEEDED and not is_start:
                 history.accepted.setdefault((gid, request["name"], int(request["data"])), now())
         await self._meet_fault()
         return result

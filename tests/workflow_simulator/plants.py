@@ -64,13 +64,13 @@ def _wrapped(owner, name, wrapper):
 def unordered_replay():
     """A replay returns each recorded result as soon as it is asked for, whatever the journal's order."""
 
-    def ask(original, replay, operation):
+    def register(original, replay, operation):
         original(replay, operation)
         for entry in replay._backlog:
             if entry.id == operation.id and entry.kind in ("done", "refused"):
                 replay._resolve(operation, entry)
 
-    return _wrapped(Replay, "ask", ask)
+    return _wrapped(Replay, "register", register)
 
 
 @plant("Race")
@@ -204,11 +204,11 @@ def functions_ignored():
 def attempts_start_over():
     """A worker that takes a workflow over counts the attempts of its steps from zero."""
 
-    def ask(original, replay, operation):
+    def register(original, replay, operation):
         original(replay, operation)
         operation.attempts = 0
 
-    return _wrapped(Replay, "ask", ask)
+    return _wrapped(Replay, "register", register)
 
 
 @plant(r"attempts=\d")

@@ -4,7 +4,7 @@ import asyncio
 import json
 from contextvars import Context
 
-from quorumlog._protocol.entries import ASKED_KINDS, FORMAT
+from quorumlog._protocol.entries import FORMAT, REQUESTED_KINDS
 from quorumlog.workflows import Run
 from quorumlog.workflows.calls.service_client import ServiceClient
 from quorumlog.workflows.execution.execution import Execution
@@ -124,7 +124,7 @@ def _differences(history, number, replay):
         if (entry["kind"] == "closed" or replay.replay.patches) and position >= length:
             break  # what follows may depend on a timeout, an order or a deploy that this prefix lacks
         label = replay.labels.get(entry.get("id"))
-        if entry["kind"] in ASKED_KINDS and first.setdefault(entry["id"], entry) is entry:
+        if entry["kind"] in REQUESTED_KINDS and first.setdefault(entry["id"], entry) is entry:
             # After a cancel, a replay does not record a call that its part of the journal lacks.
             is_unrecorded = is_cancelled and entry["kind"] == "call" and position >= length
             if entry.get("seen", 0) <= length and not (

@@ -15,7 +15,7 @@ import pytest
 from quorumlog import outbox
 from quorumlog.outbox.brokers.kafka import Kafka
 from quorumlog.outbox.brokers.kafka_reader import KafkaReader
-from quorumlog.outbox.results import Verdict
+from quorumlog.outbox.results import ResultKind
 from quorumlog.outbox.table import Message
 from tests.library.outbox.consumer import Consumer
 from tests.library.outbox.kafka_broker import QUIET, broker, kafka, mock, read
@@ -95,7 +95,7 @@ async def test_a_timeout_fails_only_the_messages_that_have_not_arrived(mock: Moc
     mock.fail(PRODUCE, kafka.KafkaError.NO_ERROR)
     mock.fail(PRODUCE, kafka.KafkaError.NOT_ENOUGH_REPLICAS, times=1_000)
     results = await transport.deliver_in_order(first._replace(successors=(second,)))
-    assert [each.verdict for each in results] == [Verdict.SUCCEEDED, Verdict.FAILED]
+    assert [each.kind for each in results] == [ResultKind.SUCCEEDED, ResultKind.FAILED]
 
 
 async def test_a_broker_that_is_gone(producer: Producer, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -125,7 +125,7 @@ async def test_records_that_wait_share_one_poll_that_slows_down(monkeypatch: pyt
     monkeypatch.setattr(kafka, "Producer", lambda *_, **__: Silent())
     transport = Kafka("unused", timeout_s=10)
     results = await asyncio.gather(*(transport.deliver(RECORD) for _ in range(50)))
-    assert {result.verdict for result in results} == {Verdict.SUCCEEDED}
+    assert {result.kind for result in results} == {ResultKind.SUCCEEDED}
     assert len(polled) == 20
     assert polled[-1] - polled[-2] > 0.09
 
@@ -178,7 +178,7 @@ async def test_a_broker_that_gives_no_producer_id(mock: MockKafka) -> None:
     transport = Kafka(
         {"bootstrap.servers": mock.address, "enable.idempotence": "false"} | QUIET, timeout_s=60
     )
-    assert (await transport.deliver(RECORD)).verdict is Verdict.SUCCEEDED
+    assert (await transport.deliver(RECORD)).kind is ResultKind.SUCCEEDED
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from quorumlog import forget, outbox
 from quorumlog.outbox.brokers.interface import Record
 from quorumlog.outbox.brokers.rabbitmq_reader import RabbitMqReader
 from quorumlog.outbox.relay import leases, partitions, scanner
-from quorumlog.outbox.relay.delivery import Calls
+from quorumlog.outbox.relay.delivery import HttpCalls
 from quorumlog.outbox.relay.poller import Poller
 from quorumlog.outbox.relay.scanner import Scanner
 from tests.library.outbox.scripted_broker import Reader, account, consume, consuming, orders, record
@@ -147,8 +147,10 @@ async def test_retries_starve_neither_each_other_nor_new_messages(account):
 
 
 async def test_a_participant_that_is_down_changes_no_order_and_reverses_nothing(account, monkeypatch):
-    port, attempts, deliver = free_port(), [], Calls.deliver
-    monkeypatch.setattr(Calls, "deliver", lambda self, each: attempts.append(each.id) or deliver(self, each))
+    port, attempts, deliver = free_port(), [], HttpCalls.deliver
+    monkeypatch.setattr(
+        HttpCalls, "deliver", lambda self, each: attempts.append(each.id) or deliver(self, each)
+    )
     account.url = f"http://127.0.0.1:{port}"
     async with consuming(account, Reader(*orders(9, 9)), failures_max=1):
         await until(lambda: len(attempts) > 3)

@@ -7,7 +7,7 @@ import tracemalloc
 from types import SimpleNamespace
 
 from quorumlog.outbox.brokers import rabbitmq_reader
-from quorumlog.outbox.brokers.rabbitmq_reader import Prefetched
+from quorumlog.outbox.brokers.rabbitmq_reader import PrefetchQueue
 
 
 def message(tag):
@@ -17,7 +17,7 @@ def message(tag):
 
 async def test_bodies_beyond_the_limit_wait_outside_memory(monkeypatch):
     monkeypatch.setattr(rabbitmq_reader, "PREFETCH_BYTES_MAX", 250_000)
-    queue = Prefetched()
+    queue = PrefetchQueue()
     tracemalloc.start()
     try:
         for tag in range(30):
@@ -33,6 +33,6 @@ async def test_bodies_beyond_the_limit_wait_outside_memory(monkeypatch):
 async def test_no_message_is_lost_without_a_temporary_directory(monkeypatch, tmp_path):
     monkeypatch.setattr(rabbitmq_reader, "PREFETCH_BYTES_MAX", 0)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
-    queue = Prefetched()
+    queue = PrefetchQueue()
     await queue.put(message(1))
     assert (await queue.get()).body == message(1).body

@@ -76,8 +76,8 @@ async def test_a_transport_that_misbehaves(
             await asyncio.Event().wait()
         raise asyncio.CancelledError
 
-    monkeypatch.setattr(delivery.Calls, "deliver", misbehave)
-    monkeypatch.setattr(delivery.Calls, "close", misbehave)
+    monkeypatch.setattr(delivery.HttpCalls, "deliver", misbehave)
+    monkeypatch.setattr(delivery.HttpCalls, "close", misbehave)
     monkeypatch.setattr(delivery, "GRACE_S", 0.01)
     producer.add("http://127.0.0.1/do", [1])
     async with producer.relay(timeout_s=0.01):

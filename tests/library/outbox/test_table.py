@@ -12,7 +12,7 @@ from quorumlog import outbox
 from quorumlog.databases import transact, use
 from quorumlog.outbox.relay import leases, poller, scanner
 from quorumlog.outbox.relay.leases import next_state
-from quorumlog.outbox.results import SUCCESS, AttemptResult, Verdict, failed
+from quorumlog.outbox.results import SUCCESS, AttemptResult, ResultKind, failed
 from quorumlog.outbox.table import Message
 from quorumlog.testing.relay import outbox_clock
 from tests.support.outbox_producer import Producer
@@ -25,20 +25,20 @@ NOT_SENT = failed("", was_sent=False)
     ("state", "is_reversible", "failures", "may_have_arrived", "outcome", "expected"),
     [
         ("waiting", False, 0, 0, SUCCESS, "sent"),
-        ("waiting", False, 99, 0, AttemptResult(Verdict.REFUSED), "waiting"),
+        ("waiting", False, 99, 0, AttemptResult(ResultKind.REFUSED), "waiting"),
         ("waiting", False, 99, 0, failed(""), "waiting"),
         ("waiting", True, 0, 0, SUCCESS, "sent"),
-        ("waiting", True, 0, 0, AttemptResult(Verdict.REFUSED), "reversing"),
-        ("waiting", True, 9, 0, AttemptResult(Verdict.DEFERRED), "waiting"),
+        ("waiting", True, 0, 0, AttemptResult(ResultKind.REFUSED), "reversing"),
+        ("waiting", True, 9, 0, AttemptResult(ResultKind.DEFERRED), "waiting"),
         ("waiting", True, 1, 0, failed(""), "waiting"),
         ("waiting", True, 2, 0, failed(""), "asking"),
         ("waiting", True, 2, 0, NOT_SENT, "reversing"),
         ("waiting", True, 2, 1, NOT_SENT, "asking"),
         ("asking", True, 0, 1, SUCCESS, "sent"),
-        ("asking", True, 0, 1, AttemptResult(Verdict.REFUSED), "reversing"),
+        ("asking", True, 0, 1, AttemptResult(ResultKind.REFUSED), "reversing"),
         ("asking", True, 99, 1, failed(""), "asking"),
         ("reversing", True, 0, 1, SUCCESS, "reversed"),
-        ("reversing", True, 99, 1, AttemptResult(Verdict.REFUSED), "reversing"),
+        ("reversing", True, 99, 1, AttemptResult(ResultKind.REFUSED), "reversing"),
         ("reversing", True, 99, 0, NOT_SENT, "reversing"),
     ],
 )

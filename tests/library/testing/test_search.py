@@ -58,7 +58,7 @@ async def asks_again_and_again(run: Run) -> None:
 
 
 def test_a_workflow_that_waits_in_a_loop_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(io_loop, "TURNS_MAX", 1_000)
+    monkeypatch.setattr(io_loop, "ITERATIONS_MAX", 1_000)
     with pytest.raises(RuntimeError, match="it waits in a loop for something that never comes"):
         testing.everywhere(asks_again_and_again, check=passes)
 

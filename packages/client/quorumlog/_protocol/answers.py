@@ -39,7 +39,7 @@ missing from the participant's database. The transaction needs attention immedia
 DATABASE_FAILURE: Final = "the participant's database has failed"
 """Prefix of a 503 message when the delivered message is not at fault. A relay does not count the attempt."""
 DATABASE_OUTAGE: Final = f"{DATABASE_FAILURE} before the work"
-"""The prefix used if the work never started. A consumer then lets no other message overtake this one."""
+"""The prefix used if the work never started. A consumer then lets no message overtake the failed one."""
 
 UNCLEAR: Final = "UNCLEAR"
 """The result of a 2xx response that could be a success or a refusal. A retry would probably get the same

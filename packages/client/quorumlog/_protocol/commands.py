@@ -140,7 +140,7 @@ def read_arguments(body: Fields, field: str = "arguments") -> str:
 def _are_corrections(value: object) -> bool:
     """Return whether `value` is a valid list of corrections, none of which bypasses the annotation."""
     return isinstance(value, list) and all(
-        isinstance(each, list) and len(each) == 3 and each[1] in ("keys", "type", "lost") for each in value
+        isinstance(item, list) and len(item) == 3 and item[1] in ("keys", "type", "lost") for item in value
     )
 
 

@@ -18,7 +18,7 @@ class Match(Enum):
     OTHER_ATTEMPT = auto()
     """A retry with different payloads, recognizable only by its matching fingerprint."""
     OTHER_USE = auto()
-    """Different work."""
+    """The id is reused for different work."""
 
 
 class Identity(NamedTuple):

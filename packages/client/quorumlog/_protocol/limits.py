@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 REQUEST_BYTES_MAX: Final = 1 << 20
-"""This also limits a stored transaction, which is JSON as well. The store accepts 1.5 MiB per write."""
+"""The size of a request, and thus of a stored transaction. The store accepts 1.5 MiB per write."""
 COMMANDS_MAX: Final = 500
 ENTRIES_MAX: Final = 1_000
 """Entries per command."""

@@ -15,6 +15,8 @@ from itertools import islice, pairwise
 
 
 class Locks:
+    """An index of one service's lock queues, built from the tickets in the store."""
+
     def __init__(self) -> None:
         self._queues: dict[str, dict[str, int]] = {}
         """Maps each key to its queued workflows, in order, with their ticket revisions."""

@@ -44,6 +44,8 @@ type Functions = Mapping[str, Sequence[int]]
 
 
 class Lease(Enum):
+    """The state of the lease held by a workflow's owner."""
+
     HELD = auto()
     EXPIRED = auto()
     """The worker stopped sending heartbeats because it crashed, is blocked or is partitioned."""
@@ -125,7 +127,7 @@ class Append(NamedTuple):
     dropped_timers: Sequence[str] = ()
     """Timers that are no longer awaited."""
     is_healthy: bool = False
-    """Whether the workflow has shown that it does not crash its worker."""
+    """Whether the workflow has made enough progress to be cleared of crashing its worker."""
     attention: str | None = None
     halt: Literal["", "here", "everywhere"] = ""
     """Releases the workflow and bars this worker, or every worker until an operator intervenes."""
@@ -168,7 +170,7 @@ def needs_slot(run: Run) -> bool:
 
 
 def with_limits(run: Run, functions: Functions | None) -> Run:
-    """Apply a worker's announced limits to a workflow that has not started. Clients don't know them."""
+    """Apply a worker's announced limits to an unstarted workflow, since a client cannot supply them."""
     if run.starts or run.is_aborting or functions is None or run.function not in functions:
         return run
     at_once, per_minute = functions[run.function]
@@ -244,7 +246,7 @@ def append(
         return end_waits(Decision(run), now, token, child_ends)
     if run.rewinds_to or run.is_aborting:
         request = request._replace(entries=[entry for entry in request.entries if entry.kind != "pivot"])
-    if run.rewinds_to:  # the operator's request came first, though the owner may not have seen it
+    if run.rewinds_to:  # the rewind takes precedence, even if the owner has not seen it yet
         entries = [entry for entry in request.entries if entry.kind != "rollback"]
         request = request._replace(entries=entries, status=None, restart=None, suspend=None)
     decision = _record(run, request, now)
@@ -399,7 +401,7 @@ def _append_child_end(decision: Decision, end: ChildEnd) -> Decision:
         return decision
     entry = Entry("ended", step, end.how, end.gid, data=end.text, at=end.unix_ms)
     entry = entry._replace(may_be_committed=int(end.may_be_committed))
-    awaited = {gid: each for gid, each in run.awaited.items() if gid != end.gid}
+    awaited = {gid: step_id for gid, step_id in run.awaited.items() if gid != end.gid}
     ended = _notify(_apply_call_entry(run, "ended")._replace(awaited=awaited, size=size), [entry])
     return decision._replace(run=ended.run, entries=[*decision.entries, entry])
 
@@ -424,7 +426,7 @@ def _notify(run: Run, entries: Sequence[Entry]) -> Decision:
     )
 
 
-# --- requests of others -------------------------------------------------------------------------------------
+# --- requests from clients and operators --------------------------------------------------------------------
 
 
 def send_event(run: Run, name: str, data: str, now: Now, child_ends: Sequence[ChildEnd] = ()) -> Decision:
@@ -466,7 +468,7 @@ def cancel(run: Run, reason: str, *, is_restored: bool = False) -> Decision:
     if not run.starts and ROLLBACK not in run.holds:  # never claimed, so it had no effect
         effects = effects_of_workflow(run, (), reported=False, is_restored=is_restored)
         return Decision(run, status=Status.FAILED, text=reason, attention="", effects=effects)
-    run = _skip_queue(_start_rollback(_clear_bars(run)))._replace(is_flagged=False)
+    run = _skip_queue(_start_rollback(_unblock_workers(run)))._replace(is_flagged=False)
     cancelled = _notify(run, [Entry("cancel", data=reason)])
     return cancelled._replace(status=Status.ABORTING, text=reason, attention="")
 
@@ -478,7 +480,7 @@ def retry(run: Run, *, is_deadlocked: bool = False) -> Decision:
     """
     if run.is_aborting and is_deadlocked:
         run = _skip_queue(run)
-    return ask_owner(run, Entry("retry"))
+    return append_operator_entry(run, Entry("retry"))
 
 
 def complete(run: Run, step: str, op: str, name: str, result: str, now: Now) -> Decision:
@@ -486,7 +488,7 @@ def complete(run: Run, step: str, op: str, name: str, result: str, now: Now) -> 
     if (size := len(result.encode())) > EVENT_BYTES_MAX:
         raise Conflict(f"a result may have {EVENT_BYTES_MAX} bytes as JSON, and this has {size}")
     entry = Entry("complete", id=step, type=op, name=name, data=result, at=now.unix_ms)
-    return ask_owner(_add_size(run, size), entry)
+    return append_operator_entry(_add_size(run, size), entry)
 
 
 def begin_rewind(run: Run, rewind: Rewind, now: Now) -> Decision:
@@ -500,7 +502,7 @@ def begin_rewind(run: Run, rewind: Rewind, now: Now) -> Decision:
         raise Conflict(f"it is going back to step {run.rewinds_to}. Try again when that is done")
     rewind.check()
     entry = Entry("rewind", id=step, seen=rewind.position, at=now.unix_ms)
-    return ask_owner(_add_size(run, 0)._replace(rewinds_to=step), entry)
+    return append_operator_entry(_add_size(run, 0)._replace(rewinds_to=step), entry)
 
 
 def end_rewind(decision: Decision, journal: Sequence[Entry], now: Now, *, is_compensated: bool) -> Decision:
@@ -517,13 +519,13 @@ def end_rewind(decision: Decision, journal: Sequence[Entry], now: Now, *, is_com
     run = (_release(run) if run.process else run)._replace(rewinds_to="", timers=timers, awaited={})
     if not rewound.keeps_lock:
         run = run._replace(locks=(), lock_wait="")
-    ended = ask_owner(run, Entry("rewound", data=rewound.void, at=now.unix_ms))
+    ended = append_operator_entry(run, Entry("rewound", data=rewound.void, at=now.unix_ms))
     return ended._replace(entries=[*decision.entries, *ended.entries], is_rewound=True)
 
 
-def ask_owner(run: Run, entry: Entry) -> Decision:
+def append_operator_entry(run: Run, entry: Entry) -> Decision:
     """Append an operator's request, and let every worker try the workflow again."""
-    return _notify(_clear_bars(run)._replace(is_flagged=False), [entry])._replace(attention="")
+    return _notify(_unblock_workers(run)._replace(is_flagged=False), [entry])._replace(attention="")
 
 
 def _add_size(run: Run, size: int) -> Run:
@@ -532,5 +534,5 @@ def _add_size(run: Run, size: int) -> Run:
     return run._replace(size=run.size + _ENTRY_BYTES + size)
 
 
-def _clear_bars(run: Run) -> Run:
+def _unblock_workers(run: Run) -> Run:
     return run._replace(tried=(), is_stopped=False, expiries=0)

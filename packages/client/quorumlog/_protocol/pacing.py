@@ -26,15 +26,15 @@ from typing import Final, NamedTuple
 IN_FLIGHT_BATCHES_MAX: Final = 16
 """Twice the depth of a steady pipeline, so that only a stall reaches the limit."""
 BATCHES_PER_ROUND_MAX: Final = 8
-"""With this many, the average write waits for a sixteenth of a round. More would gain little."""
+"""With eight batches per round, a write waits a sixteenth of a round on average. More would gain little."""
 INTERVAL_S_MIN: Final = 0.004
 """The approximate fixed CPU cost of a round on a cluster of slow machines."""
 PIPELINED_ROUND_S_MIN: Final = 2 * INTERVAL_S_MIN
-"""A shorter round is too short to fit a second batch."""
+"""The shortest round that has room for a second batch."""
 WORK_PER_WRITE_S: Final = 0.002
 """The approximate CPU time per write on a slow machine."""
 LIGHT_LOAD_WRITES_MAX: Final = 32
-"""More writes in flight can explain any delay, since a throttled machine may be much slower still."""
+"""With more writes in flight, any delay is attributed to load, as a throttled machine may be far slower."""
 RECENT_ROUNDS: Final = 8
 """The queueing delay is the median over this many rounds, which dampens outliers."""
 
@@ -69,7 +69,7 @@ class Pacer:
             return inf
         if self.is_pipelining:
             interval_s = max(self._queueing_s / 2, INTERVAL_S_MIN, self._base_s / BATCHES_PER_ROUND_MAX)
-        else:  # until it is overdue
+        else:  # wait until the previous batch is overdue
             usual_s = max(self._base_s + self._queueing_s, INTERVAL_S_MIN)
             interval_s = 2 * usual_s + self._in_flight_writes * WORK_PER_WRITE_S
         return round(max(self._last_sent_s + interval_s - now_s, 0.0), 3)  # timers count milliseconds

@@ -32,7 +32,7 @@ FIELD: Final = "payload_digest"
 """The field that holds the digest in requests, records and claims."""
 FORMAT: Final = re.compile(r"[0-9a-f]{8}")
 PARSED_CHARACTERS_MAX: Final = 32_768
-"""The total parsed per saga or message. Parsing this much blocks the coordinator for about 1 ms."""
+"""The most payload text parsed per saga or message. Parsing it blocks the coordinator for about 1 ms."""
 
 _ONE_TIME_NAME: Final = re.compile(r"(\b|_)(nonce|otp|pin|cv[cv])(\b|_)", re.I)
 _ORIGIN: Final = re.compile(r"\Ahttps?://[^/?]*", re.I)
@@ -70,7 +70,7 @@ def calls_of_steps(urls: Iterable[str], payloads: Sequence[Payload]) -> Iterator
 
 
 def branch_digest(gid: str, payload: Payload) -> str:
-    """Return a TCC branch's digest. The URL is omitted because the coordinator doesn't know the try's."""
+    """Return a TCC branch's digest. It omits the URL, since the coordinator never sees a try's URL."""
     return payload_digest(gid, [("", payload)])
 
 
@@ -90,7 +90,7 @@ def read_digest(fields: Fields, gid: str, calls: Iterable[tuple[str, Payload]]) 
     return payload_digest(gid, calls)
 
 
-def is_left_out(name: str) -> bool:
+def is_excluded(name: str) -> bool:
     """Return whether a field or parameter with this name is excluded from digests."""
     return is_credential_name(name) or _ONE_TIME_NAME.search(name) is not None
 
@@ -99,7 +99,7 @@ def _url_key(url: str) -> str:
     path, _, query = _ORIGIN.sub("", url).partition("?")
     if not query:
         return path
-    return path + _mask_timestamps(sorted(pair for pair in parse_qsl(query) if not is_left_out(pair[0])))
+    return path + _mask_timestamps(sorted(pair for pair in parse_qsl(query) if not is_excluded(pair[0])))
 
 
 def _body_key(payload: Payload) -> str:
@@ -115,7 +115,7 @@ def _body_key(payload: Payload) -> str:
 def _strip_credentials(fields: dict[str, Any]) -> dict[str, Any]:
     if _included_names.issuperset(fields):
         return fields
-    kept = {name: value for name, value in fields.items() if name in _included_names or not is_left_out(name)}
+    kept = {name: value for name, value in fields.items() if name in _included_names or not is_excluded(name)}
     _included_names.update([name for name in kept if len(name) <= _NAME_CHARACTERS_MAX])
     if len(_included_names) > _NAMES_MAX:
         _included_names.clear()

@@ -26,7 +26,7 @@ _SECRET_NAME: Final = re.compile(
 """Matches credential names, but not `author`, `credit` or `passenger`."""
 _SECRET_KEY: Final = re.compile(r"(api|access|private|signing|encryption|subscription|master).?key", re.I)
 _SECRET_CHARACTERS_MIN: Final = 4
-"""Shorter values would match everywhere."""
+"""The shortest secret to mask. Shorter values would match unrelated text."""
 _PUBLIC_NAME: Final = re.compile(r"(\b|_)(?i:id)$|[a-z]I[dD]$|(?i:^(accept|content-|idempotency|trace))")
 """Matches ids and standard headers, whose values a refusal may quote and its caller may parse."""
 _OTHER_CHARACTERS_MIN: Final = 16
@@ -78,11 +78,11 @@ def _redact_value(value: object, *, is_secret: bool) -> str:
     if isinstance(value, str):
         return _to_json(MASK if is_secret and value else redact(value))
     if isinstance(value, list):
-        return "[" + ", ".join([_redact_value(each, is_secret=is_secret) for each in value]) + "]"
+        return "[" + ", ".join([_redact_value(item, is_secret=is_secret) for item in value]) + "]"
     if isinstance(value, dict):
         fields = []
-        for name, each in value.items():
-            redacted = _redact_value(each, is_secret=is_secret or bool(_SECRET_NAME.search(name)))
+        for name, member in value.items():
+            redacted = _redact_value(member, is_secret=is_secret or bool(_SECRET_NAME.search(name)))
             fields.append(f"{_to_json(redact(name))}: {redacted}")
         return "{" + ", ".join(fields) + "}"
     return _to_json(value)

@@ -10,10 +10,10 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from .entries import ASKED_KINDS, OUTCOME_KINDS, Entry, kinds
+from .entries import OUTCOME_KINDS, REQUESTED_KINDS, Entry, kinds
 from .errors import Conflict, NotFound
 
-_STEP_KINDS: Final = ASKED_KINDS | kinds(
+_STEP_KINDS: Final = REQUESTED_KINDS | kinds(
     "attempt", "undone", "fired", "granted", "unlock", "complete", "child", "request", "ended"
 )
 _REQUESTS: Final = kinds("call", "request")
@@ -56,6 +56,8 @@ def without_void(journal: Sequence[Entry]) -> list[Entry]:
 
 
 class Rewind:
+    """The plan for rewinding a workflow to one of its steps."""
+
     def __init__(self, journal: Sequence[Entry], step: str) -> None:
         """Plan a rewind to `step`: an id or a unique step name. Raises NotFound or Conflict."""
         self._entries = without_void(journal)
@@ -64,7 +66,7 @@ class Rewind:
         for entry in self._entries:
             if entry.kind == "converted" and entry.start:
                 raise Conflict("it began under a release that kept no journal")
-            if entry.kind in ASKED_KINDS:
+            if entry.kind in REQUESTED_KINDS:
                 self._first_entries.setdefault(entry.id, entry)
         self.step = find_step(self._first_entries.values(), step)
         timeout = self._first_entries.get(self.step.timer, self.step)  # a wait begins with its timer
@@ -106,8 +108,8 @@ class Rewind:
             for entry in self._entries
             if entry.kind == "undone" or (entry.kind == "complete" and entry.type == "compensate")
         }
-        due = [entry for entry in self._later_steps() if entry.undo and entry.id not in undone]
-        return sorted(due, key=lambda entry: entry.kind not in OUTCOME_KINDS)[::-1]
+        pending = [entry for entry in self._later_steps() if entry.undo and entry.id not in undone]
+        return sorted(pending, key=lambda entry: entry.kind not in OUTCOME_KINDS)[::-1]
 
     def without_undo(self) -> list[Entry]:
         """Return the later steps whose effects will remain."""
@@ -140,7 +142,7 @@ class Rewind:
         """Return the last entry of each later step (its outcome, if it has one), in journal order."""
         last: dict[str, Entry] = {}
         for entry in self._entries:
-            if entry.kind in ASKED_KINDS and entry.id not in self._kept_ids:
+            if entry.kind in REQUESTED_KINDS and entry.id not in self._kept_ids:
                 last.pop(entry.id, None)
                 last[entry.id] = entry
         return [*last.values()]
@@ -160,11 +162,11 @@ class Rewind:
             else:
                 is_void = self._is_void(position, entry)
             if is_void:
-                any_voided |= entry.kind == "closed" or entry.kind in ASKED_KINDS
+                any_voided |= entry.kind == "closed" or entry.kind in REQUESTED_KINDS
                 yield position
 
     def _is_void(self, position: int, entry: Entry) -> bool:
-        """Return whether an entry is voided. A race's result always is, since later steps decided it."""
+        """Return whether an entry is voided. A race's result always is, since it depends on later steps."""
         if position < self.position or entry.kind not in _STEP_KINDS or not entry.id:
             return False
         return entry.id not in self._kept_ids or (entry.kind == "done" and entry.type == "order")

@@ -34,7 +34,7 @@ PREFIX_VARIABLE: Final = "QUORUMLOG_SIGNING_PATH_PREFIX"
 KEY_BYTES_MIN: Final = 24
 """The Standard Webhooks minimum. Anyone who captures a call can try to guess the key offline."""
 SECRETS_MAX: Final = 8
-"""A rotation needs two. Each adds a signature to every call."""
+"""The most secrets in use at a time. A rotation needs two, and each adds a signature to every call."""
 
 type Secrets = str | Sequence[str] | None
 """One or more secrets, as a list or separated by commas or whitespace. None means the environment variable,
@@ -251,4 +251,4 @@ def _as_dict(query: Mapping[str, Any]) -> dict[str, Any]:
     values: dict[str, list[str]] = {}
     for name, value in _pairs(query):
         values.setdefault(name, []).append(value)
-    return {name: each[0] if len(each) == 1 else each for name, each in values.items()}
+    return {name: texts[0] if len(texts) == 1 else texts for name, texts in values.items()}

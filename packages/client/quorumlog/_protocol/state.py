@@ -104,4 +104,4 @@ class Run(NamedTuple):
         return self._replace(holds=tuple(dict.fromkeys((*self.holds, *holds))))
 
     def without_hold(self, hold: str) -> Run:
-        return self._replace(holds=tuple(each for each in self.holds if each != hold))
+        return self._replace(holds=tuple(name for name in self.holds if name != hold))

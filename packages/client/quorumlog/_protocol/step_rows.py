@@ -24,7 +24,8 @@ ONLY_LIST_PARAMETER: Final = "quorumlog_only_list"
 """1 if the call must not proceed even when there are no such rows."""
 
 ROWS_MAX: Final = 500
-"""The maximum list length. Priority: the calling step, its generation's newest rows, later generations."""
+"""The most rows in a listing. The calling step's rows come first, then the newest rows of its generation,
+then those of later generations."""
 
 _TAG_CHARACTERS: Final = 8
 _LABEL: Final = re.compile(r"([0-9a-f]{8})(?::([\w.-]{0,24}))?", re.ASCII)

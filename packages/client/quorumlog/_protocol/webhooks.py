@@ -51,7 +51,9 @@ def verify(keys: Sequence[bytes], headers: Mapping[str, str], body: bytes, unix_
     if not (message_id and (message_id + signatures).isascii() and _TIMESTAMP.fullmatch(timestamp)):
         raise NotVerified("the call's webhook-id, webhook-timestamp or webhook-signature is malformed")
     valid = [_signature(key, message_id, timestamp, body) for key in keys]
-    if not any(hmac.compare_digest(received, each) for received in signatures.split() for each in valid):
+    if not any(
+        hmac.compare_digest(received, expected) for received in signatures.split() for expected in valid
+    ):
         raise NotVerified(
             "the call's signature is wrong: its sender and this service share no signing secret, or its body"
             " was changed on the way"

@@ -23,7 +23,7 @@ _TOLERATED: Final = re.compile(
 
 
 class NotText(ValueError):
-    """A file is not valid in its encoding. The message completes "the file is"."""
+    """A file is not valid in its encoding. The message is worded to follow "the file is"."""
 
 
 def decoded(data: bytes, errors: str = "strict") -> str:
@@ -72,7 +72,7 @@ def _codec(head: bytes, errors: str) -> tuple[str, str]:
 
 
 def _explain(error: UnicodeDecodeError) -> str:
-    return f"not valid {error.encoding[:6].upper()}, although it begins like that"
+    return f"not valid {error.encoding[:6].upper()}, although it starts out in that encoding"
 
 
 def parse[T](parser: Callable[[str], T], text: str) -> T:

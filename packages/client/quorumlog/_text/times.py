@@ -18,5 +18,5 @@ def time(text: str) -> datetime:
     iso = plain(text).upper()
     iso = _CLOCK.sub(lambda match: f"{match[1]:0>2}:{match[2]}:{match[3] or '00'}", iso, count=1)
     if _FRACTIONAL_HOUR.search(iso):
-        raise ValueError(f"{text!r} has a part of an hour: write minutes")
+        raise ValueError(f"{text!r} has a fractional hour: use minutes instead")
     return datetime.fromisoformat(iso)

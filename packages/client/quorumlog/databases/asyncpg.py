@@ -11,7 +11,7 @@ import asyncpg
 from .base import Values, bind
 from .borrowed import Borrowed
 from .errors import RowExists, WrongUse
-from .open_work import TRANSACTION_OPEN, refuse_writes
+from .open_work import TRANSACTION_OPEN, check_no_writes
 
 
 class Asyncpg(Borrowed):
@@ -35,7 +35,7 @@ class Asyncpg(Borrowed):
             return
         if self.reopen is None:
             raise WrongUse(TRANSACTION_OPEN)
-        await refuse_writes(self, self.handle)
+        await check_no_writes(self, self.handle)
         self._has_setup = True
 
     async def join(self) -> None:
@@ -78,5 +78,5 @@ class Asyncpg(Borrowed):
 
 
 def recognize(connection: Any) -> Asyncpg | None:
-    is_open = isinstance(connection, asyncpg.Connection | asyncpg.pool.PoolConnectionProxy)
-    return Asyncpg(connection) if is_open else None
+    is_connection = isinstance(connection, asyncpg.Connection | asyncpg.pool.PoolConnectionProxy)
+    return Asyncpg(connection) if is_connection else None

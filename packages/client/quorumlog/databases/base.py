@@ -60,7 +60,7 @@ class Database(ABC):
     is_mysql: bool = False
     is_sqlite: bool = False
     is_postgres: bool = False
-    """This and `is_mysql` are reliable only after `begin`."""
+    """`is_postgres` and `is_mysql` are reliable only after `begin`."""
     disconnects: bool = False
     """Whether the connection is closed after use, or by `disconnect`. Otherwise it may return to a pool."""
     handle: Any = None
@@ -69,7 +69,7 @@ class Database(ABC):
     """Releases the connection and opens a new one. None if the caller passed an open connection."""
     source: object = None
     """The connection's source, or None if it was passed open. Equal sources mean the same database."""
-    only_reads: bool = False
+    is_read_only: bool = False
     """Whether the next transactions are read-only, so `begin` does not wait for SQLite's write lock."""
     has_changed_rows: bool = False
     """Whether `execute` has changed a row since `transact` began its transaction."""
@@ -107,7 +107,7 @@ class Database(ABC):
         Transactions call this before writing, so the same statement also evaluates SEND_WARNINGS.
         """
         wait_s = LOCK_TIMEOUT_S if self.deadline_s is None else min(LOCK_TIMEOUT_S, self.deadline_s / 3)
-        if self.is_postgres:  # a statement may wait twice: for its turn, then for the row
+        if self.is_postgres:  # a statement may wait twice: in the row's queue, then for the row's holder
             limit = f"'{wait_s}s'"
             if self.deadline_s is not None:
                 limit = f"CAST(CEIL(1000 * LEAST({wait_s:f}, {_STATEMENT_TIMEOUT_S} / 3)) AS text)"
@@ -267,12 +267,12 @@ class Database(ABC):
     async def do(self, work: Work) -> Any:
         """Run the work and return its result. Raises WrongUse on a sync/async mismatch with the driver."""
         self.has_started_work = True
-        answer = work(self.handle)
-        if inspect.isawaitable(answer) == self.is_asynchronous:
-            answer = await answer if self.is_asynchronous else answer
-            return None if hasattr(answer, "fetchall") else answer  # `lambda cursor: cursor.execute(...)`
-        if inspect.iscoroutine(answer):
-            answer.close()
+        result = work(self.handle)
+        if inspect.isawaitable(result) == self.is_asynchronous:
+            result = await result if self.is_asynchronous else result
+            return None if hasattr(result, "fetchall") else result  # `lambda cursor: cursor.execute(...)`
+        if inspect.iscoroutine(result):
+            result.close()
         kind = type(self.handle)
         name = f"{kind.__module__.partition('.')[0]}.{kind.__name__}"
         if self.is_asynchronous:

@@ -100,6 +100,8 @@ class Borrowed(Database):
 
 
 class Settings(NamedTuple):
+    """The isolation level and the changed settings of a PostgreSQL connection."""
+
     isolation: str
     values: list[tuple[str, str]]
 

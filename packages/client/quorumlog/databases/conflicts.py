@@ -14,7 +14,7 @@ from .replication import commit_and_check
 ATTEMPTS_MAX: Final = 16
 BACKOFF_S_MIN: Final = 0.002
 BACKOFF_S_MAX: Final = 0.25
-"""With this limit, all attempts together back off for about a second. Most callers time out after three."""
+"""Keeps the total backoff to about a second. Most callers time out after three seconds."""
 
 _CONFLICTS: Final = frozenset(
     {

@@ -27,7 +27,7 @@ from .drivers import (
     set_autocommit,
 )
 from .errors import RowExists, WrongUse
-from .open_work import TRANSACTION_OPEN, UNCOMMITTED_WRITES, is_open, refuse_writes
+from .open_work import TRANSACTION_OPEN, UNCOMMITTED_WRITES, check_no_writes, is_open
 
 
 class DbApi(Borrowed):
@@ -70,7 +70,7 @@ class DbApi(Borrowed):
         if await is_open(self, connection):
             if has_just_written:
                 raise WrongUse(UNCOMMITTED_WRITES)
-            await refuse_writes(self, connection)
+            await check_no_writes(self, connection)
             connection.commit()  # a rollback would lose a write that went undetected
         else:
             connection.rollback()  # discard the access mode that the probe in `is_open` set
@@ -80,12 +80,12 @@ class DbApi(Borrowed):
         """Take the write lock up front. A transaction that has already read cannot wait for it."""
         connection = self._driver_connection
         if is_always_in_transaction(connection):
-            await refuse_writes(self, connection)
+            await check_no_writes(self, connection)
             await self.execute("ROLLBACK")
         elif connection.in_transaction:
             raise WrongUse(TRANSACTION_OPEN)
         try:
-            await self.execute("BEGIN" if self.only_reads else "BEGIN IMMEDIATE")
+            await self.execute("BEGIN" if self.is_read_only else "BEGIN IMMEDIATE")
         except self._driver.Error:
             if is_always_in_transaction(connection):
                 await self.execute("BEGIN")
@@ -94,7 +94,7 @@ class DbApi(Borrowed):
     async def _begin_in_postgres(self) -> None:
         """Continue the caller's transaction if there is one. After it ends, reapply its settings."""
         if not self._has_setup and is_in_transaction(self._driver_connection):
-            await refuse_writes(self, self._driver_connection)
+            await check_no_writes(self, self._driver_connection)
             if self.reopen is None:
                 self._settings = await Settings.read(self)
             await self.execute("SAVEPOINT after_settings")

@@ -68,7 +68,7 @@ class Django(Database):
         try:
             if self.is_sqlite and not self._is_in_test_case:
                 await self.execute("ROLLBACK")
-                await self.execute("BEGIN" if self.only_reads else "BEGIN IMMEDIATE")  # see dbapi.py
+                await self.execute("BEGIN" if self.is_read_only else "BEGIN IMMEDIATE")  # see dbapi.py
             self.close()
             self.handle = connection.cursor()
         except BaseException:

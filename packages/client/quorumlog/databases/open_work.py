@@ -40,6 +40,7 @@ _VARIABLES: Final = {
 
 
 async def is_open(database: Database, connection: Any) -> bool:
+    """Return whether the connection has an open transaction."""
     if not database.is_mysql:
         return is_in_transaction(connection)
     try:
@@ -51,7 +52,7 @@ async def is_open(database: Database, connection: Any) -> bool:
     return False
 
 
-async def refuse_writes(database: Database, connection: Any) -> None:
+async def check_no_writes(database: Database, connection: Any) -> None:
     """Raise WrongUse if the open transaction has written or failed. The transaction is left untouched."""
     if has_failed(connection):
         raise WrongUse(

@@ -53,7 +53,7 @@ def is_database_failure(database: Database, error: BaseException) -> bool:
 
     Examples are a lost connection, a lock or statement timeout, a full disk and a missing column.
     """
-    return database.is_closed() or any(_is_server_failure(database, each) for each in causes(error))
+    return database.is_closed() or any(_is_server_failure(database, cause) for cause in causes(error))
 
 
 def causes(error: BaseException | None) -> Iterator[BaseException]:
@@ -92,7 +92,9 @@ def is_connect_error(error: BaseException) -> bool:
         return True
     modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_tb(error.__traceback__))
     is_timeout = type(error).__name__ == "TimeoutError"  # SQLAlchemy has one of its own
-    return (is_timeout or isinstance(error, OSError)) and any(each.startswith(_DRIVERS) for each in modules)
+    return (is_timeout or isinstance(error, OSError)) and any(
+        module.startswith(_DRIVERS) for module in modules
+    )
 
 
 def is_setup_error(error: BaseException) -> bool:
@@ -100,12 +102,12 @@ def is_setup_error(error: BaseException) -> bool:
 
     This needs only the exception, since there may be no connection.
     """
-    database_errors = [each for each in causes(error) if _is_database_error(each)]
+    database_errors = [cause for cause in causes(error) if _is_database_error(cause)]
     return not database_errors or any(
-        isinstance(each, ValueError)  # such as asyncpg's for an invalid URL
-        or _SETUP_ERROR_TEXTS.search(str(each))
-        or any(map(_SETUP_ERROR_CODES.fullmatch, _codes(each)))
-        for each in database_errors
+        isinstance(cause, ValueError)  # such as asyncpg's for an invalid URL
+        or _SETUP_ERROR_TEXTS.search(str(cause))
+        or any(map(_SETUP_ERROR_CODES.fullmatch, _codes(cause)))
+        for cause in database_errors
     )
 
 

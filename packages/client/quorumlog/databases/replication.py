@@ -43,7 +43,7 @@ async def commit_and_check(database: Database, commit: Callable[[], Awaitable[No
         return None
     with _collect_notices(database.driver_connection) as notices:
         await commit()
-    if any(_WAIT_FUNCTION in each or _WAIT_MESSAGE in each for each in notices):
+    if any(_WAIT_FUNCTION in notice or _WAIT_MESSAGE in notice for notice in notices):
         return NotReplicated("its wait for the standby was cancelled")
     return None
 

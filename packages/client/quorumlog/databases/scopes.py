@@ -40,14 +40,14 @@ def _logging_errors(what: str) -> Iterator[None]:
 def close_connections() -> None:
     """Close the Django connections of an exiting thread, or return them to their pool."""
     for connection in _connections():
-        with _logging_errors("closing a connection of Django"):
+        with _logging_errors("closing a Django connection"):
             connection.close()
 
 
 def _close_old_connections() -> None:
     """Apply CONN_MAX_AGE and CONN_HEALTH_CHECKS, and drop broken connections, as Django does per request."""
     for connection in _connections():
-        with _logging_errors("closing a connection of Django"):
+        with _logging_errors("closing a Django connection"):
             connection.close_if_unusable_or_obsolete()
 
 
@@ -57,7 +57,7 @@ def _connections() -> list[Any]:
     if connections is None or not sys.modules["django.conf"].settings.configured:
         return []
     options = {"initialized_only": True} if sys.modules["django"].VERSION >= (4, 1) else {}
-    return [each for each in connections.all(**options) if not each.allow_thread_sharing]
+    return [connection for connection in connections.all(**options) if not connection.allow_thread_sharing]
 
 
 # --- Flask --------------------------------------------------------------------------------------------------

@@ -73,8 +73,8 @@ def check_source(source: Source) -> None:
         return
     parameters = signature_of(_opener(source)).parameters.values()
     if any(
-        each.default is each.empty and each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
-        for each in parameters
+        param.default is param.empty and param.kind not in (param.VAR_POSITIONAL, param.VAR_KEYWORD)
+        for param in parameters
     ):
         raise WrongUse(f"the database must be one that opens without arguments. Pass {SUPPORTED}")
 

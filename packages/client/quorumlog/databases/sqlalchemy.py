@@ -29,7 +29,7 @@ from .drivers import (
     set_autocommit,
 )
 from .errors import RowExists, WrongUse
-from .open_work import TRANSACTION_OPEN, UNCOMMITTED_WRITES, has_written, is_open, refuse_writes
+from .open_work import TRANSACTION_OPEN, UNCOMMITTED_WRITES, check_no_writes, has_written, is_open
 from .prepared import Unsupported
 from .text import decoded
 
@@ -104,7 +104,7 @@ class Alchemy(Borrowed):
         self._check_not_bound_to_transaction()
         self._check_transactional()
         if await is_open(self, self._driver_connection):
-            await refuse_writes(self, self._driver_connection)
+            await check_no_writes(self, self._driver_connection)
         self._has_setup, self._continued_handle = True, self._inner
         if self.is_mysql:
             await self.execute("COMMIT")  # a rollback would lose a write that went undetected
@@ -152,7 +152,7 @@ class Alchemy(Borrowed):
         if self.is_sqlite:
             if is_in_transaction(self._driver_connection):
                 await self.execute("ROLLBACK")
-            await self.execute("BEGIN" if self.only_reads else "BEGIN IMMEDIATE")
+            await self.execute("BEGIN" if self.is_read_only else "BEGIN IMMEDIATE")
 
     async def join(self) -> None:
         await self._connect()

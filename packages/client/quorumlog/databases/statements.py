@@ -31,7 +31,7 @@ def markers(values: Sized) -> str:
     return ", ".join("?" * len(values))
 
 
-def listed(numbers: Iterable[int]) -> str:
+def sql_list(numbers: Iterable[int]) -> str:
     """Return numbers as comma-separated SQL literals, which drivers handle faster than placeholders."""
     return ", ".join(str(int(number)) for number in numbers)
 
@@ -50,4 +50,4 @@ async def without_scans(database: Database) -> AsyncIterator[None]:
         "SELECT current_setting('enable_seqscan'), set_config('enable_seqscan', 'off', true)"
     )
     yield
-    await database.select("SELECT set_config('enable_seqscan', ?, true)", previous)  # work may follow
+    await database.select("SELECT set_config('enable_seqscan', ?, true)", previous)  # for later statements

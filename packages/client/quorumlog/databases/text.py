@@ -41,7 +41,7 @@ def decoded(value: Any) -> Any:
 def _needs_check(values: Sequence[str | int]) -> bool:
     """Return whether a database might change one of the values. Nearly all are short and ASCII."""
     return any(
-        isinstance(each, str) and (not each.isascii() or len(each) > _MYSQL_TEXT_BYTES) for each in values
+        isinstance(value, str) and (not value.isascii() or len(value) > _MYSQL_TEXT_BYTES) for value in values
     )
 
 
@@ -91,7 +91,7 @@ async def _advice(database: Database) -> str:
 
 
 async def _arrives_intact(database: Database, values: Sequence[str | int]) -> bool:
-    characters = "".join({each for value in values for each in str(value) if not each.isascii()})
+    characters = "".join({char for value in values for char in str(value) if not char.isascii()})
     [(received,)] = await database._select("SELECT HEX(CONVERT(? USING utf8mb4))", (characters,))
     return bool(decoded(received).lower() == characters.encode().hex())
 

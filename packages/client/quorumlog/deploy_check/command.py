@@ -4,7 +4,7 @@ The command also works without the server, as `python -m quorumlog check-deploy`
 the server's CLI.
 
 This process imports none of the service's code. It runs replayers until every open workflow has a verdict.
-Large workloads are split into two shares by a hash of the workflow id, each with one replayer at a time.
+Large workloads are split into two shards by a hash of the workflow id, each with one replayer at a time.
 """
 
 from __future__ import annotations
@@ -68,13 +68,13 @@ _CRASHED: Final = "its code outside steps has ended or blocked the process. Use 
 
 def main(arguments: Sequence[str], program: str) -> int:
     """Run the command and return its exit status. `program` is the name under which it was invoked."""
-    args, report, is_usage = build_parser(program).parse_args(arguments), Report(), False
+    args, report, is_usage_error = build_parser(program).parse_args(arguments), Report(), False
     try:
         asyncio.run(check(Job(args.workflows, args.timeout, args.function), report, is_verbose=args.verbose))
         if not (report.is_in_use or args.allow_unknown):
             raise CheckFailed(_UNKNOWN_SERVICE.format(service=report.service))
     except CheckFailed as error:
-        report.error, is_usage = str(error), error.is_usage
+        report.error, is_usage_error = str(error), error.is_usage_error
     except KeyboardInterrupt:
         return 130
     finally:
@@ -87,7 +87,7 @@ def main(arguments: Sequence[str], program: str) -> int:
         sys.stderr.write(f"{program}: {printable(report.error)}\n")
     if report.counts["would_halt"] or (args.strict and report.counts["at_risk"]):
         return 1
-    return 2 if is_usage else 3 if report.error or report.counts["unchecked"] else 0
+    return 2 if is_usage_error else 3 if report.error or report.counts["unchecked"] else 0
 
 
 def build_parser(program: str) -> argparse.ArgumentParser:
@@ -157,21 +157,21 @@ class _Shard:
             match event["event"]:
                 case "loaded":
                     self._report.service, is_loaded = event["service"], True
-                case "listed" if not self._job.shares:
+                case "listed" if not self._job.shards:
                     self._report.begin(event["count"], is_in_use=event["in_use"])
-                    self._split(event["shares"])
+                    self._split(event["shards"])
                 case "begun":
                     replays += 1
                     unfinished = {**event, "verdict": Verdict("unchecked", _CRASHED)}
                 case "stuck":
                     unfinished = event
-                case "judged":
+                case "checked":
                     self._add(event)
                     unfinished = None
                 case "finished":
                     self._is_finished = True
                 case "failed":
-                    raise CheckFailed(event["text"], is_usage=event["is_usage"])
+                    raise CheckFailed(event["text"], is_usage_error=event["is_usage_error"])
         if unfinished and replays == 1:
             self._add(unfinished)
             self._failures[unfinished["function"]] += 1
@@ -179,13 +179,15 @@ class _Shard:
             self._job = self._job._replace(abandoned=abandoned)
         elif not (replays or self._is_finished):
             task = "reading the workflows" if is_loaded else f"importing {self._job.target}"
-            raise CheckFailed(f"{task} has hung or crashed. Use --verbose to see why", is_usage=not is_loaded)
+            raise CheckFailed(
+                f"{task} has hung or crashed. Use --verbose to see why", is_usage_error=not is_loaded
+            )
 
-    def _split(self, shares: int) -> None:
-        self._job = self._job._replace(shares=shares)
-        for share in range(1, shares):
+    def _split(self, shards: int) -> None:
+        self._job = self._job._replace(shards=shards)
+        for shard in range(1, shards):
             other = _Shard(
-                self._job._replace(share=share), self._report, self._tasks, is_verbose=self._is_verbose
+                self._job._replace(shard=shard), self._report, self._tasks, is_verbose=self._is_verbose
             )
             self._tasks.create_task(other.run())
 

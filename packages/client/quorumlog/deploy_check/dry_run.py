@@ -38,7 +38,7 @@ from .verdicts import Kind, Place, Verdict
 CURRENT: Final[ContextVar[DryRun | None]] = ContextVar("dry_run", default=None)
 """The replay to which the running code belongs."""
 
-_OTHER_DATA: Final = (
+_CHANGED_DATA: Final = (
     "step {id}, {name}, now gets other data than the journal has. The workflow halts if the new value reaches"
     " a later step, a child or the result"
 )
@@ -187,13 +187,14 @@ class DryRun(Execution):
     def position(self) -> int:
         return self.replay.position if self._is_open else 0
 
-    async def judge(self) -> None:
+    async def evaluate(self) -> None:
+        """Run the replay, which resolves `verdict`."""
         FREEZER.set(self._freezer)
         CURRENT.set(self)
         try:
             await self.open()
         except Gone:
-            self.give_up("the coordinator has not sent what it stored before it had a journal")
+            self.give_up("the coordinator did not send its history from before it had a journal")
         except Exception as error:
             self.give_up(f"its journal cannot be read: {describe_bug(error)}")
         else:
@@ -205,7 +206,7 @@ class DryRun(Execution):
 
     def timed_out(self, seconds: float) -> Verdict:
         """Return the verdict for a stalled replay. Called from another thread."""
-        cause = f"its code outside steps has computed or waited for {seconds:g} s"
+        cause = f"its code outside steps made no progress for {seconds:g} s"
         stacks = chain(tracebacks.busy_thread_stacks(self.loop.thread), self._task_stacks())
         return self._blocked or Verdict("unchecked", cause, *self._locate(stacks))
 
@@ -259,9 +260,9 @@ class DryRun(Execution):
         if self.activity.computing or self.reads:
             return
         if replay.is_caught_up:
-            is_waiting = any(not each.result.done() for each in replay.operations.values())
+            is_waiting = any(not step.result.done() for step in replay.operations.values())
             if is_waiting or self._blocked or not self.tasks:
-                self._conclude(*self._judge_remainder())
+                self._conclude(*self._predict_remainder())
         elif self._blocked:
             self._conclude("unchecked", self._blocked.cause, Place(self._blocked.file, self._blocked.line))
         elif (step := replay.blocker) and not find_external_waiters([self]):
@@ -271,8 +272,8 @@ class DryRun(Execution):
             )
             self._conclude("would_halt", cause, self._locate(self._task_stacks()))
 
-    def _judge_remainder(self) -> tuple[Kind, str, Place]:
-        """Judge what could happen after the journal's end: a rollback, or the use of changed data."""
+    def _predict_remainder(self) -> tuple[Kind, str, Place]:
+        """Predict what could happen after the journal's end: a rollback, or the use of changed data."""
         is_undoing = self._is_rolling_back or self.replay.has_rollback
         if is_undoing or self.actions.rewind:
             if problem := self._check_compensations(only_later=not is_undoing):
@@ -283,7 +284,7 @@ class DryRun(Execution):
         elif self.tasks and (
             step := next(filter(self._has_changed_data, self.replay.operations.values()), None)
         ):
-            cause = _OTHER_DATA.format(id=step.id, name=redact(step.entry.name))
+            cause = _CHANGED_DATA.format(id=step.id, name=redact(step.entry.name))
             return "at_risk", cause, self._call_site(step)
         return "passed", "", Place()
 

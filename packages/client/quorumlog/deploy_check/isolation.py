@@ -66,7 +66,7 @@ class _Reader(ServiceClient):
 
     async def request_start(self, call: Call, *, parent: str = "", started_by: str = "") -> Answer:
         try:
-            return await self.ask(call.gid, {"do": "result"})
+            return await self.send_read(call.gid, {"do": "result"})
         except WorkflowNotFound:
             await _withhold(f"start a workflow of {call.name}")
 
@@ -76,8 +76,8 @@ class _Reader(ServiceClient):
     async def wait(self, gid: str) -> NoReturn:
         await _withhold("wait for the end of another workflow")
 
-    async def ask(self, gid: str, command: Mapping[str, Any]) -> Answer:
-        read, run = super().ask(gid, {"do": command["do"]}), CURRENT.get()
+    async def send_read(self, gid: str, command: Mapping[str, Any]) -> Answer:
+        read, run = super().send_read(gid, {"do": command["do"]}), CURRENT.get()
         if run is None:
             return await read
         run.reads += 1
@@ -86,7 +86,7 @@ class _Reader(ServiceClient):
         except TransactionError as error:
             if isinstance(error, Rejected) and not isinstance(error, AccessDenied):
                 raise
-            run.give_up(f"it asks about another workflow, and gets no answer: {error}")
+            run.give_up(f"its query about another workflow failed: {error}")
             await forever()
         finally:
             run.reads -= 1
@@ -127,7 +127,7 @@ async def read_page(connection: Connection, **request: object) -> Answer:
         return await connection.request("journals", request)
     except TransactionError as error:
         text = f"cannot read the open workflows: {error}"
-        raise CheckFailed(text, is_usage=isinstance(error, Rejected)) from None
+        raise CheckFailed(text, is_usage_error=isinstance(error, Rejected)) from None
 
 
 async def fetch_full_journal(connection: Connection, workflow: Answer) -> Answer:
@@ -141,7 +141,7 @@ async def fetch_full_journal(connection: Connection, workflow: Answer) -> Answer
         if workflow["generation"] != generation:  # it has continued as new
             generation, entries = workflow["generation"], []
         elif not workflow["entries"]:
-            return {"is": "error", "error": "the coordinator has sent only a part of its journal"}
+            return {"is": "error", "error": "the coordinator sent an incomplete journal"}
         else:
             entries += workflow["entries"]
     return {**workflow, "entries": entries}

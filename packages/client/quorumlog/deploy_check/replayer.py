@@ -3,10 +3,10 @@
 It sends the command one JSON object per line, with the type in the `event` field:
 
     loaded     the service is imported
-    listed     the number of open workflows and of shares
+    listed     the number of open workflows and of shards
     begun      a replay started
-    judged     the verdict on a workflow
-    stuck      the verdict on a stalled replay, after which the process exits
+    checked    the verdict for a workflow
+    stuck      the verdict for a stalled replay, after which the process exits
     finished   no workflow is left
     failed     the check cannot continue
 
@@ -61,7 +61,7 @@ def main() -> NoReturn:
         try:
             _Replayer(job, events).run()
         except CheckFailed as error:
-            _emit(events, "failed", text=str(error), is_usage=error.is_usage)
+            _emit(events, "failed", text=str(error), is_usage_error=error.is_usage_error)
         sys.stdout.flush()
     except BaseException:
         traceback.print_exc()
@@ -83,13 +83,15 @@ def _load(job: Job) -> Workflows:
         traceback.print_exc()
         file, line = tracebacks.find_user_line(None, [tracebacks.error_stack(error)])
         where = f" ({file}:{line})" if file else ""
-        raise CheckFailed(f"{job.target}: {describe_bug(error)}{where}", is_usage=True) from None
+        raise CheckFailed(f"{job.target}: {describe_bug(error)}{where}", is_usage_error=True) from None
     flows = target._flows if isinstance(target, SyncWorkflows) else target
     if not isinstance(flows, Workflows):
         expected = "the service's Workflows or SyncWorkflows"
-        raise CheckFailed(f"{job.target} is a {type(target).__name__}, and not {expected}", is_usage=True)
+        raise CheckFailed(
+            f"{job.target} is a {type(target).__name__}, and not {expected}", is_usage_error=True
+        )
     if unknown := [name for name in job.functions if name not in flows._functions]:
-        raise CheckFailed(f"{job.target} has no workflow called {unknown[0]}", is_usage=True)
+        raise CheckFailed(f"{job.target} has no workflow called {unknown[0]}", is_usage_error=True)
     # In journals, the module of a worker run as a script is named `__main__`.
     sys.modules["__main__"] = sys.modules[job.target.partition(":")[0]]
     for variable, value in WORKER_CONTEXTS.get(flows._settings.service, {}).items():
@@ -110,7 +112,7 @@ class _Replayer:
         try:
             self._connection = DryConnection(make_transport(flows), self._settings.service)
         except (OSError, ValueError) as error:
-            raise CheckFailed(f"the settings of the coordinator: {error}", is_usage=True) from None
+            raise CheckFailed(f"the settings of the coordinator: {error}", is_usage_error=True) from None
         self._loop = FreezingLoop()
         self._frozen: list[tuple[DryRun, asyncio.Task[None]]] = []
         self._entries = self._bytes = 0
@@ -126,15 +128,15 @@ class _Replayer:
     def run(self) -> None:
         """Replay workflows until none is left or the process is full. Raises CheckFailed."""
         page = self._wait(read_page(self._connection, after=self._job.after))
-        shares = self._job.shares or (2 if page["count"] >= SPLIT_THRESHOLD else 1)
-        _emit(self._events, "listed", count=page["count"], in_use=page["in_use"], shares=shares)
+        shards = self._job.shards or (2 if page["count"] >= SPLIT_THRESHOLD else 1)
+        _emit(self._events, "listed", count=page["count"], in_use=page["in_use"], shards=shards)
         while page["workflows"]:
             for workflow in page["workflows"]:
-                if crc32(workflow["gid"].encode()) % shares != self._job.share:
+                if crc32(workflow["gid"].encode()) % shards != self._job.shard:
                     continue
                 names = {"gid": workflow["gid"], "function": workflow.get("function", "")}
                 try:
-                    _emit(self._events, "judged", **names, verdict=self._judge(workflow))
+                    _emit(self._events, "checked", **names, verdict=self._check_workflow(workflow))
                 except _Stuck as stuck:
                     _emit(self._events, "stuck", **names, verdict=stuck.args[0])
                     return
@@ -143,13 +145,13 @@ class _Replayer:
             page = self._wait(read_page(self._connection, after=page["workflows"][-1]["gid"]))
         _emit(self._events, "finished")
 
-    def _judge(self, workflow: Answer) -> Verdict:
+    def _check_workflow(self, workflow: Answer) -> Verdict:
         job = self._job
         if workflow["is"] == "claimed":
             if job.functions and workflow["function"] not in job.functions:
                 return Verdict("left_out")
             if workflow["function"] in job.abandoned:
-                return Verdict("unchecked", "it was skipped, since others of its function hang or crash")
+                return Verdict("unchecked", "it was skipped because its function keeps hanging or crashing")
             if len(workflow["entries"]) < workflow["length"]:
                 workflow = self._wait(fetch_full_journal(self._connection, workflow))
         if workflow["is"] == "over":
@@ -168,13 +170,13 @@ class _Replayer:
     def _replay(self, workflow: Answer) -> Verdict:
         async def begin() -> DryRun:
             run = DryRun(workflow, self._connection, self._settings)
-            self._frozen.append((run, asyncio.create_task(run.judge(), context=copy_context())))
+            self._frozen.append((run, asyncio.create_task(run.evaluate(), context=copy_context())))
             return run
 
         _emit(self._events, "begun", gid=workflow["gid"], function=workflow["function"])
         self._entries += workflow["length"]
         self._bytes += len(workflow["arguments"]) + sum(
-            len(each.get("data", "")) for each in workflow["entries"]
+            len(entry.get("data", "")) for entry in workflow["entries"]
         )
         timeout_s, position = self._job.timeout_s, 0
         started = asyncio.run_coroutine_threadsafe(begin(), self._loop)

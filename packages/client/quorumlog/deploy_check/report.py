@@ -35,11 +35,13 @@ class _Group(NamedTuple):
 
     function: str
     verdict: Verdict
-    """The verdict on the first workflow."""
+    """The verdict for the workflow with the lowest id."""
     ids: list[str]
 
 
 class Report:
+    """The verdicts of one check, with a progress line while it runs."""
+
     def __init__(self) -> None:
         self.service = ""
         self.is_in_use = False
@@ -50,7 +52,7 @@ class Report:
         self._groups: dict[tuple[str, Verdict], _Group] = {}
         self._expected: int | None = None
         self._is_terminal = sys.stderr.isatty()
-        self._shown_s = time.monotonic()
+        self._last_progress_s = time.monotonic()
 
     @property
     def checked(self) -> int:
@@ -68,11 +70,12 @@ class Report:
             insort(group.ids, gid)
             if group.ids[0] == gid:
                 self._groups[key] = group._replace(verdict=verdict)
-        if time.monotonic() >= self._shown_s + (TERMINAL_INTERVAL_S if self._is_terminal else LOG_INTERVAL_S):
+        interval_s = TERMINAL_INTERVAL_S if self._is_terminal else LOG_INTERVAL_S
+        if time.monotonic() >= self._last_progress_s + interval_s:
             self._show_progress()
 
     def _show_progress(self) -> None:
-        done, self._shown_s = self.counts.total(), time.monotonic()
+        done, self._last_progress_s = self.counts.total(), time.monotonic()
         text = (
             f"replaying {printable(self.service)}: {done:,} of {max(done, self._expected or 0):,} workflows"
         )
@@ -87,7 +90,7 @@ class Report:
     def _sorted_groups(self) -> list[_Group]:
         return sorted(
             self._groups.values(),
-            key=lambda each: ([*_LABELS].index(each.verdict.kind), -len(each.ids), each.ids[0]),
+            key=lambda group: ([*_LABELS].index(group.verdict.kind), -len(group.ids), group.ids[0]),
         )
 
     def as_json(self) -> dict[str, Any]:
@@ -131,7 +134,8 @@ class Report:
 
 
 def printable(text: str) -> str:
-    return " ".join("".join(each if each.isprintable() else " " for each in text).split())
+    """Return `text` as one line, with unprintable characters replaced by spaces."""
+    return " ".join("".join(char if char.isprintable() else " " for char in text).split())
 
 
 def _without_values(cause: str, gid: str) -> str:

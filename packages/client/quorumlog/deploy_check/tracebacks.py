@@ -52,10 +52,10 @@ def task_stack(task: asyncio.Task[Any]) -> Stack:
 def busy_thread_stacks(loop_thread: threading.Thread) -> Iterator[Stack]:
     """Yield the stacks of the event loop and of the blocking functions that are not waiting for it."""
     innermost = sys._current_frames()
-    for thread in (loop_thread, *(each for each in threading.enumerate() if each.name == "workflow")):
+    for thread in (loop_thread, *(other for other in threading.enumerate() if other.name == "workflow")):
         if frame := innermost.get(thread.ident or 0):
             stack = [*walk_stack(frame)]
-            if not any(each.f_code is Channel.wait.__code__ for each, _ in stack):
+            if not any(caller.f_code is Channel.wait.__code__ for caller, _ in stack):
                 yield stack
 
 
@@ -64,5 +64,5 @@ def _splice_thread_frames(stack: Stack) -> Stack:
     for frame, line in stack:
         if frame.f_code is in_thread.__code__:
             waiting = blocked_threads(Channel.wait).get(frame.f_locals["channel"], ())
-            yield from ((each, each.f_lineno) for each in waiting)
+            yield from ((blocked, blocked.f_lineno) for blocked in waiting)
         yield frame, line

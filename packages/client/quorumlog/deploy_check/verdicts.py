@@ -22,9 +22,9 @@ class Job(NamedTuple):
     """The workflow id after which to resume."""
     abandoned: Sequence[str] = ()
     """The functions that have hung or crashed too often to try again."""
-    share: int = 0
-    shares: int = 0
-    """The number of shares. If 0, the replayer chooses it from the number of workflows."""
+    shard: int = 0
+    shards: int = 0
+    """The number of shards. If 0, the replayer chooses it from the number of workflows."""
 
 
 class Place(NamedTuple):
@@ -44,8 +44,8 @@ class Verdict(NamedTuple):
 
 
 class CheckFailed(Exception):
-    """The check cannot continue. `is_usage` marks an error in the command or the service's configuration."""
+    """The check cannot continue. `is_usage_error` marks a bad argument or service configuration."""
 
-    def __init__(self, text: str, is_usage: bool = False) -> None:
+    def __init__(self, text: str, is_usage_error: bool = False) -> None:
         super().__init__(text)
-        self.is_usage = is_usage
+        self.is_usage_error = is_usage_error

@@ -60,7 +60,7 @@ _ROUTE_LISTERS: Final[Mapping[tuple[str, str], Callable[[Any], Iterable[Any]]]] 
         cell.cell_contents
         for register in blueprint.deferred_functions
         for cell in register.__closure__ or ()
-        if cell != CellType()  # an empty one
+        if cell != CellType()  # skip empty cells
     ),
     ("starlette.applications", "Starlette"): lambda app: _attributes(app.routes, "endpoint"),
     ("starlette.routing", "Router"): lambda router: _attributes(router.routes, "endpoint"),
@@ -144,7 +144,7 @@ class Call:
                 )
             except NotVerified as error:
                 return unauthorized(error)
-        else:  # the sender may sign anyway
+        else:  # a sender that signs still puts some parameters in a header
             self.query = with_header_parameters(self.query, headers)
         return None
 
@@ -244,8 +244,10 @@ def warn_about_guards(work: Callable[..., Any]) -> None:
     """Warn if a decorator of `work` rejects requests. For Flask, only its bytecode reveals this."""
     for wrapper in _wrappers(work):
         code = wrapper.__code__
-        constants = [part for each in code.co_consts for part in (each if type(each) is tuple else [each])]
-        if any(each in _REJECTIONS for each in (*code.co_names, *constants)):
+        constants = [
+            part for const in code.co_consts for part in (const if type(const) is tuple else [const])
+        ]
+        if any(item in _REJECTIONS for item in (*code.co_names, *constants)):
             warnings.warn(_misplaced_message(wrapper), stacklevel=4)
 
 
@@ -267,6 +269,7 @@ def _misplaced_message(wrapper: FunctionType) -> str:
 
 
 def _check_no_route(work: Callable[..., Any], scope: Mapping[str, Any]) -> None:
+    """Raise TypeError if an app or router in `scope` already routes to the undecorated `work`."""
     kinds = [
         (getattr(sys.modules[module], name), functions)
         for (module, name), functions in _ROUTE_LISTERS.items()

@@ -41,21 +41,23 @@ class Dependencies:
         self._injected: list[Parameter] = []
         self._handles: list[str] = []
         """Parameters that depend on `connect`. They receive the handle for the barrier's transaction."""
-        for each in function.parameters:
-            if getattr(_marker(each), "dependency", None) is connect:
-                self._handles.append(each.name)
-            elif _marker(each) is not None or _has_type(
-                each.annotation, _classes("security", "SecurityScopes")
+        for param in function.parameters:
+            if getattr(_marker(param), "dependency", None) is connect:
+                self._handles.append(param.name)
+            elif _marker(param) is not None or _has_type(
+                param.annotation, _classes("security", "SecurityScopes")
             ):
-                self._injected.append(each)
-            elif keys := [key for key, kind in _CONTEXT.items() if _has_type(each.annotation, kind)]:
-                self._context[each.name] = keys[0]
-        self._supplied = {*self._context, *(each.name for each in self._injected)}
+                self._injected.append(param)
+            elif keys := [key for key, kind in _CONTEXT.items() if _has_type(param.annotation, kind)]:
+                self._context[param.name] = keys[0]
+        self._supplied = {*self._context, *(param.name for param in self._injected)}
         self._check()
         others = self._roles({}).others
-        self._url_parameters = [each for each in others if is_required(each) and is_scalar(each.annotation)]
+        self._url_parameters = [
+            param for param in others if is_required(param) and is_scalar(param.annotation)
+        ]
         """Path or query parameters. One may turn out to be the payload, so FastAPI sees them as optional."""
-        taken = {each.name for each in (*self._injected, *self._url_parameters)}
+        taken = {param.name for param in (*self._injected, *self._url_parameters)}
         self.names = {key: f"_{key}" if key in taken else key for key in _CONTEXT}
         """Maps each context key to the name of the endpoint's parameter."""
 
@@ -66,12 +68,12 @@ class Dependencies:
             Parameter(self.names[key], Parameter.KEYWORD_ONLY, annotation=kinds[key]) for key in kinds
         ]
         parameters[0] = parameters[0].replace(kind=Parameter.POSITIONAL_OR_KEYWORD)  # as Starlette passes it
-        if guard is not None and any(_marker(each, "Depends") for each in self._injected):
+        if guard is not None and any(_marker(param, "Depends") for param in self._injected):
             depends = _classes("params", "Depends")[0](guard)
             parameters.append(Parameter("_signature", Parameter.KEYWORD_ONLY, default=depends))
-        for each in (*self._injected, *(each.replace(default=None) for each in self._url_parameters)):
-            annotation = Any if isinstance(each.annotation, str) else each.annotation
-            parameters.append(each.replace(kind=Parameter.KEYWORD_ONLY, annotation=annotation))
+        for param in (*self._injected, *(param.replace(default=None) for param in self._url_parameters)):
+            annotation = Any if isinstance(param.annotation, str) else param.annotation
+            parameters.append(param.replace(kind=Parameter.KEYWORD_ONLY, annotation=annotation))
         return inspect.Signature(parameters, return_annotation=Response)
 
     def bind(self, context: Mapping[str, Any], solved: Mapping[str, Any]) -> tuple[Roles, dict[str, Any]]:
@@ -80,25 +82,25 @@ class Dependencies:
         self._check_solved(solved)
         roles = self._roles(request.path_params)
         named = {name: context[key] for name, key in self._context.items()}
-        named |= {each.name: solved[each.name] for each in self._injected}
-        types = {each.name: function.type_of(each) for each in function.parameters}
+        named |= {param.name: solved[param.name] for param in self._injected}
+        types = {param.name: function.type_of(param) for param in function.parameters}
         for name in {*function.from_path(roles, request.path_params)} - self._supplied:
             text = request.path_params[name]
             named[name] = solved[name] if name in solved else _convert_path(name, text, types.get(name, Any))
-        for each in filter(is_required, roles.others):
-            if each.name in solved and each.name in request.query_params:
-                named[each.name] = solved[each.name]
-            elif each.name == "request":
-                named[each.name] = request
+        for param in filter(is_required, roles.others):
+            if param.name in solved and param.name in request.query_params:
+                named[param.name] = solved[param.name]
+            elif param.name == "request":
+                named[param.name] = request
             elif not hasattr(function.work, "__wrapped__"):  # a decorator may supply it
-                raise HTTPException(422, f"the URL lacks the parameter {each.name}")
+                raise HTTPException(422, f"the URL is missing the parameter {param.name}")
         return roles, named
 
     def _roles(self, path: Mapping[str, Any]) -> Roles:
         function = self._function
         roles = function.roles({*self._supplied, *self._handles}, path)
         if self._handles:
-            handle = next(each for each in function.parameters if each.name == self._handles[0])
+            handle = next(param for param in function.parameters if param.name == self._handles[0])
             return Roles(handle, roles.handle, [*filter(None, [roles.payload]), *roles.others])
         first = function.parameters[0] if function.parameters else None
         if first is not None and _marker(first, "Depends") is not None and not _has_other_handle(roles):
@@ -113,13 +115,13 @@ class Dependencies:
         function, others = self._function, self._roles({}).others
         if len(self._handles) > 1:
             raise TypeError(f"{function.name} depends on its database twice, but a call has one transaction")
-        for each in others:
-            if _marker(each, "Body") is not None:
-                raise TypeError(f"the body is the payload of {function.name}, so {each.name} cannot have it")
-        for each in function.parameters:
-            is_lazy = isinstance(getattr(_marker(each), "dependency", None), ForwardRef)
-            if is_lazy or (isinstance(each.annotation, str) and _MARKER_CALL.search(each.annotation)):
-                raise TypeError(self._undefined_message(each.name))
+        for param in others:
+            if _marker(param, "Body") is not None:
+                raise TypeError(f"the body is the payload of {function.name}, so {param.name} cannot have it")
+        for param in function.parameters:
+            is_lazy = isinstance(getattr(_marker(param), "dependency", None), ForwardRef)
+            if is_lazy or (isinstance(param.annotation, str) and _MARKER_CALL.search(param.annotation)):
+                raise TypeError(self._undefined_message(param.name))
         if hidden := _hidden_function(function):
             raise TypeError(
                 f"a decorator hides the dependencies of {hidden}. Have it use functools.wraps, or write it"
@@ -129,14 +131,14 @@ class Dependencies:
     def _check_solved(self, solved: Mapping[str, Any]) -> None:
         """Raise TypeError rather than run the function without one of its dependencies."""
         function = self._function
-        if any(each.name not in solved for each in self._injected):
+        if any(param.name not in solved for param in self._injected):
             raise TypeError(
                 f"{function.name} has parameters that only FastAPI supplies. Add its route with"
                 " @app.post(...) or add_api_route(...), not as a route of Starlette"
             )
-        for each in function.parameters:
-            if isinstance(each.annotation, str) and _annotated_marker(function.type_of(each)) is not None:
-                raise TypeError(self._undefined_message(each.name))
+        for param in function.parameters:
+            if isinstance(param.annotation, str) and _annotated_marker(function.type_of(param)) is not None:
+                raise TypeError(self._undefined_message(param.name))
 
     def _undefined_message(self, name: str) -> str:
         return (
@@ -168,7 +170,7 @@ def _marker(parameter: Parameter, *kinds: str) -> Any:
 def _annotated_marker(annotation: Any, *kinds: str) -> Any:
     classes = _classes("params", *kinds or ("Depends", "Param"))
     metadata = get_args(annotation)[1:] if get_origin(annotation) is Annotated else ()
-    return next((each for each in reversed(metadata) if isinstance(each, classes)), None)
+    return next((marker for marker in reversed(metadata) if isinstance(marker, classes)), None)
 
 
 def _has_other_handle(roles: Roles) -> bool:

@@ -144,7 +144,7 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
             if not call.is_committed:
                 del tasks.tasks[dependency_tasks:]
         response = Response(text, status, media_type=content_type, headers=BARRIER_HEADERS, background=tasks)
-        response.raw_headers += (each for each in sub_response.headers.raw if each[0] != b"content-length")
+        response.raw_headers += (pair for pair in sub_response.headers.raw if pair[0] != b"content-length")
         return response
 
     guard = _guard(secrets) if configured_keys(secrets) else None

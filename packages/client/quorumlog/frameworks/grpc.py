@@ -253,6 +253,8 @@ class _Context:
 
 
 class _Invocation:
+    """One gRPC call, adapted to the HTTP-style `Call` and `Response`."""
+
     def __init__(self, work: Callable[..., Any] | None, *args: Any) -> None:
         """Wrap a call. `args` are the servicer, if there is one, the request, and the context."""
         self._work = work
@@ -311,7 +313,7 @@ class _Invocation:
     def _end(self, code: str, details: str) -> Any:
         import grpc
 
-        if (code, details) == ("ABORTED", "ONGOING"):  # would mean that it is still running
+        if (code, details) == ("ABORTED", "ONGOING"):  # callers would read this as still running
             details += "."
         # Avoid `abort`, which returns instead of raising in a grpc.aio thread.
         self._context.set_code(grpc.StatusCode[code])

@@ -46,27 +46,27 @@ class Function:
         self.name = getattr(work, "__name__", type(work).__name__)
         parameters = signature_of(work).parameters.values()
         self.parameters = [
-            each.replace(annotation=_resolve(work, each.annotation, local_names))
-            for each in parameters
-            if each.kind not in _VARIADIC
+            param.replace(annotation=_resolve(work, param.annotation, local_names))
+            for param in parameters
+            if param.kind not in _VARIADIC
         ]
         """The named parameters. A missing annotation becomes Any, and an unresolvable one a string."""
-        self.has_var_positional = any(each.kind is each.VAR_POSITIONAL for each in parameters)
-        self.has_var_keyword = any(each.kind is each.VAR_KEYWORD for each in parameters)
+        self.has_var_positional = any(param.kind is param.VAR_POSITIONAL for param in parameters)
+        self.has_var_keyword = any(param.kind is param.VAR_KEYWORD for param in parameters)
 
     def roles(self, supplied: Collection[str], path: Collection[str] = ()) -> Roles:
         """Assign roles to the parameters that are neither `supplied` nor route `path` parameters."""
-        unbound = [each for each in self.parameters if each.name not in supplied]
+        unbound = [param for param in self.parameters if param.name not in supplied]
         has_extra_required = sum(map(is_required, unbound)) > 2
         unbound = [
-            each
-            for position, each in enumerate(unbound)
-            if each.name not in path or not (has_extra_required or _may_come_from_path(each, position))
+            param
+            for position, param in enumerate(unbound)
+            if param.name not in path or not (has_extra_required or _may_come_from_path(param, position))
         ]
-        first = [each for each in unbound if each.kind is not each.KEYWORD_ONLY or is_required(each)][:2]
+        first = [param for param in unbound if param.kind is not param.KEYWORD_ONLY or is_required(param)][:2]
         handle, payload, *_ = *first, None, None
         return Roles(
-            handle, payload, [each for each in unbound if each is not handle and each is not payload]
+            handle, payload, [param for param in unbound if param is not handle and param is not payload]
         )
 
     def type_of(self, parameter: Parameter) -> Any:
@@ -80,11 +80,13 @@ class Function:
         bound = {parameter.name: value for parameter, value in supplied if parameter is not None}
         keywords = {**named, **bound}
         positional = []
-        for each in self.parameters:
-            is_positional = each.kind is each.POSITIONAL_ONLY or self.has_var_positional or each.name in bound
-            if each.kind is each.KEYWORD_ONLY or each.name not in keywords or not is_positional:
+        for param in self.parameters:
+            is_positional = (
+                param.kind is param.POSITIONAL_ONLY or self.has_var_positional or param.name in bound
+            )
+            if param.kind is param.KEYWORD_ONLY or param.name not in keywords or not is_positional:
                 break
-            positional.append(keywords.pop(each.name))
+            positional.append(keywords.pop(param.name))
         if self.has_var_positional:
             positional += (value for parameter, value in supplied if parameter is None)
         return self.work(*positional, **keywords)
@@ -102,10 +104,10 @@ class Function:
         named = {}
         if request is not None:
             kind = type(request)
-            named = {each.name: request for each in self.parameters if self._is_request(each, kind)}
+            named = {param.name: request for param in self.parameters if self._is_request(param, kind)}
         roles = self.roles(named, path)
         named |= {name: path[name] for name in self.from_path(roles, path)}
-        missing = [each.name for each in roles.others if is_required(each)]
+        missing = [param.name for param in roles.others if is_required(param)]
         if request is not None and "request" in missing:
             missing.remove("request")
             named["request"] = request
@@ -113,8 +115,8 @@ class Function:
 
     def from_path(self, roles: Roles, path: Collection[str]) -> list[str]:
         """Return the names of the path parameters that the function takes."""
-        taken = {each.name for each in (roles.handle, roles.payload) if each is not None}
-        declared = {each.name for each in self.parameters}
+        taken = {param.name for param in (roles.handle, roles.payload) if param is not None}
+        declared = {param.name for param in self.parameters}
         return [name for name in path if name not in taken and (name in declared or self.has_var_keyword)]
 
     def _is_request(self, parameter: Parameter, kind: type) -> bool:

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple, overload
 
 from .._protocol.redaction import redact
 from ..databases import AsyncSource, Database, Source, transact, use
-from ..databases.statements import listed
+from ..databases.statements import sql_list
 from .metadata import Metadata, partition_prefix
 from .names import UNREADABLE_URL, consumer_of
 from .table import KEEP_S, display_url, insert, now_ms, run_transaction
@@ -91,7 +91,7 @@ def status(connection: Source) -> Status | Awaitable[Status]:
 
 
 async def read_backlog(database: Database) -> Backlog:
-    database.only_reads = True
+    database.is_read_only = True
     return await transact(database, _read)
 
 
@@ -119,7 +119,7 @@ async def _describe_stuck(database: Database, numbers: Sequence[int]) -> list[St
         texts = "CAST(message_key AS BLOB), CAST(url AS BLOB), CAST(check_back AS BLOB)"
     rows = await database.select(
         f"SELECT number, id, {texts}, state, failures, reason FROM quorumlog_outbox"  # noqa: S608 - names
-        f" WHERE number IN ({listed(numbers)}) AND is_open + 0 = 1 AND reason <> '' ORDER BY number"
+        f" WHERE number IN ({sql_list(numbers)}) AND is_open + 0 = 1 AND reason <> '' ORDER BY number"
     )
     details, blockers = {}, dict[str, int]()
     for row in rows:
@@ -138,7 +138,7 @@ async def _count_by_key(database: Database, numbers: Sequence[int]) -> dict[int,
     counts = await database.select(
         f"SELECT stuck.number, COUNT(*) FROM quorumlog_outbox stuck {join} quorumlog_outbox later"  # noqa: S608
         " ON later.is_open = 1 AND later.message_key = stuck.message_key AND later.number > stuck.number"
-        f" WHERE stuck.number IN ({listed(numbers)}) GROUP BY stuck.number"
+        f" WHERE stuck.number IN ({sql_list(numbers)}) GROUP BY stuck.number"
     )
     return dict(counts)
 
@@ -238,7 +238,7 @@ def drop_unreadable(connection: Source, consumer: str) -> Any:
         )
         owned = {number: reason for number, message_id, reason in rows if consumer_of(message_id) == consumer}
         if owned:
-            update = f"{_DROP} WHERE number IN ({listed(owned)}) AND {is_unreadable}"
+            update = f"{_DROP} WHERE number IN ({sql_list(owned)}) AND {is_unreadable}"
             await database.execute(update, _expiry_ms())
         return sum(map(bool, owned.values())), rows[-1][0] if len(rows) == DROP_ROWS else 0
 

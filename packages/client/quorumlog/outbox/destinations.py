@@ -93,7 +93,7 @@ def kafka_batch_bytes(message_id: str, key: str, payload: str) -> int:
     def with_length(size: int) -> int:
         return size + size.bit_length() // 7 + 1  # the length is a zigzag varint
 
-    fields = sum(with_length(len(each.encode())) for each in (key, payload, KAFKA_ID_HEADER, message_id))
+    fields = sum(with_length(len(text.encode())) for text in (key, payload, KAFKA_ID_HEADER, message_id))
     # One byte each: the attributes, the timestamp delta, the offset delta, and the number of headers.
     return _KAFKA_BATCH_HEADER_BYTES + with_length(4 + fields)
 

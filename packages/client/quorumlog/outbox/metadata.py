@@ -21,19 +21,26 @@ class Metadata(NamedTuple):
     """The extra fields of a message. Defaults are not stored. See design/outbox.md for their uses."""
 
     partition: str = ""
+    """For a consumer that preserves partition order: the name of the partition."""
     keyless: bool = False
+    """Whether the record in that partition had no key."""
     consumer: str = ""
     traceparent: str = ""
     tracestate: str = ""
     reversible: bool = False
     tombstone: bool = False
+    """Whether the record had no value."""
     verbatim: bool = False
+    """Whether the record had Unicode escapes of its own, which a call must preserve."""
     url: str = ""
     received: str = ""
+    """JSON with the record's headers, and any other fields that the columns cannot hold."""
     problem: str = ""
+    """Why an unreadable record cannot be delivered."""
     cause: str = ""
     reason: str = ""
     attempts: int = 0
+    """`cause`, `reason` and `attempts` record why the message was given up, and after how many attempts."""
 
     @staticmethod
     @lru_cache(maxsize=64)  # most messages share a value

@@ -44,7 +44,7 @@ def partition_name(url: str, number: int | None) -> str:
     return f"{sha256(url.encode()).hexdigest()[:16]}.{'' if number is None else number}"
 
 
-def as_name(value: bytes, characters_max: int = _CHARACTERS_MAX) -> str:
+def encode_name(value: bytes, characters_max: int = _CHARACTERS_MAX) -> str:
     """Percent-encode an id or key so that any database can store it. Hash it if the result is too long."""
     encoded = quote(value, _UNESCAPED)
     return encoded if len(encoded) <= characters_max else sha256(value).hexdigest()
@@ -52,7 +52,7 @@ def as_name(value: bytes, characters_max: int = _CHARACTERS_MAX) -> str:
 
 def with_consumer(value: bytes, consumer: str) -> str:
     """Return the id or the key of the row in which a consumer stores a message."""
-    return f"{as_name(value, _CHARACTERS_MAX - len(consumer) - 1)}@{consumer}"
+    return f"{encode_name(value, _CHARACTERS_MAX - len(consumer) - 1)}@{consumer}"
 
 
 def without_consumer(name: str) -> str:

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple, overload
 from .._protocol.redaction import redact
 from ..barrier import check_name
 from ..databases import AsyncSource, Database, Source, transact, use
-from ..databases.statements import listed
+from ..databases.statements import sql_list
 from ..outcomes import PAGE_MAX
 from .metadata import Metadata
 from .names import CONSUMER_SCHEME, check_consumer, with_consumer, without_consumer
@@ -125,7 +125,7 @@ def find(
         return await _select(database, "number > ? ORDER BY number LIMIT ?", after, limit)
 
     async def query_rows(database: Database) -> list[MessageInfo]:
-        database.only_reads = True
+        database.is_read_only = True
         return [_to_info(row) for row in sorted(await transact(database, read))[:limit]]
 
     result: list[MessageInfo] | Awaitable[list[MessageInfo]] = use(connection, query_rows)
@@ -136,7 +136,7 @@ def read_payloads(connection: Source, messages: Sequence[MessageInfo]) -> Any:
     """Return the messages' stored payloads by number, or an awaitable of them."""
 
     async def read(database: Database) -> dict[int, str]:
-        numbers = listed(each.number for each in messages)
+        numbers = sql_list(message.number for message in messages)
         query = f"SELECT number, payload FROM quorumlog_outbox WHERE number IN ({numbers})"  # noqa: S608
         return dict(await database.select(query))
 

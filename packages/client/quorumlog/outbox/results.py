@@ -6,8 +6,8 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 
-class Verdict(Enum):
-    """The verdict of an attempt. `next_state` in relay/leases.py maps it to the message's next state."""
+class ResultKind(Enum):
+    """How an attempt ended. `next_state` in relay/leases.py maps this to the message's next state."""
 
     SUCCEEDED = auto()
     REFUSED = auto()
@@ -19,7 +19,9 @@ class Verdict(Enum):
 
 
 class AttemptResult(NamedTuple):
-    verdict: Verdict
+    """The result of one attempt, with the details that are stored or logged."""
+
+    kind: ResultKind
     reason: str = ""
     was_sent: bool = True
     refusal: str = ""
@@ -27,20 +29,20 @@ class AttemptResult(NamedTuple):
     error: BaseException | None = None
     """The exception raised by a consumer's function, for the log."""
     place: str = ""
-    """Where the service's own code raised it, as FILE:LINE."""
+    """Where the service's own code raised `error`, as FILE:LINE."""
     is_too_large: bool = False
     """Whether a broker rejected the message as too large, which shows that the broker is working."""
     is_outage: bool = False
     """Whether any other message would also have failed, so none should overtake this one."""
 
 
-SUCCESS: Final = AttemptResult(Verdict.SUCCEEDED)
+SUCCESS: Final = AttemptResult(ResultKind.SUCCEEDED)
 
 
 def failed(reason: str, *, was_sent: bool = True) -> AttemptResult:
-    return AttemptResult(Verdict.FAILED, reason, was_sent)
+    return AttemptResult(ResultKind.FAILED, reason, was_sent)
 
 
 def deferred(reason: str) -> AttemptResult:
     """Return the result for a message that a consumer's function cannot take now, or has not finished."""
-    return AttemptResult(Verdict.DEFERRED, reason, is_outage=True)
+    return AttemptResult(ResultKind.DEFERRED, reason, is_outage=True)

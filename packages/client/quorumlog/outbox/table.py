@@ -233,7 +233,7 @@ async def insert(database: Database, messages: Sequence[Mapping[str, str | int]]
         "due_unix_ms": now,
         "created_unix_ms": now,
     }
-    await insert_rows(database, OUTBOX.name, [{**defaults, **each} for each in messages])
+    await insert_rows(database, OUTBOX.name, [{**defaults, **message} for message in messages])
 
 
 def key_range_query(database: Database, key: str, number: int) -> tuple[str, str, list[str | int]]:
@@ -248,8 +248,8 @@ def key_range_query(database: Database, key: str, number: int) -> tuple[str, str
 
 def oldest_of_key(database: Database) -> str:
     """Return an SQL expression for the number of the oldest pending row with the same key as row `given`."""
-    # With `=`, PostgreSQL may walk the primary key instead, and with `>=` MySQL scans. `>=` finds the oldest
-    # row of the next key if this one has none.
+    # The operator steers the planner: with `=`, PostgreSQL may walk the primary key, and with `>=`, MySQL
+    # scans. If the key has no pending row, `>=` finds the oldest row of the next key.
     same_key = f"message_key {'>=' if database.is_postgres else '='} given.message_key"
     return f"(SELECT number FROM quorumlog_outbox WHERE is_open = 1 AND {same_key} {IN_KEY_ORDER} LIMIT 1)"  # noqa: S608
 
@@ -278,9 +278,9 @@ def check_options(url: str, reverse: str, check_back: str, failures_max: int) ->
 
 def check_reversal(failures_max: int, *urls: str) -> None:
     """Raise ValueError unless the limit is positive, and each URL is empty or an HTTP URL."""
-    for each in filter(None, urls):
-        split_url(each)
-        check_url(each)
+    for url in filter(None, urls):
+        split_url(url)
+        check_url(url)
     if failures_max < 1:
         raise ValueError("failures_max must be at least 1")
 
@@ -296,7 +296,7 @@ def display_url(url: str, check_back: str) -> str:
 
 def printable(reason: str) -> str:
     """Truncate and clean a reason, so that any database can store it and any terminal can show it."""
-    return "".join(each if each.isprintable() else " " for each in reason[:REASON_CHARACTERS_MAX])
+    return "".join(char if char.isprintable() else " " for char in reason[:REASON_CHARACTERS_MAX])
 
 
 def to_ascii(reason: str) -> str:

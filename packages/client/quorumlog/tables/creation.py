@@ -68,11 +68,11 @@ def may_be_missing(database: Database, error: Exception) -> bool:
 
 
 async def _inspect(database: Database, table: Table) -> TableInfo | None:
-    database.only_reads = True
+    database.is_read_only = True
     try:
         return await transact(database, lambda database: describe(database, table.name))
     finally:
-        database.only_reads = False
+        database.is_read_only = False
 
 
 async def _create(database: Database, table: Table, *following: Table) -> TableInfo:

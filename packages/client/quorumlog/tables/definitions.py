@@ -146,4 +146,4 @@ def ddl(dialect: str, *names: str) -> list[str]:
     for name in names:
         if name not in TABLES:
             raise ValueError(f"unknown table {name!r}: choose from {', '.join(NAMES)}")
-    return [each for name in dict.fromkeys(names or NAMES) for each in TABLES[name].statements(dialect)]
+    return [sql for name in dict.fromkeys(names or NAMES) for sql in TABLES[name].statements(dialect)]

@@ -223,7 +223,7 @@ def across_deploy(
         TypeError, ValueError, RuntimeError: As for `everywhere`, or the workflows do not belong to two
             workers of one service.
     """
-    if not all(isinstance(each, Workflow | SyncWorkflow) for each in (old, new)):
+    if not all(isinstance(workflow, Workflow | SyncWorkflow) for workflow in (old, new)):
         raise TypeError("pass the old and the new workflow, each a function with @flows.workflow")
     old_flows, new_flows = asynchronous(old)._flows, asynchronous(new)._flows
     if old_flows is new_flows or old_flows._settings.service != new_flows._settings.service:

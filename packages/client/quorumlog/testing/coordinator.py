@@ -32,6 +32,8 @@ from ..workflows.journal.connection import Answer
 
 @dataclass(eq=False)
 class Record:
+    """The stored state and journal of one workflow."""
+
     gid: str
     service: str
     start: Answer
@@ -95,7 +97,7 @@ class Record:
 
 
 class Coordinator:
-    """Keeps the journals of one run."""
+    """The in-memory coordinator of one test run."""
 
     def __init__(
         self,
@@ -152,7 +154,7 @@ class Coordinator:
         """Return the hints for a worker. If there are none, wait indefinitely for a change."""
         self._functions[worker] = request["functions"]
         if request["wait_ms"] and not any(self._hints(service, worker).values()):
-            suspended = (each.run for each in self._unfinished() if each.run.is_suspended)
+            suspended = (record.run for record in self._unfinished() if record.run.is_suspended)
             now = self._unix_ms()
             later = [at - now for run in suspended for at in run.timers.values() if at > now]
             with suppress(TimeoutError):
@@ -164,7 +166,7 @@ class Coordinator:
         """Return the awaited workflows that have ended or halted. If there are none, wait for a change."""
 
         def ended() -> list[str]:
-            running = {each.gid for each in self._unfinished() if not _is_halted(each)}
+            running = {record.gid for record in self._unfinished() if not _is_halted(record)}
             return [gid for gid in request["awaited"] if gid not in running]
 
         if request["wait_ms"] and not ended():
@@ -319,7 +321,7 @@ class Coordinator:
         timer_ms = max(0, min(run.timers.values()) - self._unix_ms()) if run.timers else None
         return responses.journal(run, entries, timer_ms)
 
-    # --- what the real coordinator has in its index ---------------------------------------------------------
+    # --- queries that the real coordinator answers from its index -------------------------------------------
 
     def _is_claimable(self, record: Record, worker: str) -> bool:
         """Return whether a worker can claim a workflow. If suspended, its wait must have ended."""
@@ -339,11 +341,11 @@ class Coordinator:
         return record.run.generation >= self._rounds and not record.run.is_aborting
 
     def _hints(self, service: str, worker: str) -> dict[str, list[str]]:
-        unfinished = [each for each in self._unfinished() if each.service == service]
-        owned = (each for each in unfinished if each.run.process == worker)
+        unfinished = [record for record in self._unfinished() if record.service == service]
+        owned = (record for record in unfinished if record.run.process == worker)
         return {
-            "free": [each.gid for each in unfinished if self._is_claimable(each, worker)],
-            "changed": [each.gid for each in owned if each.run.is_unread or self._token(each)],
+            "free": [record.gid for record in unfinished if self._is_claimable(record, worker)],
+            "changed": [record.gid for record in owned if record.run.is_unread or self._token(record)],
         }
 
     def _token(self, record: Record) -> int:
@@ -354,15 +356,15 @@ class Coordinator:
         """Return the outcomes of the finished workflows that `record` is waiting for."""
         return [
             ChildEnd.of(
-                each.changed_unix_ms,
+                child.changed_unix_ms,
                 gid,
-                each.status,
-                each.reported_text,
-                is_stopped=each.is_stopped,
-                may_be_committed=each.may_be_committed,
+                child.status,
+                child.reported_text,
+                is_stopped=child.is_stopped,
+                may_be_committed=child.may_be_committed,
             )
             for gid in record.run.awaited
-            if (each := self.records.get(gid)) and each.has_ended
+            if (child := self.records.get(gid)) and child.has_ended
         ]
 
     def ahead_of(self, record: Record) -> list[str]:
@@ -393,7 +395,7 @@ class Coordinator:
         return self.records[gid]
 
     def _unfinished(self) -> list[Record]:
-        return [each for each in self.records.values() if not each.has_ended]
+        return [record for record in self.records.values() if not record.has_ended]
 
     def _now(self) -> Now:
         now = self._unix_ms()

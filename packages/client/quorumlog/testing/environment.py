@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from .services import Network
 
 
-BEGAN_UNIX_S: Final = 1_700_000_000.0
+START_UNIX_S: Final = 1_700_000_000.0
 
 _AWAITED: Final[ContextVar[list[asyncio.Task[Any]]]] = ContextVar("awaited")
 """The tasks that the current blocking step has awaited. They are cancelled with the step."""
@@ -50,6 +50,8 @@ in_step: ContextVar[bool] = ContextVar("in_step", default=False)
 
 @dataclass
 class TimedAttempt:
+    """The running attempt of a step that has a timeout."""
+
     timeout_s: float
     hang_s: float
     """How long the attempt hangs before its function is called."""
@@ -71,17 +73,19 @@ class _Request(NamedTuple):
 
 
 class SimulatedEnvironment:
+    """An `Environment` with virtual time, which runs blocking code while the event loop is stopped."""
+
     post: Callable[..., Coroutine[Any, Any, Reply]]
 
     def __init__(self, loop: IoLoop) -> None:
         self._loop = loop
         self._requests: SimpleQueue[_Request | None] = SimpleQueue()
-        """Only one thread runs at a time, and it waits for each of its requests."""
-        self._driving = RLock()
-        self._thread, self._really_sleep = get_ident(), time.sleep
+        """Requests from workflow threads. Only one thread runs at a time, and it blocks on each request."""
+        self._loop_lock = RLock()
+        self._thread, self._real_sleep = get_ident(), time.sleep
 
     def unix_s(self) -> float:
-        return BEGAN_UNIX_S + self._loop.time()
+        return START_UNIX_S + self._loop.time()
 
     def unix_ms(self) -> int:
         return round(self.unix_s() * 1000)
@@ -125,7 +129,7 @@ class SimulatedEnvironment:
             self.run_for_thread(asyncio.sleep(seconds)).result()
             return
         if attempt is None or seconds <= attempt.timeout_s or not is_blocking:
-            self._really_sleep(seconds)
+            self._real_sleep(seconds)
             return
         with suppress(asyncio.CancelledError):
             waiting = asyncio.wait([attempt.killed], timeout=seconds)
@@ -150,7 +154,7 @@ class SimulatedEnvironment:
         """Run a coroutine to completion on behalf of blocking code, and return its outcome."""
         caller = CALLER.get()
         if not isinstance(caller, Branch):  # in a step, so the event loop is stopped
-            with self._driving:
+            with self._loop_lock:
                 task = self._loop.create_task(coroutine)
                 _AWAITED.get([]).append(task)
                 with suppress(asyncio.CancelledError):

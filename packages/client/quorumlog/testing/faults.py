@@ -115,7 +115,7 @@ def stops_during_rollback(
     for fault, events in runs:
         if fault.kind in MAY_ROLL_BACK and fault.at in events:
             for at in range(events.index(fault.at) + 1, len(events)):
-                pair = (each._replace(repeats=min(each.repeats, 2)) for each in events[at - 1 : at + 1])
+                pair = (event._replace(repeats=min(event.repeats, 2)) for event in events[at - 1 : at + 1])
                 if (between := (fault.kind, *pair)) not in tried:
                     tried.add(between)
                     yield [fault, Fault(events[at], stop)]
@@ -145,7 +145,7 @@ class Injector:
         """The faults that affect all remaining attempts of a step."""
 
     def reach(self, event: Event) -> Kind | None:
-        """Record an event, and return the fault that is due there, if any."""
+        """Record an event, and return the fault to inject there, if any."""
         self.events.append(event._replace(repeats=self._seen[event]))
         self._seen[event] += 1
         self.trace.append(f"    {event.text}")
@@ -166,7 +166,7 @@ class Injector:
         return kind
 
     def before_step(self, step: Event, kind: Kind | None, action: Action) -> None:
-        """Raise the exception that simulates a fault at the start of a step, if one is due."""
+        """Raise the exception that simulates a fault at the start of a step, if there is one."""
         if kind == "timeout":
             self.trace[-1] += " <- it hangs beyond its timeout"
         if self._is_persistent(step, kind, "all attempts fail"):
@@ -186,7 +186,7 @@ class Injector:
             raise ConnectionError("delay injected by the test")
 
     def after_step(self, step: Event, kind: Kind | None) -> None:
-        """Raise the exception that simulates a fault at the end of a step, if one is due."""
+        """Raise the exception that simulates a fault at the end of a step, if there is one."""
         if kind == "lost response":
             self.trace[-1] += " <- the response is lost, so it is retried"
             raise ConnectionError("lost response injected by the test")
@@ -195,7 +195,7 @@ class Injector:
             raise ConnectionError("lost response injected by the test")
 
     def _is_persistent(self, step: Event, kind: Kind | None, persistent: Kind) -> bool:
-        """Return whether the fault `persistent` is due now or hit an earlier attempt of this step."""
+        """Return whether the fault `persistent` applies to this or an earlier attempt of the step."""
         if kind == persistent:
             self._persistent[step] = persistent
         return self._persistent.get(step) == persistent

@@ -40,7 +40,7 @@ from ..workflows.signals import Gone
 
 type Ready = list[tuple[selectors.SelectorKey, int]]
 
-TURNS_MAX: Final = 100_000
+ITERATIONS_MAX: Final = 100_000
 """The limit on loop iterations without progress. It allows a step to poll every second for a day."""
 IO_WAIT_S_MAX: Final = 30.0
 """The limit on real time spent waiting for I/O without progress."""
@@ -221,7 +221,7 @@ class IoLoop(asyncio.SelectorEventLoop):
     def _wait(self, select: Callable[[float], Ready], timeout: float | None) -> Ready:
         """Let time pass until a file is ready or the next timer is due, in `timeout` seconds."""
         self._iterations += 1
-        if self._iterations > TURNS_MAX:
+        if self._iterations > ITERATIONS_MAX:
             raise WaitsForever("it waits in a loop for something that never comes")
         ready = select(0)
         if ready or timeout == 0:

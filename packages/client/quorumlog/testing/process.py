@@ -103,8 +103,8 @@ class Process:
                     execution.abandon()
 
     async def close_clients(self) -> None:
-        for each in [*self.workers.values(), *self._clients.values()]:
-            await each.close()
+        for client in [*self.workers.values(), *self._clients.values()]:
+            await client.close()
 
     async def end(self) -> None:
         """Kill the process, wait for its tasks to finish, and end its leases."""
@@ -118,7 +118,7 @@ class Process:
             self._coordinator.leave(worker_id)
 
     def reach(self, event: Event) -> Kind | None:
-        """Record an event, and return the fault that is due there. Raises Gone if the process is dead."""
+        """Record an event, and return the fault to inject there. Raises Gone if the process is dead."""
         self.simulation.loop.note_progress()
         kind = None if self.killed.done() else self.simulation.injector.reach(event)
         if self.killed.done():
@@ -152,7 +152,7 @@ class Process:
         if route == "await":
             return await coordinator.await_ends(request)
         if route == "batch":
-            return {"answers": [self._command(service, worker, each) for each in request["commands"]]}
+            return {"answers": [self._command(service, worker, command) for command in request["commands"]]}
         if request.get("prevent_start"):
             coordinator.prevent_start(service, request["gid"])
         if "gid" in request and request["gid"] not in coordinator.records and self is self.simulation.outside:
@@ -237,7 +237,9 @@ class _InstrumentedExecution(Execution):
         if tested and tested.run.is_aborting:
             return False
         if isinstance(action, Invocation) and is_workflow_call(attempts.operation.entry):
-            return not any(isinstance(each, str) and each in records for each in action._arguments[:2])
+            return not any(
+                isinstance(argument, str) and argument in records for argument in action._arguments[:2]
+            )
         return True
 
     def start(self, operation: Operation) -> None:

@@ -32,13 +32,13 @@ from ..outbox.brokers.workflows import MESSAGE_URL, START_URL, START_WITH_FINGER
 from ..outbox.consumer.attempts import Function, Series
 from ..outbox.consumer.inbox import Inbox
 from ..outbox.destinations import BROKERS
-from ..outbox.names import CONSUMER_SCHEME, UNREADABLE_URL, as_name, consumer_of
+from ..outbox.names import CONSUMER_SCHEME, UNREADABLE_URL, consumer_of, encode_name
 from ..outbox.relay import partitions, poller, scanner
-from ..outbox.relay.delivery import Calls
+from ..outbox.relay.delivery import HttpCalls
 from ..outbox.relay.leases import next_state
 from ..outbox.relay.poller import Poller
 from ..outbox.relay.scanner import Receiver
-from ..outbox.results import SUCCESS, AttemptResult, Verdict, failed
+from ..outbox.results import SUCCESS, AttemptResult, ResultKind, failed
 from ..outbox.table import ASKING, FAILURES_MAX, KEEP_S, REVERSING, Message, use_in_request_scope
 from ..tls import TlsFiles
 from ..workflows.signals import Gone
@@ -101,7 +101,7 @@ class SimulatedRelay:
         with suppress(Gone):
             while True:
                 try:
-                    await self._work([(each, each.poller()) for each in self._services.relays])
+                    await self._work([(relay, relay.poller()) for relay in self._services.relays])
                 except _Crash:
                     self._simulation.injector.trace.append("    another relay takes over")
                 except Exception as error:
@@ -115,9 +115,9 @@ class SimulatedRelay:
         while True:
             self._is_woken.clear()
             has_claimed = False
-            for outbox, polls in pollers:
-                for message in await self._use(outbox, partial(polls.poll, claims=True)):
-                    polls.finish(
+            for outbox, outbox_poller in pollers:
+                for message in await self._use(outbox, partial(outbox_poller.poll, claims=True)):
+                    outbox_poller.finish(
                         message := outbox.with_settings(message), await self._attempt(outbox, message)
                     )
                     has_claimed = True
@@ -153,7 +153,7 @@ class SimulatedRelay:
         self._reach(Event(f"the relay has claimed {name}", "", is_relay=True))
         result = await self._deliver(outbox, message)
         self.stuck.pop(message.id, None)
-        if result.verdict is not Verdict.SUCCEEDED:
+        if result.kind is not ResultKind.SUCCEEDED:
             attempts = IDLE_FAILURES_MAX + (message.failures_max if message.is_reversible else 0)
             is_same_state = next_state(message, result) == message.state
             remaining = self._attempts_left.get(message.id, attempts) - 1
@@ -188,7 +188,7 @@ class SimulatedRelay:
     async def _publish(self, message: Message) -> None:
         """Stand in for a broker: each consumer stores the message in its own table."""
         if message.url not in self._services.consumers:
-            self._simulation.note_loss(
+            self._simulation.record_undeliverable(
                 f"nobody consumes {message.url}: name it in `services`, with its consumer, or with [] to"
                 " discard its messages"
             )
@@ -254,7 +254,7 @@ class Outbox:
 
     async def deliver(self, message: Message, network: Network) -> AttemptResult:
         """Make the next call for a message: its delivery, its check-back or its reversal."""
-        calls = Calls(self._relay._timeout_s, self._relay._credentials)
+        calls = HttpCalls(self._relay._timeout_s, self._relay._credentials)
         calls._http = network  # type: ignore[assignment]
         try:
             return await calls.deliver(message)
@@ -275,7 +275,8 @@ class Subscriber(Outbox):
             raise TypeError(f"{source} needs an `outbox.Consumer`, or its function and the argument `outbox`")
         else:
             super().__init__(outbox._relay)
-            name = as_name(getattr(service, "__name__", "function").strip("<>").encode(), 40).replace("%", "")
+            function_name = getattr(service, "__name__", "function").strip("<>")
+            name = encode_name(function_name.encode(), 40).replace("%", "")
             inbox = Inbox(name, source, "", "", "", FAILURES_MAX, True, lambda record: record)
             self._function = Function(service)
         self._inbox = inbox._replace(identify=lambda record: record)

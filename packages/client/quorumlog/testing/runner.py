@@ -88,7 +88,7 @@ def set_up(
     """Check and encode the arguments of a test. Raises TypeError and ValueError."""
     if not all(isinstance(values, list | tuple) for values in (messages or {}).values()):
         raise TypeError('`messages` has a list of values for each name, as in {"approval": [True]}')
-    if not all(isinstance(each, Workflows | SyncWorkflows) for each in workers):
+    if not all(isinstance(worker, Workflows | SyncWorkflows) for worker in workers):
         raise TypeError("`workers` is a list of `Workflows` and `SyncWorkflows`")
     if rounds is not None and rounds < 1:
         raise ValueError("`rounds` must be at least 1")
@@ -104,8 +104,8 @@ def set_up(
         start or cast(Workflow[..., Any], workflow)._call(GID, arguments, {}),
         classified,
         {name: encode_event(value) for name, value in (events or {}).items()},
-        [(name, to_json(each, "a message")) for name, sent in (messages or {}).items() for each in sent],
-        [each._flows if isinstance(each, SyncWorkflows) else each for each in workers],
+        [(name, to_json(value, "a message")) for name, sent in (messages or {}).items() for value in sent],
+        [worker._flows if isinstance(worker, SyncWorkflows) else worker for worker in workers],
         rounds,
         is_strict or bool(classified.consumers),
         is_saga,
@@ -151,7 +151,7 @@ class Runner:
         self._setup = setup
         self._fresh = fresh
         self._gid = ""
-        self._losses: set[str] = set()
+        self._undeliverable: set[str] = set()
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
@@ -164,7 +164,7 @@ class Runner:
         return self
 
     def __exit__(self, *_: object) -> None:
-        for reason in sorted(self._losses):  # not `warn`, which a filter could turn into a failure
+        for reason in sorted(self._undeliverable):  # not `warn`, which a filter could turn into a failure
             warnings.showwarning(UserWarning(reason), UserWarning, __file__, 0)
         self._stack.close()
 
@@ -204,7 +204,7 @@ class Runner:
             error = raised
         finally:
             silence.close()
-        self._losses |= simulation.losses
+        self._undeliverable |= simulation.undeliverable
         trace = [*_trim_trace(simulation.injector.trace)]
         if simulation.clocks.read:
             names = ", ".join(simulation.clocks.read)

@@ -34,7 +34,7 @@ class Services:
         self.consumers: dict[str, list[Subscriber]] = {}
         self._applications: dict[str, Any] = {}
         """The applications by URL prefix. Each prefix ends with a slash."""
-        outboxes = [Outbox(each) for each in _as_list(outbox)]
+        outboxes = [Outbox(source) for source in _as_list(outbox)]
         asgi: dict[int, AsgiApplication] = {}
         for url, service in services.items():
             if url.partition("://")[0] in BROKERS:
@@ -49,7 +49,10 @@ class Services:
             else:
                 self.functions[url] = service
         self.lifespans = [*asgi.values()]
-        self.relays: list[Outbox] = [*outboxes, *(each for some in self.consumers.values() for each in some)]
+        self.relays: list[Outbox] = [
+            *outboxes,
+            *(member for group in self.consumers.values() for member in group),
+        ]
 
     def application_at(self, url: str) -> Any:
         """Return the application whose prefix matches the most whole path segments, or None."""
@@ -65,8 +68,8 @@ def _subscribers(url: str, consumers: Sequence[Any], outbox: Outbox | None) -> l
     check_url(url)
     if consumers and url.startswith("topic://"):
         raise ValueError(f"the subscribers of {url} are not simulated: pass [] to discard its messages")
-    subscribers = [Subscriber(url, each, outbox) for each in consumers]
-    if len({each.url for each in subscribers}) < len(subscribers):
+    subscribers = [Subscriber(url, consumer, outbox) for consumer in consumers]
+    if len({subscriber.url for subscriber in subscribers}) < len(subscribers):
         raise ValueError(f"two consumers of {url} have the same name, so only one would get a message")
     return subscribers
 
@@ -102,8 +105,8 @@ class Network:
             async with timeout:
                 if function := services.functions.get(url):
                     # The query counts as verified, since the function gets no headers.
-                    answer = function(VerifiedQuery(with_header_parameters(params, headers)), body.encode())
-                    response = await answer if inspect.isawaitable(answer) else answer
+                    result = function(VerifiedQuery(with_header_parameters(params, headers)), body.encode())
+                    response = await result if inspect.isawaitable(result) else result
                     return Reply(response.status, response.body)
                 if (application := services.application_at(url)) is None:
                     self._simulation.give_up(f"nobody answers at {redact_url(url)}: name it in `services`")

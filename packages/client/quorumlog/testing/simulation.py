@@ -78,7 +78,7 @@ class Simulation:
         self.setup = setup
         self.gid = ""
         """The id of the workflow under test, once it has started."""
-        self.losses: set[str] = set()
+        self.undeliverable: set[str] = set()
         """The reasons why messages were undeliverable, if the test allows that."""
         self.outboxes_written: set[str] = set()
         self.outboxes_polled: set[str] = set()
@@ -129,7 +129,9 @@ class Simulation:
     def _check_messages(self) -> None:
         """Raise AssertionError if a message was undeliverable, unless the test allows that."""
         for name in sorted(self.outboxes_written - self.outboxes_polled):
-            self.note_loss(f"no relay delivers the messages in the database {name}: pass it as `outbox`")
+            self.record_undeliverable(
+                f"no relay delivers the messages in the database {name}: pass it as `outbox`"
+            )
         if self._error is not None:
             raise self._error
         for name, result in self._process.relay.stuck.values() if self.setup.is_strict else ():
@@ -306,12 +308,12 @@ class Simulation:
         self.fail(error)
         raise Gone
 
-    def note_loss(self, reason: str) -> None:
+    def record_undeliverable(self, reason: str) -> None:
         """Record an undeliverable message. This fails the run unless the test allows it."""
         if self.setup.is_strict:
             self.fail(AssertionError(reason))
         else:
-            self.losses.add(reason)
+            self.undeliverable.add(reason)
 
     def _cancel(self) -> None:
         with suppress(Rejected):  # the workflow already succeeded, or has not started
@@ -342,7 +344,7 @@ class Simulation:
         defined = {
             (flows._settings.service, name) for flows in self._process.workers for name in flows._functions
         }
-        for record in (each for each in self.coordinator.records.values() if not each.has_ended):
+        for record in (stored for stored in self.coordinator.records.values() if not stored.has_ended):
             subject = "It" if record.gid == self.gid else f"Workflow {record.gid}"
             for kind, name in dict.fromkeys(record.open_waits()):
                 if kind == "event":
@@ -379,7 +381,7 @@ class Renaming(NamedTuple):
 
     def module(self, name: str) -> str:
         """Return the name that a module has in the new code."""
-        is_old, is_new = (f"{name}.".startswith(f"{each}.") for each in self)
+        is_old, is_new = (f"{name}.".startswith(f"{prefix}.") for prefix in self)
         if not is_old or (is_new and len(self.new) > len(self.old)):  # one package may contain the other
             return name
         return self.new + name.removeprefix(self.old)

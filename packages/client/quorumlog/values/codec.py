@@ -27,7 +27,7 @@ UNKNOWN: Final[Any] = object()
 """A sentinel for the annotation of a receiver in another service, which the sender cannot see."""
 
 _INTEGER_DIGITS_MAX: Final = 100
-_FAULTS_MAX: Final = 5
+_DETAILS_MAX: Final = 5
 _EXTRA: Final = ("extra_forbidden", "unexpected_keyword_argument")
 """pydantic's errors for a field that a model or a dataclass does not have."""
 _SCALARS: Final = frozenset((str, int, float, bool, type(None)))
@@ -71,7 +71,7 @@ def to_text(plain: Any) -> str:
 def secret_masks(value: Any) -> set[str]:
     """Return the masks that pydantic may write for a value's secrets, if it has any."""
     secrets = [part for _, part in walk(value) if hasattr(type(part), "get_secret_value")]
-    return {mask for each in secrets if each.get_secret_value() for mask in (_MASK, str(each) or _MASK)}
+    return {mask for secret in secrets if secret.get_secret_value() for mask in (_MASK, str(secret) or _MASK)}
 
 
 def _to_json(value: Any, what: str, annotation: Any, encoder: type[_ExactEncoder]) -> str:
@@ -114,7 +114,7 @@ class _ExactEncoder:
 
     def __init__(self, annotation: Any) -> None:
         self._by_name = annotation is not UNKNOWN or None
-        """`from_json` reads a model's fields by their names. Other receivers may know only their aliases."""
+        """True if the receiver is `from_json`, which reads fields by name. Others may need their aliases."""
         self._is_checked_later = annotation is not UNKNOWN and is_converted(annotation)
         """Whether the annotation is checked later. It may be narrower than the class, like `Page[Item]`."""
 
@@ -142,7 +142,7 @@ class _ExactEncoder:
         return self._round_trip_form(value, path)[0]
 
     def _round_trip_form(self, value: Any, path: str) -> tuple[Any, dict[str, Any]]:
-        """Return the first form that round-trips through the class, and its options. Names go first."""
+        """Return the first form that round-trips through the class, and the options that dump it."""
         kind = type(value)
         if adapter_for(kind) is None:
             unknown = f"pydantic does not know the class {kind.__name__}, or one of its fields"
@@ -159,15 +159,15 @@ class _ExactEncoder:
             except InvalidValue as error:
                 if by_name and _has_invalid_default(value, default_form):
                     return default_form, {}
-                refusal = _not_storable(path, f"written and read back, it is {error}")
+                failure = _not_storable(path, f"written and read back, it is {error}")
                 continue
             if difference := find_difference(value, received):
-                refusal = _not_storable(path + difference.place, difference.change)
+                failure = _not_storable(path + difference.place, difference.change)
             elif by_name or not _used_default(received):
                 return plain, options
         if self._is_checked_later:
             return default_form, {}
-        raise refusal
+        raise failure
 
 
 class _Encoder(_ExactEncoder):
@@ -185,7 +185,7 @@ class _Encoder(_ExactEncoder):
         full = _dump(value, path, by_alias=options["by_alias"])  # with the computed fields
         with suppress(InvalidValue):
             received = from_json(json.dumps(full), type(value))
-            if all(is_model(each.sent) for each in differences(value, received)):  # at most extra fields
+            if all(is_model(change.sent) for change in differences(value, received)):  # at most extra fields
                 if self._by_name is None:
                     _warn_if_refused(full, type(value))
                 return full
@@ -197,7 +197,9 @@ class _Encoder(_ExactEncoder):
         if (masks := secret_masks(model)) and any(
             mask in json.dumps(plain, ensure_ascii=False) for mask in masks
         ):
-            places = (each.place for each in _round_trip_changes(model, plain) if secret_masks(each.sent))
+            places = (
+                change.place for change in _round_trip_changes(model, plain) if secret_masks(change.sent)
+            )
             raise _not_storable(path + next(places, ""), "a secret would arrive masked")
         for change in _round_trip_changes(model, plain):
             is_nan = isinstance(change.sent, float) and not math.isfinite(change.sent)
@@ -242,7 +244,7 @@ def _dump(value: Any, path: str, **options: Any) -> Any:
             return value.model_dump(mode="json")
         adapter: Any = adapter_for(kind)
         return adapter.dump_python([value], mode="json", warnings=False, **options)[0]
-    except ValueError as error:  # its text could show the data
+    except ValueError as error:  # the message may quote the data
         advice = ". For bytes in a model, use Base64Bytes" if "utf-8" in str(error) else ""
         raise _not_storable(path, f"pydantic cannot serialize its {kind.__name__}{advice}") from None
 
@@ -302,20 +304,20 @@ def from_json(text: str | bytes, annotation: Any = Any) -> Any:
     return _convert(plain, annotation, by_name=True, fits_floats=numbers.fit_floats, may_adapt=True)
 
 
-def _repair_input(plain: Any, adapter: TypeAdapter[Any], faults: Sequence[Mapping[str, Any]]) -> bool:
+def _repair_input(plain: Any, adapter: TypeAdapter[Any], details: Sequence[Mapping[str, Any]]) -> bool:
     """Fix up, in place, what a model writes but cannot read. Return whether anything changed.
 
     This covers computed fields, if the model forbids extra fields, and the parsed content of `Json` fields.
     """
     changes: list[tuple[Any, Any, str | None]] = []
-    for fault in faults:
+    for detail in details:
         owner, key, part = None, None, plain
-        for step in fault["loc"][1:]:
+        for step in detail["loc"][1:]:
             with suppress(LookupError, TypeError):  # the step names a union member
                 owner, key, part = part, step, part[step]
-        if fault["type"] == "json_type" and isinstance(owner, dict | list):
+        if detail["type"] == "json_type" and isinstance(owner, dict | list):
             changes.append((owner, key, json.dumps(part)))
-        elif fault["type"] in _EXTRA and isinstance(owner, dict) and key in computed_fields(adapter):
+        elif detail["type"] in _EXTRA and isinstance(owner, dict) and key in computed_fields(adapter):
             changes.append((owner, key, None))
     for owner, key, text in changes:
         if text is None:
@@ -350,9 +352,9 @@ def _convert(
         try:
             return adapter.validate_python([plain], by_name=by_name)[0]
         except ValidationError:
-            if not fits_floats:  # pydantic's parser would round it
+            if not fits_floats:  # pydantic's JSON parser would round a long number
                 raise
-            # A strict model accepts the string for a date only from JSON.
+            # A strict model accepts a date as a string only when it parses JSON.
             return adapter.validate_json(json.dumps([plain]), by_name=by_name)[0]
     except ValidationError as error:
         if not (may_adapt and _repair_input(plain, adapter, error.errors())):
@@ -362,16 +364,16 @@ def _convert(
 
 def _mismatch(annotation: Any, error: ValidationError) -> InvalidValue:
     """Restate pydantic's error, whose message would show values."""
-    faults = map(_describe, error.errors()[:_FAULTS_MAX])
-    return InvalidValue(f"not a valid {name_of(annotation)}: {'; '.join(faults)}")
+    details = map(_describe, error.errors()[:_DETAILS_MAX])
+    return InvalidValue(f"not a valid {name_of(annotation)}: {'; '.join(details)}")
 
 
-def _describe(fault: Mapping[str, Any]) -> str:
+def _describe(detail: Mapping[str, Any]) -> str:
     """Return one of pydantic's errors without the value, which some of its messages quote."""
-    text = fault["msg"]
-    if fault["type"] == "union_tag_invalid":
-        text = "{discriminator} should be one of {expected_tags}".format_map(fault["ctx"])
-    return f"{'.'.join(map(str, fault['loc'][1:]))}: {text}".removeprefix(": ")
+    text = detail["msg"]
+    if detail["type"] == "union_tag_invalid":
+        text = "{discriminator} should be one of {expected_tags}".format_map(detail["ctx"])
+    return f"{'.'.join(map(str, detail['loc'][1:]))}: {text}".removeprefix(": ")
 
 
 class _Numbers:

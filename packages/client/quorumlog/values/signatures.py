@@ -33,10 +33,12 @@ class Parameters:
         self.signature = signature
         declared = signature.parameters.values()
         self.names = tuple(signature.parameters)
-        self.positional = tuple(each.name for each in declared if each.kind <= each.POSITIONAL_OR_KEYWORD)
-        self.var_positional = next((each.name for each in declared if each.kind is each.VAR_POSITIONAL), "")
+        self.positional = tuple(param.name for param in declared if param.kind <= param.POSITIONAL_OR_KEYWORD)
+        self.var_positional = next(
+            (param.name for param in declared if param.kind is param.VAR_POSITIONAL), ""
+        )
         """The name of `*args`, if there is one."""
-        self.var_keyword = next((each.name for each in declared if each.kind is each.VAR_KEYWORD), "")
+        self.var_keyword = next((param.name for param in declared if param.kind is param.VAR_KEYWORD), "")
         self._last_valid_call: tuple[object, ...] | None = None
         """The number of positional arguments and the keywords of the last call that was accepted."""
 

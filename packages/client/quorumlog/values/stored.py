@@ -65,14 +65,14 @@ def to_stored(value: Any, what: str, annotation: Any, *, is_input: bool = False)
         plain = _unwrap_restored_keys(value) if _CONVERTED_KEY.search(text) else value
         return text if plain is value else to_json(plain, what, annotation)
     except NotStorable as error:
-        refusal = error
+        failure = error
     try:
         return join_stored(*_encode(_unwrap_restored_keys(value), annotation, is_input=is_input))
     except _Uncorrectable as error:
         place, reason = error.args
         raise NotStorable(f"{what} cannot be stored{place and f' at {place}'}: {reason}") from None
     except Exception:  # possibly from a serializer; the first error has the location and shows no data
-        raise refusal from None
+        raise failure from None
 
 
 def check_models(value: Any, what: str) -> None:
@@ -122,11 +122,11 @@ def _encode(value: Any, annotation: Any, *, is_input: bool) -> tuple[str, list[_
     for difference in differences(value, received, models_as_dicts=True, by_parts=True):
         if correction := _find_correction(difference, is_converted(annotation)):
             corrections.append(correction)
-    masks = secret_masks(plain)  # only the masks of lost parts remain
+    masks = secret_masks(plain)  # any remaining masks belong to lost parts
     for path, part in walk(received) if masks else ():
         if isinstance(part, str) and any(mask in part for mask in masks):
             corrections.append(_Correction(path, "lost", _ALREADY_LOST))
-    return text, sorted(corrections, key=lambda each: len(each.path))
+    return text, sorted(corrections, key=lambda correction: len(correction.path))
 
 
 def _check_secrets(value: Any, text: str) -> None:

@@ -236,7 +236,7 @@ def _as_coroutine[**Parameters, Result](
     """Wrap a blocking workflow function as a coroutine function that runs it in a thread."""
 
     @wraps(function)
-    async def called(run: Run, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
+    async def wrapper(run: Run, /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Result:
         def compute(channel: Channel) -> Result:
             try:
                 with request_scope():
@@ -251,7 +251,7 @@ def _as_coroutine[**Parameters, Result](
 
         return await in_thread(compute, listen)
 
-    return called
+    return wrapper
 
 
 class SyncWorkflow[**Parameters, Result](HasFunction):

@@ -241,7 +241,7 @@ class WorkflowClient(Transactional):
         """Internal: the client for the running event loop. Flask, for example, uses one loop per view."""
         loop = asyncio.get_running_loop()
         if loop not in self._opened:
-            for ended in filter(lambda each: each.is_closed(), [*self._opened]):
+            for ended in filter(lambda other: other.is_closed(), [*self._opened]):
                 self._opened.pop(ended, None)
             self._opened[loop] = ServiceClient(self.name, self._transport, self._cluster, Context())
         return self._opened[loop]

@@ -294,7 +294,7 @@ class Workflows:
         self._secrets, self._headers = signing_secret, PrefixHeaders({} if headers is None else headers)
         self._worker: Worker | None = None
         self._transport: Transport | None = None
-        self._end = asyncio.Lock()
+        self._close_lock = asyncio.Lock()
 
     @overload
     def workflow[**Parameters, Result](
@@ -420,7 +420,7 @@ class Workflows:
         """Internal: start the worker with a given transport and environment, which `close` closes."""
         if self._transport is not None:
             raise RuntimeError(f"the workflows of {self._settings.service} run already")
-        self._transport, self._end = transport, asyncio.Lock()
+        self._transport, self._close_lock = transport, asyncio.Lock()
         worker = Worker(self._settings, transport, environment, copy_context())
         try:
             await worker.open()
@@ -436,7 +436,7 @@ class Workflows:
         Running steps have `grace_s` to finish. Repeated calls have no effect. Leaving the `async with` block
         calls this method.
         """
-        async with self._end:  # concurrent callers wait until it is closed
+        async with self._close_lock:  # concurrent callers wait until it is closed
             worker, transport = self._worker, self._transport
             if worker is None or transport is None:
                 return
@@ -452,7 +452,9 @@ class Workflows:
 @contextmanager
 def on_stop_signal(callback: Callable[[], object]) -> Iterator[None]:
     """Install `callback` as the SIGINT and SIGTERM handler during the block. Main thread only."""
-    previous = {each: signal.signal(each, lambda *_: callback()) for each in (signal.SIGINT, signal.SIGTERM)}
+    previous = {
+        number: signal.signal(number, lambda *_: callback()) for number in (signal.SIGINT, signal.SIGTERM)
+    }
     try:
         yield
     finally:

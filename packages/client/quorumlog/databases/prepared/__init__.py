@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from ..base import Database, followed_by
 from .base import InDoubt, NotPrepared, Prepared, ReadOnly, Unsupported
-from .mysql import OnMysql
-from .postgres import OnPostgres
+from .mysql import MysqlPrepared
+from .postgres import PostgresPrepared
 
 __all__ = ["InDoubt", "NotPrepared", "Prepared", "ReadOnly", "Unsupported", "list_prepared", "prepared"]
 
 
 def prepared(database: Database, name: str) -> Prepared:
     """Return the transaction called `name`. `database` must be in a transaction. Raises Unsupported."""
-    return _kind(database)(database, name)
+    return _implementation(database)(database, name)
 
 
 async def list_prepared(database: Database) -> list[InDoubt]:
@@ -24,16 +24,16 @@ async def list_prepared(database: Database) -> list[InDoubt]:
     await database.begin()
     try:
         async with followed_by(database.rollback):
-            return await _kind(database).list(database)
+            return await _implementation(database).list(database)
     finally:
         database.close()
 
 
-def _kind(database: Database) -> type[OnPostgres | OnMysql]:
+def _implementation(database: Database) -> type[PostgresPrepared | MysqlPrepared]:
     if database.is_postgres:
-        return OnPostgres
+        return PostgresPrepared
     if database.is_mysql:
-        return OnMysql
+        return MysqlPrepared
     raise Unsupported(
         "this database cannot prepare transactions, but PostgreSQL, MySQL and MariaDB can. Use a saga or TCC"
         " here"

@@ -56,14 +56,14 @@ class _Xid(NamedTuple):
         return (int(started_s), schema) if started_s.isdigit() else (None, b"")
 
 
-class OnMysql(Prepared):
+class MysqlPrepared(Prepared):
     """An XA transaction in MySQL or MariaDB."""
 
     name_bytes_max = 64
     _is_read_only = "IF(@@GLOBAL.innodb_read_only, 1, @@GLOBAL.read_only)"  # Aurora sets only the first
 
     async def check_setup(self) -> None:
-        await _recover(self._database)  # the decision will need it
+        await _recover(self._database)  # check the privilege now, since the second phase needs it
         [[self._schema, self._detaches]] = await self._database.select(
             "SELECT DATABASE(), 0 /*M! + 1 */ /*!80029 + @@xa_detach_on_prepare */"
         )
@@ -82,7 +82,7 @@ class OnMysql(Prepared):
         await self._database.execute(f"XA START {self._id}")
 
     async def end_work(self) -> None:
-        """Reject work that a rollback would not undo. Any rollback warns about it, even an empty one."""
+        """Reject writes to non-transactional tables. Even an empty rollback reveals them with a warning."""
         await self._database.execute("SAVEPOINT end_of_work")
         await self._database.execute("ROLLBACK TO SAVEPOINT end_of_work")
         if any(code == _INCOMPLETE_ROLLBACK for _, code, _ in await self._database.select("SHOW WARNINGS")):
@@ -122,7 +122,7 @@ class OnMysql(Prepared):
         for number in range(END_ATTEMPTS_MAX):
             try:
                 async with self._database.outside_transaction():
-                    # MySQL ends a branch despite super_read_only, and a pool may have changed the connection.
+                    # Check again: MySQL ignores super_read_only here, and a pool may have switched servers.
                     await self.check_writable()
                     await self._database.execute(f"XA {op.upper()} {found}")
                 return

@@ -10,7 +10,9 @@ from ..base import Database
 from .base import InDoubt, NotPrepared, Prepared, Unsupported
 
 
-class OnPostgres(Prepared):
+class PostgresPrepared(Prepared):
+    """A prepared transaction in PostgreSQL."""
+
     name_bytes_max = 199
     _is_read_only = "current_setting('transaction_read_only')"
 
@@ -43,15 +45,15 @@ class OnPostgres(Prepared):
     async def end_work(self) -> None:
         [[role]] = await self._database.select("SELECT current_user")
         if role != self._role:
-            await self._take_role(self._role)
+            await self._set_role(self._role)
 
-    async def _take_role(self, role: str) -> None:
+    async def _set_role(self, role: str) -> None:
         await self._database.execute("SET CONSTRAINTS ALL IMMEDIATE")  # deferred triggers keep the old role
         await self._database.select("SELECT set_config('role', ?, true)", role)
 
     async def prepare(self) -> None:
         if self._owner != self._role:
-            await self._take_role(self._owner)
+            await self._set_role(self._owner)
         await self._database.execute(f"PREPARE TRANSACTION {self._id}")
         if not await self.find():  # PostgreSQL reports no error in this case
             raise NotPrepared("a statement has failed before, so PostgreSQL has rolled everything back")

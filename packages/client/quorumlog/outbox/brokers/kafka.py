@@ -98,7 +98,7 @@ class Kafka(Transport):
 
     def _can_pipeline(self, url: str) -> bool:
         now = time.monotonic()
-        self._unbatched_until = {each: end for each, end in self._unbatched_until.items() if end > now}
+        self._unbatched_until = {topic: end for topic, end in self._unbatched_until.items() if end > now}
         is_idempotent = str(self._settings["enable.idempotence"]).lower() in ("true", "t", "1")
         is_within_limit = len({"", url, *self._producers}) <= 1 + _GAPLESS_TOPICS_MAX
         return is_idempotent and is_within_limit and url not in self._unbatched_until
@@ -131,11 +131,11 @@ class _Producer:
     def __init__(self, settings: Mapping[str, Any]) -> None:
         from confluent_kafka import KafkaError, Producer
 
-        this = weakref.ref(self)  # a cycle would keep librdkafka's threads alive after the relay has stopped
+        weak_self = weakref.ref(self)  # a cycle would keep librdkafka's threads alive after the relay stops
 
         def on_error(error: Any) -> None:
             # "All brokers are down" follows the error that gives the cause.
-            if (producer := this()) and (
+            if (producer := weak_self()) and (
                 error.code() != KafkaError._ALL_BROKERS_DOWN or not producer.last_error
             ):
                 producer.last_error = error.str()
@@ -267,7 +267,7 @@ def _parse(settings: str | Mapping[str, Any] | None) -> Mapping[str, Any]:
     """Return librdkafka's settings. A string holds the addresses of brokers, or settings as JSON."""
     value = settings or os.environ.get(VARIABLE, "")
     if not value:
-        raise ValueError(f"no broker is known: set {VARIABLE} to HOST:PORT,HOST:PORT,...")
+        raise ValueError(f"no broker is configured: set {VARIABLE} to HOST:PORT,HOST:PORT,...")
     if not isinstance(value, str):
         return value
     try:

@@ -76,7 +76,7 @@ class KafkaReader:
         self._last: dict[int, Any] = {}
         """The last record of each partition in the current batch."""
         self._error: Any = None
-        try:  # without brokers, it only checks the settings
+        try:  # a client without brokers only validates the settings
             Consumer(self._settings | {"bootstrap.servers": "", "log_level": 0}).close()
         except (KafkaException, TypeError) as error:
             raise ValueError(f"Kafka's settings are invalid: {error}") from None
@@ -165,7 +165,7 @@ class KafkaReader:
         from confluent_kafka import KafkaException, TopicPartition
 
         self._last = {}
-        starts = [TopicPartition(self._topic, each.partition, 0) for each in self._client.assignment()]
+        starts = [TopicPartition(self._topic, owned.partition, 0) for owned in self._client.assignment()]
         if not starts:
             return
         try:

@@ -177,16 +177,16 @@ class _Connection:
             channel = await self._opening.result().channel(self._next_channel_number(), on_return_raises=True)
         try:
             target = await channel.get_exchange(exchange, ensure=False)
-            answer = await target.publish(record, routing_key, mandatory=True)
+            confirmation = await target.publish(record, routing_key, mandatory=True)
         except exceptions.DeliveryError as error:  # its text may quote the payload
-            answer = error.frame
+            confirmation = error.frame
         except exceptions.ChannelClosed as error:
             raise _Refused(str(error)) from None
         finally:
             self._idle_channels.append(channel)
-        if answer.name == "Basic.Return":
-            raise _Refused(f"{answer.reply_text}: no queue gets this routing key", is_unroutable=True)
-        if answer.name != "Basic.Ack":
+        if confirmation.name == "Basic.Return":
+            raise _Refused(f"{confirmation.reply_text}: no queue gets this routing key", is_unroutable=True)
+        if confirmation.name != "Basic.Ack":
             raise ConnectionError("the broker has rejected the message: a queue may be full")
 
     def _next_channel_number(self) -> int | None:
@@ -220,7 +220,7 @@ def broker_url(configured: str | None) -> str:
     """Return the broker's URL after validating it. aio-pika's own errors would quote the password."""
     url = configured or os.environ.get(VARIABLE, "")
     if not url:
-        raise ValueError(f"no broker is known: set {VARIABLE} to amqp://USER:PASSWORD@HOST/")
+        raise ValueError(f"no broker is configured: set {VARIABLE} to amqp://USER:PASSWORD@HOST/")
     with suppress(ValueError):
         parts = urlsplit(url)
         has_stray_password = "@" in url and "@" not in parts.netloc

@@ -61,7 +61,7 @@ class RabbitMqReader:
         self.problem = NOT_CONNECTED
         self._channel: Any = None
         self._check: _SubscriptionCheck
-        self._prefetched = Prefetched()
+        self._prefetched = PrefetchQueue()
         self._last_tag = 0
 
     @asynccontextmanager
@@ -69,7 +69,7 @@ class RabbitMqReader:
         from .rabbitmq_frames import TolerantConnection
 
         connection = TolerantConnection(self._url)
-        self._prefetched = Prefetched()
+        self._prefetched = PrefetchQueue()
         try:
             async with asyncio.timeout(self._timeout_s):
                 await connection.connect()
@@ -131,7 +131,7 @@ class RabbitMqReader:
                 " connected. Nothing was read. Replace it with a quorum queue or a classic one"
             ) from None
 
-    async def _next(self) -> Delivered:
+    async def _next(self) -> PrefetchedMessage:
         while self._is_subscribed():
             with suppress(TimeoutError):
                 async with asyncio.timeout(_CHECK_S):
@@ -158,7 +158,7 @@ class RabbitMqReader:
                 return None
         return channel
 
-    def _record(self, message: Delivered) -> Record:
+    def _record(self, message: PrefetchedMessage) -> Record:
         properties = message.properties
         headers = dict(properties.headers or {})
         key = _as_bytes(headers.pop(RABBITMQ_KEY_HEADER, None))
@@ -194,11 +194,11 @@ class _SubscriptionCheck:
         if not self._is_allowed:
             return
         try:
-            answer = await self._channel.queue_declare(queue, passive=True)
+            declared = await self._channel.queue_declare(queue, passive=True)
         except ChannelAccessRefused:  # RabbitMQ 4.2.6 and 4.3.0 require the permission to configure the queue
             self._is_allowed = False
             return
-        self.misses = 0 if answer.consumer_count else self.misses + 1
+        self.misses = 0 if declared.consumer_count else self.misses + 1
         if self.misses >= _MISSES_MAX:
             raise ConnectionError("the subscription is gone: the queue may have been replaced")
 
@@ -209,17 +209,19 @@ def _as_bytes(value: object) -> bytes:
     return b"" if value is None else str(value).encode(errors="surrogateescape")
 
 
-class Delivered(NamedTuple):
+class PrefetchedMessage(NamedTuple):
+    """A message that the broker has delivered, with the tag that acknowledges it."""
+
     tag: int
     properties: Any
     body: bytes
 
 
-class Prefetched:
-    """A queue of messages. The broker limits its length to PREFETCH_RECORDS_MAX."""
+class PrefetchQueue:
+    """A message queue that spills bodies to disk. The broker limits its length to PREFETCH_RECORDS_MAX."""
 
     def __init__(self) -> None:
-        self._queue: asyncio.Queue[tuple[Delivered, IO[bytes] | None]] = asyncio.Queue()
+        self._queue: asyncio.Queue[tuple[PrefetchedMessage, IO[bytes] | None]] = asyncio.Queue()
         self._bytes = 0
 
     def is_empty(self) -> bool:
@@ -231,10 +233,10 @@ class Prefetched:
         body = b"" if file else message.body
         self._bytes += len(body)
         self._queue.put_nowait(
-            (Delivered(message.delivery.delivery_tag, message.header.properties, body), file)
+            (PrefetchedMessage(message.delivery.delivery_tag, message.header.properties, body), file)
         )
 
-    async def get(self) -> Delivered:
+    async def get(self) -> PrefetchedMessage:
         message, file = await self._queue.get()
         self._bytes -= len(message.body)
         if file is None:
@@ -251,7 +253,7 @@ class Prefetched:
 def _spill(body: bytes) -> IO[bytes] | None:
     """Write a body to a temporary file. Return None on failure, in which case the body stays in memory."""
     with suppress(OSError), ExitStack() as on_failure:
-        file = on_failure.enter_context(TemporaryFile(buffering=4096))  # by default, 128 KiB for each
+        file = on_failure.enter_context(TemporaryFile(buffering=4096))  # the default buffer is 128 KiB
         file.write(body)
         file.seek(0)
         on_failure.pop_all()

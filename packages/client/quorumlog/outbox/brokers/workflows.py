@@ -94,8 +94,8 @@ class WorkflowRequests(Transport):
             raise ConnectionError(f"HTTP {reply.status}: {message_of(reply)}")
         fields = content_of(reply)
         restored, since = fields["restored_unix_s"], fields["lost_since_unix_s"]
-        ahead_s = time.time() - fields["now_unix_s"]
-        return Restore(restored, restored + ahead_s, since and since + ahead_s)
+        skew_s = time.time() - fields["now_unix_s"]
+        return Restore(restored, restored + skew_s, since and since + skew_s)
 
     async def wait_for_restore(self, timeout_s: float) -> None:
         """Wait until a delivery encounters an unknown restore, or the timeout expires."""

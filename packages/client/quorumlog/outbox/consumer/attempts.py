@@ -1,7 +1,7 @@
 """Calls a consumer's function for the messages of one key or partition, each in its own transaction.
 
 A message goes through the same barrier as if a participant had received it over HTTP, so it takes effect
-once, whichever process attempts it and in whichever form.
+once, whichever process attempts it, and whether through a function or a URL.
 
 Only the function's own failures count against a message and can get it reversed. An attempt that hits a
 database error unrelated to the data, or that fails before the function is called, is retried without being
@@ -31,7 +31,7 @@ from ...responses import _parse, _payload_type
 from ...tracing import resume_trace
 from ...values import parameters_of
 from ...values.adapters import adapter_for
-from ..results import SUCCESS, AttemptResult, Verdict, deferred
+from ..results import SUCCESS, AttemptResult, ResultKind, deferred
 from ..table import ASKING, REASON_CHARACTERS_MAX, Message
 from .inbox import received
 
@@ -72,19 +72,19 @@ class Function:
             payload = _parse(message.payload.encode(), self._payload_type)
         except InvalidPayload as mismatch:  # not a refusal: the service's next deploy may accept the payload
             raise PayloadMismatch(describe_mismatch(mismatch, self._payload_type)) from None
-        answer = self._function(handle, payload, *([received(message)] if self._takes_message else []))
-        return _discard(answer) if inspect.isawaitable(answer) else None
+        returned = self._function(handle, payload, *([received(message)] if self._takes_message else []))
+        return _discard(returned) if inspect.isawaitable(returned) else None
 
-    def failure(self, error: BaseException, verdict: Verdict) -> AttemptResult:
+    def failure(self, error: BaseException, kind: ResultKind) -> AttemptResult:
         """Return the result for an exception. Its reason names the innermost frame of the service's code."""
         if isinstance(error, PayloadMismatch):
-            return AttemptResult(verdict, str(error), error=error, place=str(error))
+            return AttemptResult(kind, str(error), error=error, place=str(error))
         frames = list(traceback.walk_tb(error.__traceback__))
-        frame, line = next((each for each in reversed(frames) if self._is_user_code(each[0])), frames[-1])
+        frame, line = next((entry for entry in reversed(frames) if self._is_user_code(entry[0])), frames[-1])
         path = frame.f_code.co_filename
         text = redact(str(error).partition("\n")[0])  # drivers quote values in the other lines
         reason = f"{type(error).__name__}: {text[:_TEXT_CHARACTERS_MAX]} ({PurePath(path).name}:{line})"
-        return AttemptResult(verdict, reason, error=error, place=f"{path}:{line}")
+        return AttemptResult(kind, reason, error=error, place=f"{path}:{line}")
 
     def _is_user_code(self, frame: FrameType) -> bool:
         """Return whether a frame is in the function's package, or outside the stdlib and site-packages."""
@@ -101,22 +101,22 @@ class Series:
     def __init__(self, function: Function, messages: Sequence[Message], timeout_s: float) -> None:
         self.current = messages[0]
         """The most recently started message."""
-        self.began_at = time.monotonic()
+        self.started_at = time.monotonic()
         """When the current message was started."""
         self._function = function
         self._messages = messages
         self._timeout_s = timeout_s
         self.results: list[AttemptResult] = []
-        self._is_called = False
+        self._was_called = False
         """Whether the function has been called for the current message."""
 
     async def run(self, use: Use) -> None:
         """Attempt the messages up to the first that does not succeed, or until the time is up."""
-        until = self.began_at + SERIES_S_MAX
+        until = self.started_at + SERIES_S_MAX
         for message in self._messages:
             self.current = message
             result = await self._connect_and_attempt(use)
-            if result.verdict is Verdict.DEFERRED and self._is_called and message.is_new:
+            if result.kind is ResultKind.DEFERRED and self._was_called and message.is_new:
                 # Only a second attempt distinguishes a new outage from an error caused by this message.
                 result = await self._connect_and_attempt(use)
             self.results.append(result)
@@ -129,15 +129,15 @@ class Series:
         is_unfinished = len(results) < len(self._messages) and self._messages[len(results)] is self.current
         if interruption and is_unfinished:
             late = deferred("the database has not begun its transaction in time")
-            results.append(interruption if self._is_called else late)
+            results.append(interruption if self._was_called else late)
         return [Outcome(results)]
 
     async def _connect_and_attempt(self, use: Use) -> AttemptResult:
-        self.began_at, self._is_called = time.monotonic(), False
+        self.started_at, self._was_called = time.monotonic(), False
         try:
             result: AttemptResult = await use(self._attempt)
         except Exception as error:  # connecting failed
-            return self._function.failure(error, Verdict.DEFERRED)._replace(is_outage=True)
+            return self._function.failure(error, ResultKind.DEFERRED)._replace(is_outage=True)
         return result
 
     async def _attempt(self, database: Database) -> AttemptResult:
@@ -148,7 +148,7 @@ class Series:
             if message.state != ASKING:
                 await barrier.call_on(database, partial(self._call, message))
             elif not await barrier.was_committed_on(database):
-                return AttemptResult(Verdict.REFUSED, "it was not processed")
+                return AttemptResult(ResultKind.REFUSED, "it was not processed")
         except Refused as refusal:
             return refusal_result(refusal)
         except Exception as error:
@@ -158,27 +158,27 @@ class Series:
     def _failure(self, database: Database, error: Exception) -> AttemptResult:
         is_database_fault = is_database_failure(database, error)
         # Misuse of the database by the program is also no reason to give up on a message.
-        if self._is_called and not is_database_fault and not isinstance(error, WrongUse):
-            return self._function.failure(error, Verdict.FAILED)
-        result = self._function.failure(error, Verdict.DEFERRED)
-        return result._replace(is_outage=is_database_fault and not self._is_called)
+        if self._was_called and not is_database_fault and not isinstance(error, WrongUse):
+            return self._function.failure(error, ResultKind.FAILED)
+        result = self._function.failure(error, ResultKind.DEFERRED)
+        return result._replace(is_outage=is_database_fault and not self._was_called)
 
     def _call(self, message: Message, handle: Any) -> Awaitable[None] | None:
-        self._is_called = True
+        self._was_called = True
         return self._function.call(message, handle)
 
 
 def refusal_result(error: Refused) -> AttemptResult:
     text = redact(str(error))[:REASON_CHARACTERS_MAX].encode(errors="replace").decode()
-    return AttemptResult(Verdict.REFUSED, f"refused: {text}", refusal=text)
+    return AttemptResult(ResultKind.REFUSED, f"refused: {text}", refusal=text)
 
 
 def _package_of(module: str | None) -> str:
     return (module or "").partition(".")[0]
 
 
-async def _discard(answer: Awaitable[Any]) -> None:
-    await answer
+async def _discard(returned: Awaitable[Any]) -> None:
+    await returned
 
 
 def _required_arguments(function: object) -> int:
@@ -193,17 +193,17 @@ class PayloadMismatch(ValueError):
     """A payload does not match the annotation of a consumer's function."""
 
 
-def describe_mismatch(refusal: Exception, annotation: Any) -> str:
+def describe_mismatch(mismatch: Exception, annotation: Any) -> str:
     """Describe a mismatch by the path and pydantic error code of each invalid field."""
     text = "the payload does not fit the annotation of the function"
-    error: Any = next((each for each in causes(refusal) if hasattr(each, "errors")), None)
+    error: Any = next((cause for cause in causes(mismatch) if hasattr(cause, "errors")), None)
     if error is None or (adapter := adapter_for(annotation)) is None:
         return text
-    declared, faults = set(_field_names(adapter.core_schema)), []
-    for fault in error.errors()[:_FIELDS_MAX]:
-        path = ".".join(step if step in declared else "*" for step in fault["loc"][1:])
-        faults.append(f"{path or 'as a whole'} ({fault['type']})")
-    return f"{text}: {', '.join(faults)}"
+    declared, problems = set(_field_names(adapter.core_schema)), []
+    for detail in error.errors()[:_FIELDS_MAX]:
+        path = ".".join(step if step in declared else "*" for step in detail["loc"][1:])
+        problems.append(f"{path or 'as a whole'} ({detail['type']})")
+    return f"{text}: {', '.join(problems)}"
 
 
 def _field_names(schema: Any) -> Iterator[str]:

@@ -46,7 +46,7 @@ from ...databases.drivers import has_failed
 from ...databases.outages import causes
 from ...errors import Refused
 from ..relay.fairness import URL_SHARES
-from ..results import SUCCESS, AttemptResult, Verdict, deferred, failed
+from ..results import SUCCESS, AttemptResult, ResultKind, deferred, failed
 from ..table import Message, use_in_request_scope
 from .attempts import Function, Outcome, Series, Use, refusal_result
 
@@ -115,7 +115,7 @@ class Handler:
         self._stop_sharing(database.why_not_shareable())
 
     def cost(self) -> int:
-        """Return how many of the relay's shares a message takes."""
+        """Return a message's cost in the relay's slot shares (`fairness.py`). Slower functions cost more."""
         per_thread = URL_SHARES // self._concurrency
         return min(ceil(per_thread * (self._duration_s or CLAIMED_S) / CLAIMED_S), per_thread)
 
@@ -158,7 +158,7 @@ class Handler:
     def _defer(self, message: Message) -> AttemptResult:
         if message.id in self._overdue:
             return deferred("an earlier call of the function has still not returned")
-        return deferred(self.problem() or message.reason)  # a backlog alone does not make it stuck
+        return deferred(self.problem() or message.reason)  # a backlog alone does not mark it as stuck
 
     def _stop_sharing(self, reason: str | None) -> None:
         if self._is_sharing and reason:
@@ -193,14 +193,14 @@ class Handler:
 
     async def _supervise(self, jobs: Sequence[_Job], work: Series | Batch) -> None:
         """Run the work, and settle its jobs when it finishes or times out. Return when its thread is free."""
-        began_at, running = time.monotonic(), self._launch(work)
+        started_at, running = time.monotonic(), self._launch(work)
         try:
-            while not running.done() and (wait_s := work.began_at + self._timeout_s - time.monotonic()) > 0:
+            while not running.done() and (wait_s := work.started_at + self._timeout_s - time.monotonic()) > 0:
                 await asyncio.wait([running], timeout=wait_s)
             if not running.done():
                 self._overdue.add(message_id := work.current.id)
                 running.add_done_callback(lambda _: self._end_overdue(message_id, work))
-            self._settle(jobs, work, self._interruption(running), time.monotonic() - began_at)
+            self._settle(jobs, work, self._interruption(running), time.monotonic() - started_at)
             if not running.done():
                 if self._is_asynchronous:
                     running.cancel()
@@ -212,7 +212,7 @@ class Handler:
     def _end_overdue(self, message_id: str, work: Series | Batch) -> None:
         self._overdue.discard(message_id)
         last = work.results[-1] if isinstance(work, Series) and work.results else SUCCESS
-        if last.verdict is Verdict.FAILED and not self._is_asynchronous:
+        if last.kind is ResultKind.FAILED and not self._is_asynchronous:
             if len(self._late_failures) >= URL_SHARES:
                 self._late_failures.clear()
             self._late_failures[work.current.id] = last
@@ -243,7 +243,7 @@ class Handler:
         if running.cancelled():
             return failed("the function was cancelled")
         error = running.exception()  # such as SystemExit
-        return self._function.failure(error, Verdict.FAILED) if error else None
+        return self._function.failure(error, ResultKind.FAILED) if error else None
 
     def _settle(
         self, jobs: Sequence[_Job], work: Series | Batch, interruption: AttemptResult | None, elapsed_s: float
@@ -252,12 +252,13 @@ class Handler:
         outcomes = work.outcomes(interruption)
         if isinstance(work, Batch):
             self._stop_sharing(work.why_not_shareable)
-        duration_s = elapsed_s / max(sum(len(each.results) + each.solo_count for each in outcomes), 1)
+        attempted = sum(len(outcome.results) + outcome.solo_count for outcome in outcomes)
+        duration_s = elapsed_s / max(attempted, 1)
         self._duration_s += (duration_s - self._duration_s) / 8 if self._duration_s else duration_s
         for job, (results, solo_count) in zip(jobs, outcomes, strict=True):
             job.results += results
             remaining = job.messages[len(results) :]
-            job.messages = list(takewhile(lambda each: each.id not in self._overdue, remaining))
+            job.messages = list(takewhile(lambda message: message.id not in self._overdue, remaining))
             job.solo_count = max(job.solo_count - len(results), solo_count)
             is_late = time.monotonic() - job.claimed_at >= (CLAIMED_S if job.results else WAIT_S_MAX)
             if is_late or not job.messages or (results and results[-1] != SUCCESS):
@@ -273,7 +274,7 @@ class Batch:
         """Create a batch. Each of the `parts` holds consecutive messages of one job."""
         self.current = parts[0][0]
         """The most recently started message."""
-        self.began_at = time.monotonic()
+        self.started_at = time.monotonic()
         self.why_not_shareable: str | None = None
         """Why the function must not share transactions, if the batch discovered a reason."""
         self._function = function
@@ -321,7 +322,7 @@ class Batch:
                 f"SELECT set_config('lock_timeout', '{LOCK_WAIT_MS}', true), {', '.join(limits)}"
             )
         recorded = await self._barrier.begin(
-            database, [_row_key(each) for part in self._parts for each in part]
+            database, [_row_key(message) for part in self._parts for message in part]
         )
         await database.set_savepoint()
         await self._attempt_parts(database, recorded)
@@ -357,7 +358,7 @@ class Batch:
             if not isinstance(error, Refused) or is_aborted or any(map(database.driver_error, causes(error))):
                 return None
             result = refusal_result(error)
-            if message.is_reversible:  # only such a message can be refused for good
+            if message.is_reversible:  # only then is a refusal final
                 self._barrier.note_refusal(_row_key(message), result.refusal)
             return result
         await database.renew_savepoint()

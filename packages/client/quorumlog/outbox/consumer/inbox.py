@@ -1,8 +1,9 @@
 """Stores what a `Consumer` receives in its own outbox table, as messages to its own service.
 
 A row's URL names the consumer and its source. The row holds none of the consumer's settings, so the
-delivering process uses its current ones. A stored row may have HTTP URLs instead. A function receives such
-rows too. A consumer with a URL calls the stored URLs, since only they distinguish one name's sources.
+delivering process uses its current ones. A stored row may have HTTP URLs instead. A consumer with a function
+receives such rows too. A consumer with a URL calls the row's own URLs, since nothing else in the row shows
+which of that consumer's sources it came from.
 
 Each row is inserted together with the barrier row of `process_once`, which discards duplicates.
 
@@ -24,7 +25,7 @@ from ..._protocol.trace_context import read_trace
 from ...barrier import Barrier, Json, check_name
 from ...barrier_batches import check_barrier, record_received
 from ...databases import Database, Source, Work
-from ...databases.statements import listed
+from ...databases.statements import sql_list
 from ...transactions import new_gid
 from ..brokers.interface import Record
 from ..destinations import PAYLOAD_BYTES_MAX
@@ -32,8 +33,8 @@ from ..metadata import Metadata, parse_partition
 from ..names import (
     CONSUMER_SCHEME,
     UNREADABLE_URL,
-    as_name,
     consumer_url,
+    encode_name,
     partition_name,
     with_consumer,
     without_consumer,
@@ -45,7 +46,7 @@ from ..table import Message, escape_non_ascii, insert, now_ms, trace_metadata
 _SMALL_PAYLOAD_BYTES: Final = 8 << 10
 """Rows up to this size share a statement. Larger ones could exceed MySQL's `max_allowed_packet`."""
 _METADATA_BYTES_MAX: Final = 60_000
-"""MySQL's column holds 65,535, and a reversal adds its reason."""
+"""MySQL's column holds 65,535 bytes, and must have room left for the reason of a reversal."""
 _NEVER_UNIX_MS: Final = 1 << 52
 _NO_ID: Final = (
     "it has no readable message_id, so its duplicates cannot be recognized. Let its producer set one, or name"
@@ -81,7 +82,7 @@ class Entry(NamedTuple):
 
 
 class Inbox(NamedTuple):
-    """The settings of one consumer. URLs are never taken from a record."""
+    """Converts a consumer's records to outbox rows, and stores them. URLs never come from a record."""
 
     name: str
     source: str
@@ -129,12 +130,12 @@ class Inbox(NamedTuple):
             ).merge_into("")
             if len(check_back) > _METADATA_BYTES_MAX:
                 raise ValueError(f"its headers need over {_METADATA_BYTES_MAX} bytes")
-            return Entry(as_name(message_id), [row | {"check_back": check_back, "payload": payload}])
+            return Entry(encode_name(message_id), [row | {"check_back": check_back, "payload": payload}])
         except ValueError as error:
             text = f"the message cannot be delivered: {error}"
             saved = _encode_unreadable(original, record.id) if payload else ""
             row["check_back"] = metadata._replace(problem=text, url=url, received=saved).merge_into("")
-            return Entry(as_name(message_id), _unreadable_rows(row, record.body, text), text)
+            return Entry(encode_name(message_id), _unreadable_rows(row, record.body, text), text)
 
     async def find_unreadable(self, database: Database) -> list[int]:
         """Return the numbers of the pending unreadable rows, for all consumers."""
@@ -148,7 +149,7 @@ class Inbox(NamedTuple):
         """
         await database.limit_lock_waits()
         is_unreadable = f"is_open + 0 = 1 AND url = '{UNREADABLE_URL}'"
-        query = f"SELECT number, id, check_back FROM quorumlog_outbox WHERE number IN ({listed(numbers)})"  # noqa: S608
+        query = f"SELECT number, id, check_back FROM quorumlog_outbox WHERE number IN ({sql_list(numbers)})"  # noqa: S608
         ids, partitions = [], set[str]()
         for number, old_id, check_back in sorted(await database.select(f"{query} AND {is_unreadable}")):
             entry = await self._restore_entry(database, number, Metadata.parse(check_back))
@@ -230,14 +231,14 @@ def _encode_received(record: Record, row: Columns) -> str:
             fields[name] = _text(value)
     if record.key == record.id:  # the row looks like one without a key
         fields["key"] = _text(record.key)
-    headers = {name: _text(each) for name, each in record.headers.items()}
+    headers = {name: _text(header) for name, header in record.headers.items()}
     return json.dumps({"headers": headers, **fields}) if headers or fields else ""
 
 
 def _encode_unreadable(original: Record, message_id: bytes) -> str:
     """Serialize an unreadable record without its body. If the headers are too large, keep the id instead."""
     fields = {"key": _text(original.key), "partition": original.partition}
-    headers = {name: _text(each) for name, each in original.headers.items()}
+    headers = {name: _text(header) for name, header in original.headers.items()}
     forms = {"id": _text(original.id), "headers": headers}, {"id": _text(message_id)}
     texts = (json.dumps(fields | form) for form in forms)
     return next((text for text in texts if len(quote_plus(text)) <= _METADATA_BYTES_MAX), "")

@@ -34,7 +34,7 @@ from ..relay.leases import abandon_delivery
 from ..relay.loop import Attempted
 from ..relay.poller import Poller
 from ..relay.scanner import INTERRUPTED, PAGE_ROWS, Receiver
-from ..results import AttemptResult, Verdict
+from ..results import AttemptResult, ResultKind
 from ..table import (
     FAILURES_MAX,
     PLAIN_BRANCH,
@@ -180,7 +180,7 @@ class Consumer(Relay):
         )
         self._new_ids: deque[str] = deque(maxlen=PAGE_ROWS)
         """One id per key that received messages since the last poll. A scan finds any others."""
-        self._is_in_run = False
+        self._has_active_run = False
         """Whether the messages of a partition are being attempted, as of the last poll."""
         self._store_error: str | None = None
         """The error from storing the last records, or None."""
@@ -204,8 +204,8 @@ class Consumer(Relay):
         receiving = asyncio.create_task(self._receive(thread))
         stopping = asyncio.create_task(stopped.wait())
         if self._cleaner:
-            forgetting = asyncio.create_task(self._cleaner.run(self._connect, thread))
-            stopping.add_done_callback(lambda _: forgetting.cancel())
+            cleaning = asyncio.create_task(self._cleaner.run(self._connect, thread))
+            stopping.add_done_callback(lambda _: cleaning.cancel())
         stopping.add_done_callback(lambda _: receiving.cancel())
         try:
             await super().run(stopped)
@@ -226,7 +226,7 @@ class Consumer(Relay):
         new_ids = list(self._new_ids)
         self._new_ids.clear()
         self._has_stored.clear()
-        self._is_in_run = False
+        self._has_active_run = False
 
         async def poll(database: Database) -> list[Message]:
             claimed = await poller.poll(database, claims=claims, new_ids=new_ids)
@@ -235,7 +235,7 @@ class Consumer(Relay):
             return claimed
 
         claimed = await use_database(self._connect, poll, thread)
-        self._is_in_run = poller.is_in_run
+        self._has_active_run = poller.has_active_run
         return claimed
 
     def _is_received(self, message: Message) -> bool:
@@ -260,7 +260,7 @@ class Consumer(Relay):
                 # The barrier has recorded the refusal, so the reversal need not wait for the outbox table.
                 messages[len(results) - 1] = abandon_delivery(last, results[-1])
                 results.pop()
-            elif results[-1].verdict is not Verdict.SUCCEEDED:
+            elif results[-1].kind is not ResultKind.SUCCEEDED:
                 break
         return messages[0]._replace(successors=tuple(messages[1:])), results
 
@@ -271,12 +271,12 @@ class Consumer(Relay):
         if self._handler:
             return await self._handler.deliver(message)
         [result] = await delivery.deliver(message)
-        return [result._replace(verdict=Verdict.DEFERRED) if result.is_outage else result]
+        return [result._replace(kind=ResultKind.DEFERRED) if result.is_outage else result]
 
     async def _pause(
         self, pause_s: float, stopping: asyncio.Task[Any], running: Collection[asyncio.Task[Any]]
     ) -> None:
-        if self._is_in_run:  # new messages wait for the end of the run anyway
+        if self._has_active_run:  # new messages wait for the end of the run anyway
             return await super()._pause(pause_s, stopping, running)
         has_stored = asyncio.create_task(self._has_stored.wait())
         try:
@@ -292,7 +292,7 @@ class Consumer(Relay):
         """Store and acknowledge batches until this task is cancelled, which is safe at any point."""
         failures = 0
         while True:
-            # A quorum queue drops a message that too many subscriptions have taken and not acknowledged.
+            # Check the database first: a quorum queue drops a message that is redelivered too often.
             await self._retry_transaction(self._inbox.check_tables, thread)
             try:
                 async with self._reader.subscribe():
@@ -355,11 +355,11 @@ class Consumer(Relay):
 
 
 def _is_final_refusal(message: Message, result: AttemptResult) -> bool:
-    return message.state == WAITING and message.is_reversible and result.verdict is Verdict.REFUSED
+    return message.state == WAITING and message.is_reversible and result.kind is ResultKind.REFUSED
 
 
 class BarrierCleaner:
-    """Repeatedly sweeps the barrier table in small steps."""
+    """Deletes a consumer's expired rows from the barrier table, one page at a time."""
 
     def __init__(self, consumer: str, after_s: float) -> None:
         if not after_s >= 1:
@@ -372,16 +372,16 @@ class BarrierCleaner:
     async def run(self, connect: Source, thread: DaemonThread) -> None:
         """Run until cancelled, with a duty cycle of 20% while there are rows to delete and 5% otherwise."""
         while True:
-            began_at = time.monotonic()
+            started_at = time.monotonic()
             try:
                 has_deleted = await use_database(connect, self._step, thread)
             except Exception as error:
-                text = "the consumer %s cannot forget old ids, and will retry: %s"
+                text = "the consumer %s cannot delete old ids, and will retry: %s"
                 self._log.warn("failure", text, self._consumer, first_line(error))
                 await asyncio.sleep(FORGET_RETRY_S)
                 continue
             if self._cursor:
-                await asyncio.sleep((time.monotonic() - began_at) * (4 if has_deleted else 19))
+                await asyncio.sleep((time.monotonic() - started_at) * (4 if has_deleted else 19))
             else:
                 await asyncio.sleep(min(self._after_s / 10, ROUND_PAUSE_S_MAX))
 

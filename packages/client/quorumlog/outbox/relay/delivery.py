@@ -23,7 +23,7 @@ from ..brokers import Brokers
 from ..brokers.interface import Transport
 from ..brokers.workflows import WorkflowRequests
 from ..names import UNREADABLE_URL
-from ..results import SUCCESS, AttemptResult, Verdict, failed
+from ..results import SUCCESS, AttemptResult, ResultKind, failed
 from ..reversals import describe, reversal_headers
 from ..table import ASKING, REVERSING, WAITING, Message, request_body
 from .fairness import DELIVERIES_MAX
@@ -34,7 +34,11 @@ GRACE_S: Final = 2.0
 VARIABLE: Final = "QUORUMLOG_OUTBOX_HEADERS"
 
 _JSON: Final = {"Content-Type": "application/json"}
-_VERDICTS: Final = {"SUCCESS": Verdict.SUCCEEDED, "FAILURE": Verdict.REFUSED, "ONGOING": Verdict.DEFERRED}
+_RESULT_KINDS: Final = {
+    "SUCCESS": ResultKind.SUCCEEDED,
+    "FAILURE": ResultKind.REFUSED,
+    "ONGOING": ResultKind.DEFERRED,
+}
 
 logger = logging.getLogger("quorumlog.outbox")
 
@@ -47,7 +51,7 @@ class Delivery:
         self._brokers = brokers
         self._credentials = credentials
         self._transports: dict[str, Transport] = {}
-        self.calls_workflows = asyncio.Event()
+        self.has_workflow_transport = asyncio.Event()
         """Set once the `workflow://` transport has been created."""
 
     def workflow_requests(self) -> WorkflowRequests:
@@ -58,13 +62,13 @@ class Delivery:
     def _transport(self, scheme: str) -> Transport:
         if scheme not in self._transports:
             broker = self._brokers.transport(scheme, self._timeout_s)
-            self._transports[scheme] = broker or Calls(self._timeout_s, self._credentials)
+            self._transports[scheme] = broker or HttpCalls(self._timeout_s, self._credentials)
             if isinstance(broker, WorkflowRequests):
-                self.calls_workflows.set()
+                self.has_workflow_transport.set()
         return self._transports[scheme]
 
     async def close(self) -> None:
-        closing = (_run_isolated(each.close(), GRACE_S) for each in self._transports.values())
+        closing = (_run_isolated(transport.close(), GRACE_S) for transport in self._transports.values())
         await asyncio.gather(*closing, return_exceptions=True)
 
     async def deliver(self, message: Message) -> list[AttemptResult]:
@@ -72,7 +76,7 @@ class Delivery:
 
         An exception fails only this message.
         """
-        if message.url == UNREADABLE_URL:  # it is due only after an operator's `retry`
+        if message.url == UNREADABLE_URL:  # such a row is claimed only after an operator's `retry`
             return [failed(message.metadata.problem, was_sent=False)]
         try:
             resume_trace(message.trace)
@@ -113,7 +117,7 @@ def _from_environment() -> Headers:
     return headers
 
 
-class Calls(Transport):
+class HttpCalls(Transport):
     """The transport for `http://` and `https://`. It also makes check-backs and calls compensations."""
 
     def __init__(self, timeout_s: float, credentials: Credentials) -> None:
@@ -143,23 +147,23 @@ class Calls(Transport):
             headers=merged(merged(_JSON, headers), signature),
             body=body,
         )
-        verdict = reply.verdict
-        result = _VERDICTS.get(verdict, Verdict.FAILED)  # after an unclear answer, only a check-back decides
-        if result is Verdict.SUCCEEDED and message.state == REVERSING:
+        # An unclear response counts as a failure, since only a check-back can establish the outcome.
+        kind = _RESULT_KINDS.get(reply.verdict, ResultKind.FAILED)
+        if kind is ResultKind.SUCCEEDED and message.state == REVERSING:
             reason = describe(message.metadata)
             logger.info("message %s was reversed: %s", message.id, reason)
-            return AttemptResult(result, reason)
-        if result is Verdict.SUCCEEDED:
+            return AttemptResult(kind, reason)
+        if kind is ResultKind.SUCCEEDED:
             return SUCCESS
         status = f"HTTP {reply.status}: " if reply.status else ""
-        answer = UNCLEAR_ADVICE if verdict == UNCLEAR else message_of(reply)
+        detail = UNCLEAR_ADVICE if reply.verdict == UNCLEAR else message_of(reply)
         is_outage = not reply.was_sent
-        if reply.status == 503 and answer.startswith(DATABASE_FAILURE):
+        if reply.status == 503 and detail.startswith(DATABASE_FAILURE):
             # For a failure during the work, only a second attempt distinguishes an outage from a bad message.
-            result, is_outage = Verdict.DEFERRED, message.is_new or answer.startswith(DATABASE_OUTAGE)
-        text = redact(answer, secrets_of(self._credentials.headers_for(url), [url]))
+            kind, is_outage = ResultKind.DEFERRED, message.is_new or detail.startswith(DATABASE_OUTAGE)
+        text = redact(detail, secrets_of(self._credentials.headers_for(url), [url]))
         reason, is_outage = f"{redact_url(url)}: {status}{text}", is_outage and message.state == WAITING
-        return AttemptResult(result, reason, reply.was_sent, refusal=text, is_outage=is_outage)
+        return AttemptResult(kind, reason, reply.was_sent, refusal=text, is_outage=is_outage)
 
 
 def _next_request(message: Message) -> tuple[str, str, str, str]:

@@ -71,9 +71,9 @@ class _Branch:
 class FairQueue:
     """A fair queue of candidates, tracked from `put` to `release`. Each holds its cost once taken."""
 
-    def __init__(self, least_cost: Callable[[str], int] = lambda url: 1) -> None:
-        """Create a queue. `least_cost` gives a URL's minimum cost, applied when a candidate is taken."""
-        self._least_cost = least_cost
+    def __init__(self, min_cost: Callable[[str], int] = lambda url: 1) -> None:
+        """Create a queue. `min_cost` gives a URL's minimum cost, applied when a candidate is taken."""
+        self._min_cost = min_cost
         self._root = _Branch()
         self._routes: dict[int, Route] = {}
         self._held: dict[int, int] = {}
@@ -113,7 +113,7 @@ class FairQueue:
     def take(self) -> list[Candidate]:
         """Return the candidates for which there are slots."""
         taken = list(iter(lambda: self._take(self._root, ()), None))
-        self._held |= {each.number: each.cost for each in taken}
+        self._held |= {candidate.number: candidate.cost for candidate in taken}
         return taken
 
     def capacity(self, number: int) -> int:
@@ -139,12 +139,13 @@ class FairQueue:
                 del parent.children[name]
 
     def _branches(self, number: int) -> list[_Branch]:
-        return list(accumulate(self._routes[number], lambda up, name: up.children[name], initial=self._root))
+        route = self._routes[number]
+        return list(accumulate(route, lambda parent, name: parent.children[name], initial=self._root))
 
     def _take(self, branch: _Branch, route: Route) -> Candidate | None:
         if branch.candidates:
             head = branch.candidates.popleft()
-            taken: Candidate | None = head._replace(cost=max(head.cost, self._least_cost(head.url)))
+            taken: Candidate | None = head._replace(cost=max(head.cost, self._min_cost(head.url)))
         else:
             taken = self._take_from_child(branch, route)
         if taken is not None:

@@ -9,9 +9,9 @@ from typing import Final, NamedTuple
 
 from ..._protocol.backoff import backoff_s
 from ...databases import Database
-from ...databases.statements import listed
+from ...databases.statements import sql_list
 from ..metadata import Metadata
-from ..results import AttemptResult, Verdict
+from ..results import AttemptResult, ResultKind
 from ..reversals import FAILED, REFUSED
 from ..table import (
     ASKING,
@@ -43,13 +43,13 @@ async def claim(database: Database, candidates: Sequence[Candidate], lease_s: fl
     if not candidates:
         return []
     lease, until = secrets.token_hex(8), now_ms() + int(lease_s * 1000)
-    if interrupted := [each for each in candidates if each.is_interrupted]:
-        # Record the interruption, so that a second one in a row is noticed.
+    if interrupted := [candidate for candidate in candidates if candidate.is_interrupted]:
+        # Record the interruption, so that a second consecutive one can be detected.
         await _update_candidates(database, interrupted, reason=INTERRUPTED)
     await _update_candidates(database, candidates, lease=lease, due_unix_ms=until)
     rows = await database.select(
         f"SELECT {MESSAGE_COLUMNS} FROM quorumlog_outbox"  # noqa: S608 - names and numbers
-        f" WHERE number IN ({listed(each.number for each in candidates)}) AND lease = ?",
+        f" WHERE number IN ({sql_list(candidate.number for candidate in candidates)}) AND lease = ?",
         lease,
     )
     claimed = sorted(Message(*row) for row in rows)
@@ -59,31 +59,35 @@ async def claim(database: Database, candidates: Sequence[Candidate], lease_s: fl
 
 async def mark_maybe_delivered(database: Database, messages: Iterable[Message]) -> None:
     """Mark messages as possibly delivered, so that after a crash none is reversed without a check-back."""
-    if reversible := [each.number for each in messages if not each.may_have_arrived and each.is_reversible]:
+    if reversible := [
+        message.number for message in messages if not message.may_have_arrived and message.is_reversible
+    ]:
         await _update(database, reversible, {"may_have_arrived": 1})
 
 
 async def with_successors(
-    database: Database, firsts: Sequence[Message], count: int, bytes_max: int
+    database: Database, heads: Sequence[Message], count: int, bytes_max: int
 ) -> list[Message]:
     """Give each claimed message up to `count` successors: new messages to the same URL, without a gap."""
     is_new = f"reason = '' AND lease = '' AND {payload_bytes(database)} <= {int(bytes_max)}"
     columns = MESSAGE_COLUMNS.replace("payload", f"CASE WHEN {is_new} THEN payload END AS payload")
     queries, values = [], []
-    for index, first in enumerate(firsts):
+    for index, first in enumerate(heads):
         hint, condition, parameters = key_range_query(database, first.message_key, first.number)
         query = f"SELECT {columns} FROM quorumlog_outbox {hint} WHERE is_open = 1 AND {condition}"  # noqa: S608
         queries.append(f"SELECT * FROM ({query} LIMIT {int(count)}) AS key_{index}")  # noqa: S608
         values += parameters
-    later: dict[str, list[Message]] = {first.message_key: [] for first in firsts}
+    later: dict[str, list[Message]] = {first.message_key: [] for first in heads}
     for row in sorted(await database.select(" UNION ALL ".join(queries), *values)):
         message = Message(*row)
         later[message.message_key].append(message)
 
     def successors(first: Message) -> Iterable[Message]:
-        return takewhile(lambda each: each.payload and each.url == first.url, later[first.message_key])
+        return takewhile(
+            lambda message: message.payload and message.url == first.url, later[first.message_key]
+        )
 
-    return [first._replace(successors=tuple(successors(first))) for first in firsts]
+    return [first._replace(successors=tuple(successors(first))) for first in heads]
 
 
 async def postpone(database: Database, candidate: Candidate, reason: str, delay_s: float) -> None:
@@ -95,14 +99,14 @@ async def postpone(database: Database, candidate: Candidate, reason: str, delay_
 def next_state(message: Message, result: AttemptResult) -> str:
     """Return the state of a message after an attempt. design/outbox.md has the table of states."""
     if message.state == ASKING:
-        return {Verdict.SUCCEEDED: "sent", Verdict.REFUSED: REVERSING}.get(result.verdict, ASKING)
-    if result.verdict is Verdict.SUCCEEDED:
+        return {ResultKind.SUCCEEDED: "sent", ResultKind.REFUSED: REVERSING}.get(result.kind, ASKING)
+    if result.kind is ResultKind.SUCCEEDED:
         return "reversed" if message.state == REVERSING else "sent"
     if message.state == REVERSING and message.failures + 1 >= message.failures_max:
         return "dropped" if message.metadata.tombstone else REVERSING  # a tombstone has no payload
-    if message.state == REVERSING or not message.is_reversible or result.verdict is Verdict.DEFERRED:
+    if message.state == REVERSING or not message.is_reversible or result.kind is ResultKind.DEFERRED:
         return message.state
-    if result.verdict is Verdict.REFUSED:
+    if result.kind is ResultKind.REFUSED:
         return REVERSING
     if message.failures + 1 < message.failures_max:
         return WAITING
@@ -111,7 +115,7 @@ def next_state(message: Message, result: AttemptResult) -> str:
 
 def abandon_delivery(message: Message, result: AttemptResult) -> Message:
     """Return a waiting message moved to its next state, with the reason in its metadata."""
-    cause, text = (REFUSED, result.refusal) if result.verdict is Verdict.REFUSED else (FAILED, result.reason)
+    cause, text = (REFUSED, result.refusal) if result.kind is ResultKind.REFUSED else (FAILED, result.reason)
     metadata = Metadata(cause=cause, reason=printable(text), attempts=message.failures + 1)
     check_back = metadata.merge_into(message.check_back)  # later attempts overwrite `failures` and `reason`
     return message._replace(state=next_state(message, result), failures=0, check_back=check_back)
@@ -157,7 +161,7 @@ def _to_update(message: Message, result: AttemptResult, now: int, keep_s: float)
         return _Update(state, 0, failures, may_have_arrived, reason, now + int(keep_s * 1000), check_back)
     failures, delay_s = 0, 0.0
     if state == message.state:
-        failures = message.failures if result.verdict is Verdict.DEFERRED else message.failures + 1
+        failures = message.failures if result.kind is ResultKind.DEFERRED else message.failures + 1
         delay_s = backoff_s(failures, first_s=1, max_s=BACKOFF_S_MAX)
     elif message.state == WAITING:
         check_back = abandon_delivery(message, result).check_back
@@ -174,7 +178,7 @@ async def remove_expired(database: Database) -> int:
     )
     numbers = [number for (number,) in rows]
     step = 1 if database.is_mysql else REMOVE_ROWS  # MySQL might scan the table for a list, and lock it all
-    for chunk in (listed(numbers[start : start + step]) for start in range(0, len(numbers), step)):
+    for chunk in (sql_list(numbers[start : start + step]) for start in range(0, len(numbers), step)):
         await database.execute(f"DELETE FROM quorumlog_outbox WHERE number IN ({chunk})")  # noqa: S608
     return len(rows)
 
@@ -183,10 +187,10 @@ async def _update_candidates(
     database: Database, candidates: Sequence[Candidate], **columns: str | int
 ) -> None:
     """Update the rows of candidates that have not been claimed or dropped since they were read."""
-    due = " ".join(f"WHEN {int(each.number)} THEN {int(each.due_unix_ms)}" for each in candidates)
+    due = " ".join(f"WHEN {int(row.number)} THEN {int(row.due_unix_ms)}" for row in candidates)
     # With `is_open = 1`, a query planner could choose an index other than the primary key.
     is_unchanged = f"AND is_open <> 0 AND due_unix_ms = CASE number {due} END"
-    await _update(database, [each.number for each in candidates], columns, is_unchanged)
+    await _update(database, [candidate.number for candidate in candidates], columns, is_unchanged)
 
 
 async def _update(
@@ -196,11 +200,11 @@ async def _update(
     condition: str = "",
     *values: str,
 ) -> None:
-    """Set columns of the rows with these numbers that meet the condition."""
+    """Set columns of the rows that have these numbers and satisfy `condition`."""
     # MySQL locks every row that it scans, so it would wait for the service's uncommitted messages.
     hint = "FORCE INDEX (PRIMARY)" if database.is_mysql else ""
     await database.execute(
         f"UPDATE quorumlog_outbox {hint} SET {', '.join(f'{name} = ?' for name in columns)}"  # noqa: S608
-        f" WHERE number IN ({listed(numbers)}) {condition}",
+        f" WHERE number IN ({sql_list(numbers)}) {condition}",
         *(*columns.values(), *values),
     )

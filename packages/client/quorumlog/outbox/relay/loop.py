@@ -30,7 +30,7 @@ from ...prefix_headers import Headers
 from ...tls import ClientTls, File, TlsFiles
 from ..brokers import Brokers
 from ..brokers.workflows import SCHEME, Restore, WorkflowRequests, resent_url
-from ..results import SUCCESS, AttemptResult, Verdict
+from ..results import SUCCESS, AttemptResult, ResultKind
 from ..table import ASKING, KEEP_S, REVERSING, WAITING, Message, now_ms, printable, use_database
 from ..throttled_log import ThrottledLog, first_line
 from .delivery import Credentials, Delivery
@@ -271,16 +271,16 @@ class Relay:
         """Log a failed attempt. A refusal that starts a reversal is not a failure."""
         state = next_state(message, result)
         begins_reversal = state == REVERSING and message.state != REVERSING
-        is_expected = result.verdict is Verdict.REFUSED and begins_reversal
-        if result.verdict is Verdict.SUCCEEDED or is_expected or not result.reason:
+        is_expected = result.kind is ResultKind.REFUSED and begins_reversal
+        if result.kind is ResultKind.SUCCEEDED or is_expected or not result.reason:
             return
         origin: tuple[Any, ...] = tuple(message.url.split("/")[:3])
         if result.error:
             origin = type(result.error), result.place
-        elif result.verdict is Verdict.DEFERRED:
+        elif result.kind is ResultKind.DEFERRED:
             origin = origin, result.reason[:20]  # enough to distinguish a consumer's few reasons
         subject, text = (
-            (origin, message.state, state, result.verdict),
+            (origin, message.state, state, result.kind),
             f"message %s {_FAILURE_MESSAGES[state]}: %s",
         )
         is_bug = result.error is not None and not result.is_outage
@@ -320,7 +320,7 @@ class Resender:
         while not has_coordinator:
             try:
                 if not await self._use(_has_recent_request):
-                    await self._delivery.calls_workflows.wait()
+                    await self._delivery.has_workflow_transport.wait()
                 has_coordinator = True
             except Exception:  # the relay itself reports database failures
                 await asyncio.sleep(POLL_S)

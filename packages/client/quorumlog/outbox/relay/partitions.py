@@ -29,10 +29,10 @@ from typing import Final, NamedTuple
 from ...barrier_batches import read_state, swap_state
 from ...databases import Database
 from ...databases.errors import RowExists
-from ...databases.statements import listed
+from ...databases.statements import sql_list
 from ..metadata import PARTITION_PREFIX, Metadata, has_prefix, partition_prefix
 from ..names import UNREADABLE_URL, partition_name
-from ..results import AttemptResult, Verdict
+from ..results import AttemptResult, ResultKind
 from ..table import FINAL_STATES, MESSAGE_COLUMNS, Message, now_ms, oldest_of_key, payload_bytes
 from . import leases
 from .fairness import SHARE_BYTES, URL_SHARES, Candidate
@@ -55,7 +55,7 @@ class _Position(NamedTuple):
     cursor_id: str = ""
     """The id of that row, since SQLite may reuse the number once the row is deleted."""
     current: int = 0
-    """The number of the row whose turn it is. While that row is pending, every run starts with it."""
+    """The number of the row that must run next. While that row is pending, every run starts with it."""
     version: str = ""
 
     def advance(self, number: int, message_id: str) -> _Position:
@@ -83,7 +83,7 @@ class Partitions:
         self._due: OrderedDict[str, set[int]] = OrderedDict()
         """Rows that were due and the oldest of their keys, by partition. They are only hints."""
         self._has_retried: set[str] = set()
-        """Partitions whose last run was a failed retry. New messages go next, to avoid starvation."""
+        """Partitions whose last run was a failed retry. New messages run next, to avoid starvation."""
         self._retry_at = 0.0
         """No retry starts before this time. A failed retry delays the next one by its own duration."""
         self._claimed_at = 0.0
@@ -94,7 +94,7 @@ class Partitions:
         """The first message of the last claim, even if the claim failed."""
 
     @property
-    def is_in_run(self) -> bool:
+    def has_active_run(self) -> bool:
         return self._run is not None and not self._results
 
     @property
@@ -111,21 +111,21 @@ class Partitions:
 
     def ready(self) -> list[str]:
         """Return the partitions that may have a run, in the order in which to try them."""
-        return [] if self.is_in_run else list(self._due)
+        return [] if self.has_active_run else list(self._due)
 
     def finish(self, first: Message, results: Sequence[AttemptResult]) -> bool:
         """If `first` is the run's first message, keep the results for `release` and return True."""
         if self._run is None or self._run.first is None or self._run.first.number != first.number:
             return False
         self._run, self._results, partition = self._run._replace(first=first), results, self._run.partition
-        if first.is_new or results[0].verdict is Verdict.SUCCEEDED:
+        if first.is_new or results[0].kind is ResultKind.SUCCEEDED:
             self._has_retried.discard(partition)
             self._run_length = min(max(2 * len(results), self._run_length // 2), MESSAGES_MAX)
         else:
             self._has_retried.add(partition)
             self._retry_at = 2 * time.monotonic() - self._claimed_at
         attempted = _messages(first)[: len(results)]
-        self._due.setdefault(partition, set()).difference_update(each.number for each in attempted)
+        self._due.setdefault(partition, set()).difference_update(message.number for message in attempted)
         self._due.move_to_end(partition)  # keep it even without a hint, since it may have new rows
         return True
 
@@ -135,7 +135,7 @@ class Partitions:
             return
         position = _parse(self._run.stored)._replace(current=0)
         for message, result in zip(_messages(self._run.first), self._results, strict=False):
-            if result.verdict is Verdict.SUCCEEDED:
+            if result.kind is ResultKind.SUCCEEDED:
                 position = position.advance(message.number, message.id)
             elif _stays_current(message, result):
                 position = position._replace(current=message.number)
@@ -170,7 +170,7 @@ class Partitions:
         if skipped and not start:
             position = position.advance(skipped[-1].number, skipped[-1].id)
         if stop and not chosen and stop.oldest_of_key <= position.cursor:
-            # It waits for a skipped row, which the scanner of a large table may find only much later.
+            # `stop` is blocked by a skipped row. In a large table the scanner may be slow to find that row.
             chosen = (await rows.plan(stop.oldest_of_key, count, retried=stop.oldest_of_key)).chosen
         if chosen and chosen[0].has_reason:
             if not may_retry:
@@ -180,7 +180,7 @@ class Partitions:
             return await self._lease(database, Run(partition, stored), position, chosen)
         if position != _parse(stored):
             stored = await _save(database, partition, stored, position)
-        due -= {each for each in due if each > position.cursor} if is_exhausted else {start}
+        due -= {number for number in due if number > position.cursor} if is_exhausted else {start}
         if not due:
             self._due.pop(partition, None)
         self._has_retried.discard(partition)
@@ -189,14 +189,14 @@ class Partitions:
     async def _next_skipped(
         self, database: Database, partition: str, position: _Position, may_retry: bool
     ) -> int:
-        """Return the number of the longest-due row up to the cursor, or 0 if none is due."""
+        """Return the number of the most overdue row up to the cursor, or 0 if none is due."""
         due = self._due.get(partition, set())
-        skipped = {each for each in due if each <= position.cursor}
+        skipped = {number for number in due if number <= position.cursor}
         if not skipped or partition in self._has_retried:
             return 0
         rows = await database.select(
             f"SELECT due_unix_ms + 0, number, reason = '' FROM quorumlog_outbox"  # noqa: S608
-            f" WHERE number IN ({listed(skipped)}) AND is_open + 0 = 1 AND due_unix_ms + 0 <= {now_ms():d}"
+            f" WHERE number IN ({sql_list(skipped)}) AND is_open + 0 = 1 AND due_unix_ms + 0 <= {now_ms():d}"
         )
         due -= skipped - {number for _, number, _ in rows}
         return int(next((number for _, number, is_new in sorted(rows) if is_new or may_retry), 0))
@@ -234,7 +234,7 @@ async def _validate_cursor(database: Database, position: _Position) -> _Position
 
 
 def _stays_current(message: Message, result: AttemptResult) -> bool:
-    """Return whether an unfinished message still goes next because it is not failing."""
+    """Return whether an unfinished message must still run next, because it does not count as failing."""
     return result.is_outage or leases.next_state(message, result) not in (message.state, *FINAL_STATES)
 
 
@@ -253,6 +253,8 @@ async def _save(database: Database, partition: str, stored: str, position: _Posi
 
 
 class Row(NamedTuple):
+    """The properties of a pending row that are needed to plan a run."""
+
     number: int
     id: str
     due_unix_ms: int
@@ -364,30 +366,31 @@ def _choose(rows: Sequence[Row], failing: set[int], retried: int) -> Plan:
 
 
 async def _find_failing(database: Database, rows: Sequence[Row]) -> set[int]:
-    """Return the number of the oldest row of each of these rows' keys, where that row has a reason."""
+    """Return the numbers of the failing rows among `rows` and the oldest rows of their keys."""
     failing = {row.number for row in rows if row.has_reason}
     if elsewhere := {row.oldest_of_key for row in rows} - {row.number for row in rows}:
-        query = f"SELECT number FROM quorumlog_outbox WHERE number IN ({listed(elsewhere)}) AND reason <> ''"  # noqa: S608
+        numbers = sql_list(elsewhere)
+        query = f"SELECT number FROM quorumlog_outbox WHERE number IN ({numbers}) AND reason <> ''"  # noqa: S608
         failing |= {number for (number,) in await database.select(query)}
     return failing
 
 
 async def read_successors(database: Database, chosen: Sequence[Row]) -> tuple[Message, ...]:
-    """Read a run's messages after the first, stopping where another partition has a row for its keys."""
+    """Read a run's messages after the first, up to any row of another partition that shares a key."""
     first, *others = (row.number for row in chosen)
     if not others:
         return ()
-    condition = f"number IN ({listed(others)}) AND is_open + 0 = 1"
+    condition = f"number IN ({sql_list(others)}) AND is_open + 0 = 1"
     if repeated := {row.oldest_of_key for row in chosen if row.oldest_of_key != row.number}:
         condition += (
             f" AND number < (SELECT COALESCE(MIN(number + 0), {others[-1] + 1:d}) FROM quorumlog_outbox"  # noqa: S608
             f" WHERE number BETWEEN {first:d} AND {others[-1]:d} AND is_open + 0 = 1"
-            f" AND number NOT IN ({listed([first, *others])}) AND message_key IN"
-            f" (SELECT message_key FROM quorumlog_outbox WHERE number IN ({listed(repeated)})))"
+            f" AND number NOT IN ({sql_list([first, *others])}) AND message_key IN"
+            f" (SELECT message_key FROM quorumlog_outbox WHERE number IN ({sql_list(repeated)})))"
         )
     rows = await database.select(f"SELECT {MESSAGE_COLUMNS} FROM quorumlog_outbox WHERE {condition}")  # noqa: S608
     messages = tuple(
-        takewhile(lambda each: each.is_new and not each.lease, sorted(Message(*row) for row in rows))
+        takewhile(lambda message: message.is_new and not message.lease, sorted(Message(*row) for row in rows))
     )
     await leases.mark_maybe_delivered(database, messages)
     return messages

@@ -4,7 +4,7 @@ A queued candidate is only a hint. The claim succeeds if the row still has the d
 every claim or result changes that time, so only one of the relays holding a candidate gets it.
 
 A message that takes less than a slot may be delivered with its successors, the next messages of its key. They
-need no lease, since no other relay looks past a pending message.
+need no lease, since a relay claims only the oldest pending message of a key.
 
 A poll is one transaction. If it fails although the database is healthy, the poll is repeated with one
 transaction per row, so that an unreadable or unwritable row affects only itself.
@@ -21,7 +21,7 @@ from typing import Final
 
 from ...databases import Database, transact
 from ...databases.errors import RowExists
-from ..results import AttemptResult, Verdict
+from ..results import AttemptResult, ResultKind
 from ..table import Message, to_ascii
 from ..throttled_log import ThrottledLog
 from . import leases
@@ -47,12 +47,12 @@ class Poller:
         self._poll_s = poll_s
         self._keep_s = keep_s
         receiver = receiver or Receiver()
-        self._queue = FairQueue(receiver.least_cost)
+        self._queue = FairQueue(receiver.min_cost)
         self._is_free = receiver.is_free
         self._partitions = Partitions(receiver.url, self._lease_s)
         self._scanner = Scanner(self._queue, poll_s, receiver, self._partitions.offer)
         self._results: list[tuple[Message, AttemptResult]] = []
-        """The results not yet recorded. Nothing is claimed until they are, so the slots limit them."""
+        """The unrecorded results. Nothing is claimed until they are recorded, so the list is bounded."""
         self._reserved: list[Candidate] = []
         """Candidates that hold a slot but are not claimed yet."""
         self._new_ids: Sequence[str] = ()
@@ -64,16 +64,16 @@ class Poller:
         self._log = ThrottledLog()
 
     @property
-    def is_in_run(self) -> bool:
+    def has_active_run(self) -> bool:
         """Whether the poller has claimed a partition's messages and is waiting for their results."""
-        return self._partitions.is_in_run
+        return self._partitions.has_active_run
 
     def pause_s(self) -> float:
         """Return the time until the next poll, unless a delivery ends first."""
         return 0.0 if self._may_claim_more else self._scanner.pause_s()
 
     def finish(self, message: Message, *results: AttemptResult) -> None:
-        """Free a message's slot, and keep its and its successors' results for the next poll."""
+        """Free a message's slot, and keep the results of its delivery for the next poll to record."""
         if not self._partitions.finish(message, results):
             self._queue.release(message.number)
         self._results += zip((message, *message.successors), results, strict=False)
@@ -92,7 +92,7 @@ class Poller:
             await _transact(database, leases.check_table)
             claimed, run = await self._poll_row_by_row(database, claims=claims)
         successors = {message.number: len(message.successors) for message in claimed}
-        lost = [each for each in self._reserved if each.number not in successors]
+        lost = [candidate for candidate in self._reserved if candidate.number not in successors]
         for candidate in self._reserved:
             if count := successors.get(candidate.number):
                 self._queue.charge(candidate.number, count * candidate.cost)
@@ -126,17 +126,17 @@ class Poller:
 
     async def _add_successors(self, database: Database, claimed: list[Message]) -> list[Message]:
         """Divide half of each destination's remaining capacity among its keys."""
-        costs = {each.number: each.cost for each in self._reserved}
+        costs = {candidate.number: candidate.cost for candidate in self._reserved}
         groups: dict[tuple[str, int], list[Message]] = {}
         for message in claimed:
             if costs[message.number] < SLOT and message.message_key != message.id:
                 groups.setdefault((message.url, costs[message.number]), []).append(message)
         extended: dict[int, Message] = {}
-        for (url, cost), firsts in groups.items():
-            shares = sum(each * len(group) for (other, each), group in groups.items() if other == url)
-            count = self._queue.capacity(firsts[0].number) // 2 // shares
+        for (url, cost), heads in groups.items():
+            shares = sum(unit * len(group) for (other, unit), group in groups.items() if other == url)
+            count = self._queue.capacity(heads[0].number) // 2 // shares
             if count >= SUCCESSORS_MIN:
-                messages = await leases.with_successors(database, firsts, count, cost * SHARE_BYTES)
+                messages = await leases.with_successors(database, heads, count, cost * SHARE_BYTES)
                 extended |= {message.number: message for message in messages}
         return [extended.get(message.number, message) for message in claimed]
 
@@ -148,7 +148,9 @@ class Poller:
         if not claims:
             return [], Run()
         await _transact(database, self._find_candidates)
-        claimed = [message for each in self._reserved for message in await self._claim_one(database, each)]
+        claimed = [
+            message for candidate in self._reserved for message in await self._claim_one(database, candidate)
+        ]
         return claimed, await self._claim_run(partial(self._claim_single_run, database))
 
     async def _find_candidates(self, database: Database) -> None:
@@ -156,7 +158,7 @@ class Poller:
         unfinished_keys = {
             message.message_key: message.number
             for message, result in self._results
-            if message.message_key != message.id or result.verdict is not Verdict.SUCCEEDED
+            if message.message_key != message.id or result.kind is not ResultKind.SUCCEEDED
         }
         await self._scanner.find_oldest(database, "number", list(unfinished_keys.values()))
         await self._scanner.find_oldest(database, "id", self._new_ids)
@@ -167,7 +169,9 @@ class Poller:
         self, database: Database, results: list[tuple[Message, AttemptResult]], *, escapes: bool
     ) -> None:
         if escapes:
-            results = [(message, each._replace(reason=to_ascii(each.reason))) for message, each in results]
+            results = [
+                (message, result._replace(reason=to_ascii(result.reason))) for message, result in results
+            ]
         await leases.record_results(database, results, self._keep_s)
 
     async def _record_one(self, database: Database, message: Message, result: AttemptResult) -> None:

@@ -27,7 +27,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from ...databases import Database
-from ...databases.statements import listed, markers
+from ...databases.statements import markers, sql_list
 from ..metadata import PARTITION_CHARACTERS_MAX, parse_partition
 from ..names import CONSUMER_SCHEME, UNREADABLE_URL, consumer_of, consumer_url
 from ..table import IN_KEY_ORDER, REVERSING, now_ms, oldest_of_key, payload_bytes
@@ -37,7 +37,7 @@ from .fairness import DELIVERIES_MAX, SHARE_BYTES, SLOT, Candidate, FairQueue, R
 PAUSE_S_MIN: Final = 0.04
 """The pause after a new message. It grows with the time since that message, up to the poll interval."""
 UNCLAIMED_WARNING_MS: Final = 300_000
-"""When the messages of another consumer have been due for this long, the relay warns."""
+"""The relay logs a warning if another consumer's messages are overdue by this much."""
 PAGE_ROWS: Final = 1_000
 PAUSE_FACTOR: Final = 20
 """After each page, the sweep pauses this many times as long as the page took, up to the poll interval."""
@@ -63,7 +63,7 @@ class _Row(NamedTuple):
     is_retry: bool
     retries_reversal: bool
     interruptions: int
-    """The number of latest attempts that left no result, up to two. Counted only for received messages."""
+    """How many attempts in a row left no result, up to two. Counted only for received messages."""
     size: int
     """The payload size, or 0 for HTTP."""
 
@@ -77,7 +77,7 @@ class _Row(NamedTuple):
 
 
 class Receiver(NamedTuple):
-    """The consumer that runs in a relay."""
+    """A description of the consumer that runs in a relay. A plain relay uses the defaults."""
 
     name: str = ""
     source: str = ""
@@ -91,7 +91,7 @@ class Receiver(NamedTuple):
     def url(self) -> str:
         return consumer_url(self.name, self.source)
 
-    def least_cost(self, url: str) -> int:
+    def min_cost(self, url: str) -> int:
         return self.cost() if url.startswith(CONSUMER_SCHEME) else 1
 
 
@@ -101,7 +101,7 @@ class Scanner:
     def __init__(
         self, queue: FairQueue, poll_s: float, receiver: Receiver, offer: Callable[[str, int], None]
     ) -> None:
-        """Create a scanner. `offer` gets the partition and number of each message that must wait its turn."""
+        """Create a scanner. `offer` receives the partition and number of each partition-ordered message."""
         self._queue = queue
         self._offer_in_partition = offer
         self._receiver = receiver
@@ -141,7 +141,7 @@ class Scanner:
             self._ignored_until.popitem(last=False)
 
     async def scan(self, database: Database) -> None:
-        """Read the next page of the sweep, and the newest rows, if each is due."""
+        """Read the next page of the sweep, and the newest rows, when their intervals have elapsed."""
         began = time.monotonic()
         for route in self._queue.starved - self._expedited.keys():
             self._expedite(route)
@@ -203,7 +203,7 @@ class Scanner:
 
     async def _read_unless_queued(self, database: Database, numbers: Iterable[int]) -> list[_Row]:
         wanted = [number for number in numbers if number not in self._queue]
-        return await _read(database, f"number IN ({listed(wanted)})") if wanted else []
+        return await _read(database, f"number IN ({sql_list(wanted)})") if wanted else []
 
     def _offer(self, rows: Iterable[_Row]) -> None:
         now_unix_ms, now = now_ms(), time.monotonic()
@@ -242,7 +242,7 @@ def _candidate(row: _Row, url: str) -> Candidate:
 async def _read(database: Database, condition: str, *values: int) -> list[_Row]:
     in_hex = "encode(convert_to({}, getdatabaseencoding()), 'hex')" if database.is_postgres else "HEX({})"
     columns = "url", "id", "message_key", f"SUBSTR(check_back, 1, {PARTITION_CHARACTERS_MAX})"
-    texts = ", ".join(f"{in_hex.format(each)} AS hex_{index}" for index, each in enumerate(columns))
+    texts = ", ".join(f"{in_hex.format(column)} AS hex_{index}" for index, column in enumerate(columns))
     rows = await database.select(
         f"SELECT number, due_unix_ms + 0 AS due, {texts}, reason <> '' AS is_retry,"  # noqa: S608 - no values
         f" state = '{REVERSING}' AND failures > 0 AS retries_reversal,"

@@ -61,7 +61,7 @@ class Client(Protocol):
 
     def is_in(self, cluster: Cluster) -> bool: ...
     async def request_start(self, call: Call, *, parent: str = "", started_by: str = "") -> Answer: ...
-    async def ask(self, gid: str, command: Mapping[str, str]) -> Answer: ...
+    async def send_read(self, gid: str, command: Mapping[str, str]) -> Answer: ...
     async def send_request(self, gid: str, route: str, body: Mapping[str, object]) -> Answer: ...
     async def wait(self, gid: str) -> Ended | None: ...
 
@@ -317,7 +317,7 @@ class ChildCall:
         return self._execution.gid
 
     async def _block_if_rewound(self, caller: Caller) -> None:
-        """Block a request recorded after an operator's rerun was accepted: the rerun's checks missed it."""
+        """Block a request recorded after an operator's rerun was accepted, and so missed by its checks."""
         if self._gid in self._execution.actions.late_children and not caller.is_undo:
             await caller.wait_for_child(self._execution.until(lambda: False, unless_halted=False))
 
@@ -336,7 +336,7 @@ class ChildCall:
         return answer
 
     def _request_result(self, parent: str) -> Awaitable[Answer]:
-        return self._dispatch(self._client.ask(self._gid, {"do": "result", "parent": parent}))
+        return self._dispatch(self._client.send_read(self._gid, {"do": "result", "parent": parent}))
 
     async def _wait_for_outcome(self, caller: Caller, send_request: Callable[[], Awaitable[Answer]]) -> Ended:
         with self._children.awaiting(self._gid if self._is_same_cluster else ""):

@@ -114,7 +114,7 @@ class ServiceClient:
             if child := self._child_call(gid):
                 ended = await child.result()
             else:
-                ended = await self._wait_for_outcome(gid, partial(self.ask, gid, {"do": "result"}))
+                ended = await self._wait_for_outcome(gid, partial(self.send_read, gid, {"do": "result"}))
         return _decode_result(gid, ended, returns)
 
     async def outcome(self, call: Call) -> Ended:
@@ -230,14 +230,14 @@ class ServiceClient:
         return read_ack((await self.send_request(gid, "cancel", {"data": reason})).get("ack"), gid)
 
     async def status(self, gid: str) -> Status:
-        answer = await self.ask(gid, {"do": "result"})
+        answer = await self.send_read(gid, {"do": "result"})
         if answer["is"] != "ended":
             return "needs attention" if answer.get("needs_attention") else "running"
         ended = Ended.of(answer)
         return "succeeded" if ended.succeeded else "stopped" if ended.is_stopped else "rolled back"
 
     async def progress(self, gid: str, returns: Any) -> Any:
-        return from_stored((await self.ask(gid, {"do": "progress"}))["data"], returns)
+        return from_stored((await self.send_read(gid, {"do": "progress"}))["data"], returns)
 
     async def send_request(self, gid: str, route: str, body: Mapping[str, object]) -> Answer:
         """Send a request that appends to a workflow's journal."""
@@ -246,7 +246,7 @@ class ServiceClient:
         self.refresh(gid)
         return answer
 
-    async def ask(self, gid: str, command: Mapping[str, str]) -> Answer:
+    async def send_read(self, gid: str, command: Mapping[str, str]) -> Answer:
         """Send a command that need not be ordered with the workflow's other commands."""
         check_gid(gid)
         self._check_open()

@@ -30,7 +30,7 @@ from ..serialization.arguments import blank_credentials, canonical_arguments
 from ..signals import Halted
 
 _NEW_ID_MESSAGE: Final = (
-    "it has {recorded} here, and would now make that call {asked}, perhaps for the same work. Derive ids"
+    "it has {recorded} here, and would now make that call {requested}, perhaps for the same work. Derive ids"
     " from run.id or take them from run.uuid(), loop over sorted(items), and put a change behind run.patched."
     " Code that makes the recorded call first can resume it. If both calls are meant, run `{accept}`"
 )
@@ -91,7 +91,7 @@ class ChildIds:
             return self._to_compare.pop(key, None)
         place = _position_key(call)
         self._by_place[place] = {
-            each: entry for each, entry in self._by_place[place].items() if each not in self._replayed
+            other: entry for other, entry in self._by_place[place].items() if other not in self._replayed
         }
         for recorded in self._by_place[place].values():
             if call.kind != "call" or _function_name(recorded) == _function_name(call):
@@ -104,7 +104,7 @@ class ChildIds:
     def _mismatch_error(self, recorded: Entry, call: Entry) -> Halted:
         text = _NEW_ID_MESSAGE.format(
             recorded=f"{_PAST_TENSE[recorded.type]} the workflow {recorded.name}",
-            asked="with another id or name" if call.name == recorded.name else f"for {call.name}",
+            requested="with another id or name" if call.name == recorded.name else f"for {call.name}",
             accept=tx_command("accept", self._gid, options="--reason TEXT"),
         )
         return Halted(f"{DIFFERS}: {text}")

@@ -45,7 +45,7 @@ class Comparison:
         if digest.arguments:
             entry = entry._replace(arguments=digest.text(), fields=digest.fields)
         if inputs.parts.fields:
-            fingerprint, values = inputs.fingerprint.encode(), [each.text for each in inputs.parts.values]
+            fingerprint, values = inputs.fingerprint.encode(), [value.text for value in inputs.parts.values]
             is_concurrent = step.id in replay.task_ids or not step.id.isdecimal()
             if self._old_workers.would_confuse(
                 entry, digest, fingerprint, values, is_concurrent=is_concurrent

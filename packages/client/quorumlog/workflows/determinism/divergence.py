@@ -67,14 +67,18 @@ class Divergence:
     """Compares the steps that the function requests with those in the journal at the time of the claim."""
 
     def __init__(self, journal: Sequence[Entry]) -> None:
-        accepts = [index for index, each in enumerate(journal) if (each.kind, each.type) == ("retry", ACCEPT)]
-        self._exempt = {each.id for each in journal[: max(accepts, default=0)] if each.type in STEP_TYPES}
+        accepts = [
+            index for index, entry in enumerate(journal) if (entry.kind, entry.type) == ("retry", ACCEPT)
+        ]
+        self._exempt = {entry.id for entry in journal[: max(accepts, default=0)] if entry.type in STEP_TYPES}
         """The ids of the steps recorded before the last `tx accept`, which may differ."""
-        self._finished = {each.id for each in journal if each.kind in OUTCOME_KINDS or each.kind == "ended"}
+        self._finished = {
+            entry.id for entry in journal if entry.kind in OUTCOME_KINDS or entry.kind == "ended"
+        }
         self._recorded = RecordedSteps(journal)
         self._taints = Taints()
         self._changed_steps: dict[str, Inputs | None] = {}
-        """The recorded steps whose inputs changed, by id, with the new inputs. None blocks the undo."""
+        """The recorded steps whose inputs changed, by id, with their new inputs. None forbids the undo."""
         self._unrequested_ids = {*self._recorded.records}
         self._early_steps: list[tuple[Operation, Inputs]] = []
         """New steps that the function requested before the last recorded step. They have not started."""
@@ -163,7 +167,7 @@ class Divergence:
         else:
             equal = recorded.find_unmatched(step_name(entry), inputs)
             lender = max(
-                equal, key=lambda each: (old.similarity(each, inputs.digest), each is entry), default=None
+                equal, key=lambda other: (old.similarity(other, inputs.digest), other is entry), default=None
             )
         if lender is not None:
             if not old.could_match(lender, inputs.digest):
@@ -204,7 +208,7 @@ class Divergence:
                 has_same_scalars = fingerprint.scalars == inputs.fingerprint.scalars != ""
             else:
                 has_same_scalars = self._recorded.old.has_same_scalars(recorded, inputs.digest)
-            others = [each for each in inputs.arguments if not inputs.is_scalar(each)]
+            others = [argument for argument in inputs.arguments if not inputs.is_scalar(argument)]
             if has_same_scalars and others and inputs.are_shared(others):
                 return
         raise Halted(_UNDO_CHANGED.format(id=step.id, name=redact(step.name), undo=redact(step.undo)))
@@ -316,9 +320,9 @@ class RecordedSteps:
     def find_lenders(self, name: str, inputs: Inputs) -> Iterator[Entry]:
         """Yield the steps that had these inputs, but whose outcomes another step has borrowed."""
         for key in self._keys(name, inputs, self._shapes[name]) if self._lenders else ():
-            for each in self._lenders.get(key, ()):
-                if self.has_same_locations(each, inputs) or self.old.matches_distinctly(each, inputs.digest):
-                    yield each
+            for step in self._lenders.get(key, ()):
+                if self.has_same_locations(step, inputs) or self.old.matches_distinctly(step, inputs.digest):
+                    yield step
 
     def has_same_data(self, recorded: Entry, inputs: Inputs) -> bool:
         key = self._key(recorded)
@@ -329,7 +333,7 @@ class RecordedSteps:
         if (fingerprint := fingerprint_of(recorded)) is None:
             return self.old.is_exact(recorded, inputs.digest)
         forms = inputs, inputs.restricted_to(fingerprint.fields)
-        return any(each.fingerprint.locations == fingerprint.locations for each in forms)
+        return any(form.fingerprint.locations == fingerprint.locations for form in forms)
 
     def needs_locations(self, recorded: Entry) -> bool:
         """Return whether a step differs from another recorded step only in its locations."""
@@ -348,7 +352,7 @@ class RecordedSteps:
                 if (restricted := inputs.restricted_to(shape)) is not inputs:
                     yield _Key(name, shape, restricted.fingerprint.data)
             else:
-                yield from (_Key(name, shape, each) for each in self.old.hashes(shape, inputs.digest))
+                yield from (_Key(name, shape, digest) for digest in self.old.hashes(shape, inputs.digest))
 
 
 def has_inputs(entry: Entry) -> bool:
@@ -357,6 +361,6 @@ def has_inputs(entry: Entry) -> bool:
 
 
 def _pins_data(entry: Entry) -> bool:
-    """Return whether an entry fixes a step's data, since the step has an outcome, an undo or a barrier."""
+    """Return whether a step's data must not change, because it has an outcome, an undo or a barrier."""
     is_begun = entry.kind == "begun" and (entry.undo != "" or entry.type != "step")
     return entry.type in STEP_TYPES and (is_begun or entry.kind in OUTCOME_KINDS)

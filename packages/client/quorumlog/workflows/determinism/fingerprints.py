@@ -110,7 +110,7 @@ class Inputs:
 
     @property
     def all_values(self) -> list[Value]:
-        hidden = [each for values in self.parts.hidden.values() for each in values if type(each) is str]
+        hidden = [value for values in self.parts.hidden.values() for value in values if type(value) is str]
         return [*self.parts.values, *self.parts.keys, *map(plain_value, hidden)]
 
     def is_scalar(self, argument: Input) -> bool:
@@ -119,11 +119,11 @@ class Inputs:
 
     def are_shared(self, inputs: Sequence[Input]) -> bool:
         """Return whether all of `inputs` are shared state. This is too slow to run for every step."""
-        if any((self.is_scalar(each) or each.is_constant) and each.holder is None for each in inputs):
+        if any((self.is_scalar(item) or item.is_constant) and item.holder is None for item in inputs):
             return False
         ids = {
-            id(each.value if each.holder is None or not self.is_scalar(each) else each.holder)
-            for each in inputs
+            id(item.value if item.holder is None or not self.is_scalar(item) else item.holder)
+            for item in inputs
         }
         return find_shared(ids, [self._workflow], [self.digest.function]) == ids
 
@@ -132,16 +132,16 @@ class Inputs:
         parts = self.parts
         data = self.hash(sorted(parts.data.items()))
         scalars = sorted(item for item in parts.data.items() if item[1][-1] not in "]}>)")
-        private = [each.text for each in parts.values if self.is_private(each)]
-        values = {self.hash_value(each) for each in parts.values if not self.is_private(each)}
+        private = [value.text for value in parts.values if self.is_private(value)]
+        values = {self.hash_value(value) for value in parts.values if not self.is_private(value)}
         return Fingerprint(
             data,
-            self.hash([("", data), *(("", each) for each in sorted(parts.locations))])
+            self.hash([("", data), *(("", place) for place in sorted(parts.locations))])
             if parts.locations
             else "",
             self.hash(scalars) if len(scalars) < len(parts.data) else "",
             self.hash_combined(private),
-            self.hash([("", each.text) for each in parts.values]) if len(parts.values) > 1 else "",
+            self.hash([("", value.text) for value in parts.values]) if len(parts.values) > 1 else "",
             "".join(sorted(values)),
             "".join(sorted(parts.fields)),
         )
@@ -162,7 +162,7 @@ class Inputs:
         return self.hash([("", value.text)])
 
     def hash_combined(self, texts: Sequence[str]) -> str:
-        return self.hash([("", each) for each in sorted(texts)]) if texts else ""
+        return self.hash([("", text) for text in sorted(texts)]) if texts else ""
 
     def hash(self, items: Iterable[tuple[str, str]]) -> str:
         digest = sha256(self.digest.salt.encode(errors="surrogatepass"))

@@ -205,14 +205,14 @@ class Description:
             text = self._format_url(*url.groups())
         if value is not None and kind is not bool:
             parts = _TIME.split(text)  # a changed time must not mask changes in the remaining text
-            self.values += [Value(each, kind, self._input, value, is_time=True) for each in parts[1::2]]
+            self.values += [Value(stamp, kind, self._input, value, is_time=True) for stamp in parts[1::2]]
             if rest := " ".join(filter(None, parts[::2])):
                 self.values.append(Value(rest, kind, self._input, value))
         return text if kind in _PRIMITIVES else repr(text)
 
     def _format_url(self, scheme: str, user: str | None, host: str, path: str, query: str) -> str:
         """Return the part of a URL that is data."""
-        parameters = [each.partition("=") for each in query.split("&") if each]
+        parameters = [pair.partition("=") for pair in query.split("&") if pair]
         self.locations.append(scheme + host)
         if user:
             self._hide(user)
@@ -229,15 +229,15 @@ class Description:
         kind: type = type(value)
         if _classify(kind) == "callable":
             parts = [
-                self._format_field(each.key, each.value, path, is_secret, each.name)
-                for each in bound_inputs(value)
+                self._format_field(bound.key, bound.value, path, is_secret, bound.name)
+                for bound in bound_inputs(value)
             ]
             return f"{getattr(value, '__name__', '')}({','.join(parts)})"
         if field_names(kind) or issubclass(kind, SimpleNamespace) or hasattr(kind, "__attrs_attrs__"):
             fields = ((name, _get_field(value, name)) for name in self._kept_fields([value], path))
             parts = [
-                self._format_field(repr(name), each, f"{path}.{name}", is_secret, name)
-                for name, each in fields
+                self._format_field(repr(name), member, f"{path}.{name}", is_secret, name)
+                for name, member in fields
             ]
             extra = getattr(value, "__pydantic_extra__", None) or {}
             return _join_sorted(
@@ -249,13 +249,13 @@ class Description:
         if issubclass(kind, Mapping):
             with suppress(TypeError):  # sort, so that the same items always hit `VALUES_MAX`
                 items.sort(key=itemgetter(0))
-            return _join_sorted([self._format_item(key, each, path, is_secret) for key, each in items])
+            return _join_sorted([self._format_item(key, item, path, is_secret) for key, item in items])
         # A (name, value) pair, like an HTTP header.
         if len(items) == 2 and type(items[0]) is str and not issubclass(kind, set | frozenset):
             name = self._describe(items[0], path, is_secret)
             return f"[{self._format_field(name, items[1], path, is_secret, items[0])}]"
         count = len(self.values)
-        parts = [self._describe(each, path, is_secret) for each in items]
+        parts = [self._describe(item, path, is_secret) for item in items]
         if issubclass(kind, set | frozenset):
             self.values[count:] = sorted(self.values[count:], key=attrgetter("text"))
         return _join_sorted(parts) if issubclass(kind, set | frozenset) else f"[{','.join(parts)}]"
@@ -274,11 +274,11 @@ class Description:
         """Return the significant fields of `records`, which all have the same class."""
         cls: type = type(records[0])
         names, declared = [], field_names(cls)
-        attrs_names = [each.name for each in getattr(cls, "__attrs_attrs__", ())]
+        attrs_names = [field.name for field in getattr(cls, "__attrs_attrs__", ())]
         for name in sorted(declared or attrs_names or [*getattr(records[0], "__dict__", ())]):
             field = tag(f"{path}.{name}")
             is_added = self._known_fields is not None and field not in self._known_fields
-            if not (is_added and declared and all(has_default(each, name) for each in records)):
+            if not (is_added and declared and all(has_default(record, name) for record in records)):
                 self.fields.add(field)
                 names.append(name)
         return names
@@ -289,18 +289,18 @@ class Description:
         """Describe a large container as a single value."""
         count, keys, locations = len(self.values), len(self.keys), len(self.locations)
         if issubclass(kind, set | frozenset):
-            text = _join_sorted([self._describe(each, path, is_secret) for each in items])
+            text = _join_sorted([self._describe(item, path, is_secret) for item in items])
         elif not issubclass(kind, Mapping):
             text = self._format_list(items, path, is_secret)
         elif {type(key) for key, _ in items} in ({str}, {int}):
             items.sort(key=itemgetter(0))
             names, values = zip(*items, strict=True)
             if _has_credential(names):
-                text = _join_sorted([self._format_item(key, each, path, is_secret) for key, each in items])
+                text = _join_sorted([self._format_item(key, item, path, is_secret) for key, item in items])
             else:
                 text = self._format_list(names, path, is_secret) + self._format_list(values, path, is_secret)
         else:
-            text = _join_sorted([self._format_item(key, each, path, is_secret) for key, each in items])
+            text = _join_sorted([self._format_item(key, item, path, is_secret) for key, item in items])
         self.locations[locations:] = sorted(self.locations[locations:])
         self.values[count:], self.keys[keys:] = [Value(text, list, self._input)], []
         return text
@@ -313,7 +313,7 @@ class Description:
             return bytes(present).hex() + self._format_list([*compress(items, present)], path, is_secret)
         is_uniform = len(kinds) == 1 and not is_secret and len(self._ancestor_ids) <= DEPTH_MAX
         text = self._format_uniform(items, path) if is_uniform else None
-        return text or f"[{','.join([self._describe(each, path, is_secret) for each in items])}]"
+        return text or f"[{','.join([self._describe(item, path, is_secret) for item in items])}]"
 
     def _format_uniform(self, items: Sequence[Any], path: str) -> str | None:
         """Describe items of one class. Return None if they must be described one by one."""
@@ -335,7 +335,7 @@ class Description:
         elif package_of(kind.__module__) in ("datetime", "decimal", "uuid"):
             return f"[{','.join(map(_formatter_for(kind), items))}]"
         elif kind is list and len({*map(id, items)}) == len(items):
-            if _has_credential([each[0] for each in items if len(each) == 2]):
+            if _has_credential([item[0] for item in items if len(item) == 2]):
                 return None
             self._ancestor_ids.append(id(items))
             text = repr([*map(len, items)]) + self._format_list([*chain.from_iterable(items)], path, False)
@@ -378,7 +378,7 @@ def named_arguments(
     parameters = parameters_of(function)
     names = parameters.positional[skipped:]
     named = [
-        Input(f"{prefix}{index}", *each) for index, each in enumerate(zip(names, arguments, strict=False))
+        Input(f"{prefix}{index}", *pair) for index, pair in enumerate(zip(names, arguments, strict=False))
     ]
     extra = [*arguments[len(names) :]]
     return [*named, Input(f"{prefix}*", parameters.var_positional, extra)] if extra else named
@@ -458,7 +458,7 @@ def _get_field(record: Any, name: str) -> Any:
 
 
 def _has_credential(names: Sequence[Any]) -> bool:
-    return is_credential_name(" ".join({each for each in names if type(each) is str}))
+    return is_credential_name(" ".join({name for name in names if type(name) is str}))
 
 
 def _join_sorted(parts: list[str]) -> str:

@@ -150,7 +150,7 @@ class MutationWatch:
 
     def _compare(self, result: object = None, *, is_last: bool = False) -> None:
         """Report any changes. `result` woke the current task, which has run no user code since."""
-        changes = [(each, changed) for each in self._snapshots if (changed := each.changed())]
+        changes = [(snapshot, changed) for snapshot in self._snapshots if (changed := snapshot.changed())]
         if changes:
             is_certain = self._awaited is not None and all(
                 waiter is result or waiter is awaited_by(task) for task, waiter in self._awaited.items()

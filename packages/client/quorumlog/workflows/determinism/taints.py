@@ -49,18 +49,18 @@ class Difference(NamedTuple):
     def between(cls, recorded: Fingerprint, inputs: Inputs) -> Difference:
         lost = recorded.value_hashes - {*map(inputs.hash_value, inputs.parts.values)}
         gained = [
-            each for each in inputs.parts.values if inputs.hash_value(each) not in recorded.value_hashes
+            value for value in inputs.parts.values if inputs.hash_value(value) not in recorded.value_hashes
         ]
-        private = [each.text for each in gained if inputs.is_private(each)]
+        private = [value.text for value in gained if inputs.is_private(value)]
         if inputs.hash_combined(private) == recorded.private:
-            gained = [each for each in gained if not inputs.is_private(each)]
+            gained = [value for value in gained if not inputs.is_private(value)]
         elif recorded.private and not any(
             inputs.hash_combined(private[:index] + private[index + 1 :]) == recorded.private
             for index in range(len(private))
         ):
             lost |= {recorded.private}
             is_one_id = len(private) == 1 and _ID.fullmatch(private[0])
-            if not is_one_id and any(_new_id_suffixes(each, inputs) for each in private):
+            if not is_one_id and any(_new_id_suffixes(text, inputs) for text in private):
                 lost |= {_ANY_PRIVATE}
         if not lost and gained:  # values were only added, as with a new field
             return cls(lost, [])
@@ -68,14 +68,14 @@ class Difference(NamedTuple):
             is_reordered = recorded.order != inputs.fingerprint.order  # e.g. a list built from a set
             return cls(lost, inputs.parts.values if is_reordered else inputs.parts.keys)
         if recorded.scalars and recorded.scalars == inputs.fingerprint.scalars:
-            gained = [each for each in gained if not inputs.is_scalar(each.input)]
+            gained = [value for value in gained if not inputs.is_scalar(value.input)]
         return cls(lost, gained)
 
     def swaps_journal_values(self, inputs: Inputs) -> bool:
         """Return whether one journal value replaced another. A clock or a new constant cannot cause this."""
         return (
             bool(self.lost)
-            and any(each.text in inputs.journal for each in self.gained)
+            and any(value.text in inputs.journal for value in self.gained)
             and inputs.journal_has_hash(self.lost)
         )
 
@@ -90,10 +90,10 @@ class Taints:
 
     def confirm(self, inputs: Inputs) -> None:
         """Record the values of a step that received the same data as in the first run."""
-        self._confirmed.update(each.text for each in inputs.parts.values if each.kind is not list)
+        self._confirmed.update(value.text for value in inputs.parts.values if value.kind is not list)
 
     def record_lost(self, step: Entry, difference: Difference) -> None:
-        self._lost |= {(_swap_group(step), each): step for each in difference.lost}
+        self._lost |= {(_swap_group(step), digest): step for digest in difference.lost}
 
     def taint(self, step: Entry, difference: Difference, inputs: Inputs) -> None:
         is_one_private = sum(map(inputs.is_private, difference.gained)) < 2
@@ -104,20 +104,20 @@ class Taints:
     def find_steps_that_lost(self, step: Entry, inputs: Inputs) -> Iterator[Entry]:
         if self._lost:
             group, private = _swap_group(step), inputs.fingerprint.private
-            for each in (*map(inputs.hash_value, inputs.parts.values), private, private and _ANY_PRIVATE):
-                if earlier_step := self._lost.get((group, each)):
+            for digest in (*map(inputs.hash_value, inputs.parts.values), private, private and _ANY_PRIVATE):
+                if earlier_step := self._lost.get((group, digest)):
                     yield earlier_step
 
     def find(self, values: Sequence[Value]) -> Taint | None:
         """Return a taint whose value equals or occurs in one of `values`."""
         if not self._tainted:
             return None
-        texts = _TextIndex([each.text for each in values])
-        without_times = _TextIndex([each.text for each in values if not issubclass(each.kind, date)])
+        texts = _TextIndex([value.text for value in values])
+        without_times = _TextIndex([value.text for value in values if not issubclass(value.kind, date)])
         for text, taint in [*self._tainted.items()]:
             if issubclass(taint.value.kind, date):  # an equal value may be a separate clock reading
                 is_found = without_times.has(text) or any(
-                    each.source is taint.value.source for each in values
+                    value.source is taint.value.source for value in values
                 )
             elif taint.value.kind is list and text != taint.value.text:  # too many to search for
                 is_found = text in texts.whole
@@ -149,7 +149,7 @@ class _TextIndex:
 
 
 def _new_id_suffixes(text: str, inputs: Inputs) -> list[str]:
-    return [each for each in _ID_SUFFIX.findall(text) if not inputs.journal.has_substring(each)]
+    return [suffix for suffix in _ID_SUFFIX.findall(text) if not inputs.journal.has_substring(suffix)]
 
 
 def _swap_group(entry: Entry) -> str:

@@ -36,6 +36,8 @@ class Parent(Protocol):
 
 
 class Children:
+    """The other workflows that one execution has started, awaited or signalled."""
+
     def __init__(self, execution: Parent) -> None:
         self.ids: dict[str, bool] = {}
         """The workflows that a rollback cancels, each mapped to whether the journal records it yet."""
@@ -132,7 +134,7 @@ class Children:
             return ended.may_be_committed is not False and not is_compensated
 
         return (
-            any(has_remaining_work(*each) for each in outcomes.items())
+            any(has_remaining_work(*item) for item in outcomes.items())
             or any(ended.may_be_committed is not False for ended in self.cancelled)
             or any(gid not in outcomes for gid in self.unrecorded)
         )

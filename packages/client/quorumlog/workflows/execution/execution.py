@@ -85,12 +85,12 @@ class Execution(ExecutionState):
     def is_busy(self) -> bool:
         """Whether a step or a write is in flight, which a graceful shutdown waits for."""
         is_writing = not (self.journal.is_idle or self.journal.is_closed)
-        return is_writing or bool(self.overdue) or any(each.is_working for each in self.running.values())
+        return is_writing or bool(self.overdue) or any(step.is_working for step in self.running.values())
 
     @property
     def steps(self) -> list[asyncio.Task[Any]]:
         """The tasks that execute steps, including timed-out attempts."""
-        return [*(each.task for each in self.running.values()), *self.overdue]
+        return [*(step.task for step in self.running.values()), *self.overdue]
 
     @property
     def is_waiting(self) -> bool:
@@ -111,7 +111,7 @@ class Execution(ExecutionState):
         if self.overdue or self.health.is_flagged or "" in awaited or len(awaited) > AWAITED_MAX:
             return False
         return self.journal.is_idle and all(
-            each.only_waits or each.only_awaits_child for each in self.running.values()
+            step.only_waits or step.only_awaits_child for step in self.running.values()
         )
 
     # --- lifecycle ------------------------------------------------------------------------------------------
@@ -240,9 +240,9 @@ class Execution(ExecutionState):
             return
         if (error := function.exception()) and not _find_continue_request(error):
             return
-        steps = [each for each in replay.root.unfinished() if each.work and not each.work.only_waits]
+        steps = [step for step in replay.root.unfinished() if step.work and not step.work.only_waits]
         if steps:
-            await self.until(lambda: all(each.is_running for each in steps if each.id in each.scope.waiting))
+            await self.until(lambda: all(step.is_running for step in steps if step.id in step.scope.waiting))
             replay.is_paused = True
             await self.until(lambda: self.journal.is_idle)  # an attempt may have to be recorded first
 
@@ -322,9 +322,9 @@ class Execution(ExecutionState):
     def _pause(self) -> None:
         if self._is_open:
             self.replay.is_paused = True
-            for each in self.replay.operations.values():
-                if not (each.may_have_run or each.result.done() or each.id in self.replay.recorded):
-                    self.withdraw_attempt(each, 1)
+            for step in self.replay.operations.values():
+                if not (step.may_have_run or step.result.done() or step.id in self.replay.recorded):
+                    self.withdraw_attempt(step, 1)
         self._stop_steps(interrupt=False)
 
     def abandon(self) -> None:
@@ -403,12 +403,12 @@ class Execution(ExecutionState):
         for attempts in self.running.values():  # an earlier step may have no attempts left
             attempts.stop(interrupt=self._is_after_rewind_point(attempts.operation))
         await self.until(
-            lambda: replay.rollback is not None or not any(each.is_working for each in self.running.values())
+            lambda: replay.rollback is not None or not any(step.is_working for step in self.running.values())
         )
         self._stop_steps(interrupt=True)
         await self.until(lambda: not self.running and self.journal.is_idle and replay.is_caught_up)
         self._stop_function()
-        # Give up now, or stopping the function would also stop the undos.
+        # Give up on all operations first. Otherwise stopping the function would also stop the undos.
         for operation in replay.operations.values():
             replay.give_up(operation)
         await self.wait_for_overdue()
@@ -451,7 +451,7 @@ class Execution(ExecutionState):
                     raise Halted(
                         f"it has {STEPS_MAX} steps, which is the limit. Split it into several workflows"
                     )
-                replay.ask(operation)
+                replay.register(operation)
                 if inputs is not None:
                     self.comparison.check_step(
                         operation, inputs, is_rewinding=self.actions.rewind is not None
@@ -526,7 +526,7 @@ class Execution(ExecutionState):
             self._receive_actions(entries)
         elif self.actions.rewind is not None:
             self.actions.receive(entries)
-        if self.is_suspending and not self.is_terminated:  # the coordinator declined
+        if self.is_suspending and not self.is_terminated:  # the coordinator declined the suspension
             self.is_suspending, self.replay.is_paused = False, self.is_stopping or self.has_ended
             self.replay.schedule()
         if entries and not self.is_terminated:
@@ -593,16 +593,17 @@ class Execution(ExecutionState):
         if (
             self.is_terminated
             or self.activity.computing
-            or any(each.is_working for each in self.running.values())
+            or any(step.is_working for step in self.running.values())
         ):
             return False
-        waits = (each for each in self.replay.operations.values() if not (each.work or each.result.done()))
+        operations = self.replay.operations.values()
+        waits = (step for step in operations if not (step.work or step.result.done()))
         is_waiting = bool(self.running or self.awaited_children or any(waits))
         return not self._has_begun or (is_waiting and self.replay.is_caught_up)
 
     def _has_active_steps(self) -> bool:
         return not self.replay.is_caught_up or any(
-            not (each.only_waits or each.awaited_children) for each in self.running.values()
+            not (step.only_waits or step.awaited_children) for step in self.running.values()
         )
 
     def _check_for_stall(self, last_position: int) -> None:

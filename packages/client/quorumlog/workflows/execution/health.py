@@ -31,7 +31,7 @@ class Health:
 
     @property
     def is_flagged(self) -> bool:
-        """Whether a flag prevents suspension. The flag for lost steps does not, as it survives one."""
+        """Whether a flag prevents suspension. The flag for lost steps is exempt: it outlasts a suspension."""
         return any(cause != WENT_ON for cause in self._reasons)
 
     def flag(self, cause: str, attention: str) -> None:

@@ -35,16 +35,16 @@ class Rollback:
         children = [*execution.children.ids]
         child_outcomes = await execution.await_unless_terminated(asyncio.gather(*map(cancel_child, children)))
         outcome_by_child = dict(zip(children, child_outcomes, strict=True))
-        succeeded = {gid for gid, each in outcome_by_child.items() if each.succeeded}
+        succeeded = {gid for gid, ended in outcome_by_child.items() if ended.succeeded}
         without_result = {
-            gid for gid, each in outcome_by_child.items() if each.is_rolled_back or each.is_missing
+            gid for gid, ended in outcome_by_child.items() if ended.is_rolled_back or ended.is_missing
         }
         for operation, data, is_done in self.compensations():
             if not is_done and self._only_awaited_child(operation, without_result):
                 continue  # the child never started, or already ran its own compensations
             late_result = None if is_done else await self._rerun_for_result(operation, succeeded)
             await self.compensate(operation, late_result or data, is_done=is_done or late_result is not None)
-        if any(each.is_stopped for each in (*child_outcomes, *execution.children.cancelled)):
+        if any(ended.is_stopped for ended in (*child_outcomes, *execution.children.cancelled)):
             execution.journal.mark_stopped()
         may_have_left_work = self._may_have_run_unrecorded() or execution.children.may_be_committed(
             outcome_by_child, execution.undone
@@ -98,7 +98,7 @@ class Rollback:
                     f"nondeterminism: step {operation.id} had the compensation {recorded.undo}, and now it"
                     " has none. A worker with the old code can roll it back"
                 )
-        return [each[1:] for each in sorted(steps, key=lambda each: each[0], reverse=True)]
+        return [step[1:] for step in sorted(steps, key=lambda step: step[0], reverse=True)]
 
     def _only_awaited_child(self, step: Operation, children: set[str]) -> bool:
         """Return whether a step did nothing but wait for one of these children, as `child.run` does.
@@ -137,7 +137,7 @@ class Rollback:
         """Run a step's undo until its completion is stored. `data` is the step's result as JSON."""
         execution = self._execution
         operations = execution.replay.operations.values()
-        swapped = (each for each in operations if each.twin and each.twin.id == operation.id)
+        swapped = (step for step in operations if step.twin and step.twin.id == operation.id)
         requested = next(swapped, operation) if operation.twin else operation
         work = requested.work
         assert work is not None

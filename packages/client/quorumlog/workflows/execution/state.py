@@ -72,7 +72,7 @@ class Rewind(BaseException):
 
 
 class ExecutionState:
-    """The part of an `Execution` that its steps, its calls and its rollback use. It starts nothing."""
+    """The state of an `Execution` that its steps, calls and rollback share. It starts no tasks."""
 
     replay: Replay
     legacy: Legacy
@@ -209,8 +209,8 @@ class ExecutionState:
             return self.encode(value, "it", operation.work.returns)
         except (InvalidValue, Halted) as error:
             call = f"{operation.id}/action, {redact(operation.entry.name)}"
-            why = self._hide_values(str(error))
-            self.health.flag(operation.id, f"{call}: the result that an operator gave was not used: {why}")
+            reason = self._hide_values(str(error))
+            self.health.flag(operation.id, f"{call}: the result that an operator gave was not used: {reason}")
             return None
 
     def branch_id(self, step: Entry) -> str:

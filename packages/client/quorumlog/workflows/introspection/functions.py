@@ -69,10 +69,10 @@ def literals_in(function: object) -> frozenset[str]:
 @lru_cache(1_024)
 def _literals(code: CodeType | None) -> frozenset[str]:
     pending: list[object] = [code]
-    for each in pending:
-        pending += each.co_consts if isinstance(each, CodeType) else ()
-        pending += each if isinstance(each, tuple | frozenset) else ()
-    return frozenset(str(each) for each in pending if isinstance(each, str | int))
+    for value in pending:
+        pending += value.co_consts if isinstance(value, CodeType) else ()
+        pending += value if isinstance(value, tuple | frozenset) else ()
+    return frozenset(str(value) for value in pending if isinstance(value, str | int))
 
 
 def look_up(origin: str) -> object:

@@ -68,12 +68,12 @@ class SharedObjects:
         workflow = unwrap(self._workflow)
         level = [
             getattr(workflow, "__self__", None),
-            *(each for module in self._modules for each in module.values()),
+            *(value for module in self._modules for value in module.values()),
         ]
         level += gc.get_referents(*getattr(workflow, "__closure__", None) or ())
         for _ in range(ATTRIBUTE_LEVELS):
             self.shared_ids.update(map(id, level))
-            attributes = {id(each): each for value in level for each in self._attribute_values(value)}
+            attributes = {id(item): item for value in level for item in self._attribute_values(value)}
             level = [attributes[key] for key in attributes.keys() - self.shared_ids]
         self.shared_ids.update(map(id, level))
 
@@ -91,7 +91,7 @@ class SharedObjects:
 
 def other_roots() -> list[object]:
     """Return other possible roots of shared state: context variables and all application modules."""
-    modules = (each for name, each in sys.modules.copy().items() if not _is_installed(name))
+    modules = (module for name, module in sys.modules.copy().items() if not _is_installed(name))
     return [*copy_context().values(), *modules]
 
 
@@ -108,7 +108,7 @@ def find_shared(
     A step's globals are searched but its closure is not, since that holds the workflow's local variables.
     """
     modules = [*map(globals_of, (*workflows, *steps))]
-    own_packages = {package_of(each.get("__name__")) for each in modules}
+    own_packages = {package_of(namespace.get("__name__")) for namespace in modules}
     wanted, visited = set(ids), set[int]()
     data, code = deque[object]((*workflows, *modules)), deque[object]()  # code is searched last
     missing = set(wanted)
@@ -118,8 +118,8 @@ def find_shared(
             visited.add(id(value))
             referents = _referents(value, own_packages)
             missing.difference_update(map(id, referents))
-            for each in filter(gc.is_tracked, referents):
-                (code if issubclass(type(each), _CODE_TYPES) else data).append(each)
+            for referent in filter(gc.is_tracked, referents):
+                (code if issubclass(type(referent), _CODE_TYPES) else data).append(referent)
     return wanted - missing
 
 

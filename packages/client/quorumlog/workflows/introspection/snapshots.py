@@ -122,11 +122,11 @@ class _SlotAccessor(_SequenceAccessor):
         return record
 
     def split(self, record: list[Any], count: int) -> Iterator[dict[Any, Any]]:
-        return ({} if each is _UNSET else {self._name: each} for each in record)
+        return ({} if value is _UNSET else {self._name: value} for value in record)
 
     def write(self, value: Any, contents: dict[Any, Any]) -> None:
-        for name, each in contents.items():
-            object.__setattr__(value, name, each)
+        for name, item in contents.items():
+            object.__setattr__(value, name, item)
 
 
 _ATTRIBUTES: Final = _DictAccessor(attrgetter("__dict__"))
@@ -263,7 +263,7 @@ class Snapshot:
                     return copies.setdefault(key, tuple.__new__(type(value), map(restored, value)))
                 copies[key] = copy.copy(value)  # before its parts, which may refer to it
                 for accessor, contents in recorded[key].items():
-                    accessor.write(copies[key], {name: restored(each) for name, each in contents.items()})
+                    accessor.write(copies[key], {name: restored(item) for name, item in contents.items()})
             return copies.get(key, value)
 
         return [*map(restored, self.values)]
@@ -280,7 +280,7 @@ def _exclude_ids(ids: set[int], objects: Sequence[Any]) -> Sequence[Any]:
     object_ids = {*map(id, objects)}
     if len(object_ids) == len(objects) and object_ids.isdisjoint(ids):
         return objects
-    return [*{id(each): each for each in objects if id(each) not in ids}.values()]
+    return [*{id(value): value for value in objects if id(value) not in ids}.values()]
 
 
 def _have_all_fields(kind: Any, models: Sequence[Any]) -> bool:
@@ -340,7 +340,9 @@ def _role(kind: type, packages: frozenset[str]) -> Literal["data", "object", "op
         return "object"
     if _is_data(kind):
         return "data"
-    is_local = all(package_of(each) in _NEUTRAL_BASES or not is_library(each, packages) for each in modules)
+    is_local = all(
+        package_of(module) in _NEUTRAL_BASES or not is_library(module, packages) for module in modules
+    )
     has_python_class = kind.__module__ != "builtins"
     return "object" if (is_local and has_python_class) or issubclass(kind, CALLABLES) else "opaque"
 
@@ -353,9 +355,9 @@ def _accessors(kind: type) -> Sequence[_SequenceAccessor]:
         return [_DictAccessor()]
     if issubclass(kind, _CONTAINERS):
         return [_SequenceAccessor()]
-    members = (each for base in kind.__mro__ for each in vars(base).items())
-    slots = {name for name, each in members if isinstance(each, MemberDescriptorType)}
-    if _FIELDS_SET in slots:  # most models leave these two empty
+    members = (member for base in kind.__mro__ for member in vars(base).items())
+    slots = {name for name, member in members if isinstance(member, MemberDescriptorType)}
+    if _FIELDS_SET in slots:  # skip pydantic's private and extra slots if the model does not use them
         slots -= {"__pydantic_private__"} if not getattr(kind, "__private_attributes__", True) else set()
         slots -= (
             {"__pydantic_extra__"} if getattr(kind, "model_config", {}).get("extra") != "allow" else set()

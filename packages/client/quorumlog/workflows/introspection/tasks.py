@@ -83,8 +83,8 @@ def pending_timers() -> list[asyncio.TimerHandle] | None:
 def _timers(loop: asyncio.AbstractEventLoop) -> Iterable[Any]:
     if isinstance(loop, asyncio.BaseEventLoop):
         return getattr(loop, "_scheduled", ())
-    sets = (each for each in gc.get_referents(loop) if type(each) is set)  # as in uvloop
-    return (item for each in sets for item in each if type(item).__name__ == "TimerHandle")
+    sets = (referent for referent in gc.get_referents(loop) if type(referent) is set)  # as in uvloop
+    return (item for handles in sets for item in handles if type(item).__name__ == "TimerHandle")
 
 
 def context_of(task_or_timer: Any) -> Context:
@@ -94,7 +94,7 @@ def context_of(task_or_timer: Any) -> Context:
     """
     has_api = hasattr(task_or_timer, "get_context")
     candidates = [task_or_timer.get_context()] if has_api else gc.get_referents(task_or_timer)
-    return next((each for each in candidates if type(each) is Context), Context())
+    return next((candidate for candidate in candidates if type(candidate) is Context), Context())
 
 
 def is_in_as_completed(task: asyncio.Task[Any] | None) -> bool:
@@ -205,21 +205,21 @@ def _describe_cleanup(node: ast.AST, child: ast.AST, frame: FrameType) -> str | 
     if isinstance(node, ast.Try | ast.TryStar):
         if node.finalbody and child not in node.finalbody:
             return "a `finally` block"
-        if child in node.body and any(_may_catch(each.type, frame) for each in node.handlers):
+        if child in node.body and any(_may_catch(handler.type, frame) for handler in node.handlers):
             return "an `except` block"
     elif isinstance(node, ast.With | ast.AsyncWith):
-        if not all(_has_harmless_exit(each.context_expr, frame) for each in node.items):
+        if not all(_has_harmless_exit(item.context_expr, frame) for item in node.items):
             return "the exit of a `with` block"
     return None
 
 
 def _may_catch(exceptions: ast.expr | None, frame: FrameType) -> bool:
     if isinstance(exceptions, ast.Tuple):
-        return any(_may_catch(each, frame) for each in exceptions.elts)
+        return any(_may_catch(element, frame) for element in exceptions.elts)
     value = _look_up(exceptions, frame)
     return any(
-        not isinstance(each, type) or issubclass(asyncio.CancelledError, each)
-        for each in (value if isinstance(value, tuple) else (value,))
+        not isinstance(kind, type) or issubclass(asyncio.CancelledError, kind)
+        for kind in (value if isinstance(value, tuple) else (value,))
     )
 
 
@@ -231,7 +231,7 @@ def _has_harmless_exit(manager: ast.expr, frame: FrameType) -> bool:
     if isinstance(manager, ast.Call) and manager.args:
         first = manager.args[0]
         if kind is suppress:
-            return not any(_may_catch(each, frame) for each in manager.args)
+            return not any(_may_catch(argument, frame) for argument in manager.args)
         if kind is aclosing or kind is closing:  # as around `run.as_finished(...)`
             return _is_quorumlog(_look_up(first.func if isinstance(first, ast.Call) else first, frame))
     return (

@@ -59,12 +59,12 @@ class HttpTransport:
         self._requests = nodes_at(LoopIo(), urls, token, TIMEOUT_S, tls)
         self._heartbeats = nodes_at(LoopIo(), urls, token, min(patience_s, TIMEOUT_S), tls)
         self._heartbeats.attempt_timeout_s = min(patience_s / 2, self._heartbeats.attempt_timeout_s)
-        self._is_first = True
+        self._is_first_request = True
         self._leader_search: asyncio.Task[None] | None = None
         self._next_search_s = -inf
 
     async def post(self, route: str, body: str, gid: str = "") -> Reply:
-        is_urgent, self._is_first = route == "poll" and not self._is_first, False
+        is_urgent, self._is_first_request = route == "poll" and not self._is_first_request, False
         reply = await (self._heartbeats if is_urgent else self._requests).post_native(
             f"/v1/workflows/{route}",
             body,

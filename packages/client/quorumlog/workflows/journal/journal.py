@@ -33,6 +33,8 @@ logger = logging.getLogger("quorumlog.workflows")
 
 
 class Reader(Protocol):
+    """The execution that receives a journal's new entries."""
+
     def receive(self, entries: Sequence[Entry]) -> None:
         """Process the next entries. Called after every response, even an empty one."""
 
@@ -126,7 +128,7 @@ class Journal:
         self._schedule_send()
 
     def is_queued(self, entry: Entry) -> bool:
-        return any(each is entry for each in self._entries)
+        return any(queued is entry for queued in self._entries)
 
     def drop_timers(self, timers: Sequence[str]) -> None:
         if timers:
@@ -244,13 +246,13 @@ class Journal:
         size = 0
         while self._entries and len(entries) < ENTRIES_MAX:
             size += _estimate_size(self._entries[0])
-            # An unlock ends the command, so that a new lock goes in the next.
+            # An unlock ends the command, so that a new lock request goes in the next command.
             if entries and (size > BYTES_MAX or entries[-1]["kind"] == "unlock"):
                 break
             entries.append(self._entries.popleft().to_request())
         if entries:
             command["entries"] = entries
-        if "progress" in self._fields:  # send it now: a replay that finds a later entry skips it
+        if "progress" in self._fields:  # sent early, since a replay that finds a later entry skips it
             command["progress"] = self._fields.pop("progress")
         is_last = self._fields and not self._entries
         if is_last and (not entries or size + len(json.dumps(self._fields)) <= BYTES_MAX):
@@ -288,7 +290,10 @@ class Journal:
 
 
 def _estimate_size(entry: Entry) -> int:
-    """Return at least half an entry's size in a request. Results are ASCII, but other text may not be."""
+    """Estimate an entry's size in a request, at no less than half the real size.
+
+    Results are ASCII, but other text may need escaping.
+    """
     result = len(entry.data) if entry.kind == "done" else 0
     size = 200 + result + 6 * (entry.characters - result)
     return max(size, BYTES_MAX // FAILURES_MAX) if entry.kind == "error" else size

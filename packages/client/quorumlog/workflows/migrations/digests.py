@@ -97,9 +97,9 @@ class Digest(NamedTuple):
                     if field_tag((kind, name)) not in fields:
                         added[kind, name] = added.get((kind, name), True) and has_default(value, name)
         if without := {field for field, is_default in added.items() if is_default}:
-            yield self._replace(nested=[_texts(descendants(each, without)) for each in self.arguments]).text(
-                count
-            )
+            yield self._replace(
+                nested=[_texts(descendants(given, without)) for given in self.arguments]
+            ).text(count)
 
     def matches(self, recorded: str, fields: str) -> bool:
         return recorded in self.texts(int(recorded.partition(":")[0]), fields)
@@ -204,19 +204,19 @@ def _parts(value: Any, without: Collection[Field], limit: int) -> Sequence[Any]:
     fields: list[tuple[Any, Any]]
     kind: type = type(value)
     if without and isinstance(value, tuple) and (names := field_names(kind)):
-        return [each for name, each in zip(names, value, strict=True) if (kind, name) not in without]
+        return [item for name, item in zip(names, value, strict=True) if (kind, name) not in without]
     if isinstance(value, list | tuple | set | frozenset):
         return [*value] if len(value) <= limit else range(len(value))
     if isinstance(value, dict):
         if len(value) > limit:
             return range(len(value))
         fields = [*value.items()]
-        return [part for key, each in fields if not _is_secret(str(key)) for part in (key, each)]
+        return [part for key, item in fields if not _is_secret(str(key)) for part in (key, item)]
     if is_model(value):
         fields = [*vars(value).items()]
     else:
         fields = [(name, getattr(value, name, None)) for name in field_names(kind)]
-    return [each for name, each in fields if not _is_secret(name) and (kind, name) not in without]
+    return [item for name, item in fields if not _is_secret(name) and (kind, name) not in without]
 
 
 class _Shape(NamedTuple):
@@ -242,8 +242,8 @@ class OldSteps:
 
     def _parse(self, text: str) -> set[str]:
         matches = _HASHES.findall(text)
-        self._times.update(each for kind, each in matches if kind == "t")
-        return {each for _, each in matches}
+        self._times.update(value for kind, value in matches if kind == "t")
+        return {value for _, value in matches}
 
     def shape_and_hash(self, recorded: Entry) -> tuple[Hashable, str]:
         if recorded.kind == "begun" and recorded.data:
@@ -286,8 +286,11 @@ class OldSteps:
 
 
 class OldWorkers:
-    """Detects steps that a worker of the previous release would confuse. Such a worker ignores fingerprints
-    and compares only digests, omitting any index for concurrent steps."""
+    """Detects steps that a worker of the previous release would confuse.
+
+    Such a worker ignores fingerprints and compares only digests. For concurrent steps, it also ignores any
+    numeric index among the arguments.
+    """
 
     def __init__(self) -> None:
         self._first: dict[Hashable, object] = {}
@@ -300,9 +303,9 @@ class OldWorkers:
             return True
         if not is_concurrent:
             return False
-        simple = ("" if each.isdecimal() else each for each in digest.simple)
+        simple = ("" if text.isdecimal() else text for text in digest.simple)
         without_index = "", step.name, *simple, *step.arguments.split(":")[2:]
-        others = hash(tuple(each for each in values if not each.isdecimal()))
+        others = hash(tuple(value for value in values if not value.isdecimal()))
         return self._first.setdefault(without_index, others) != others
 
 
@@ -336,7 +339,7 @@ def _keyed_parts(value: Any) -> list[tuple[object, Any]]:
         authority, *segments = location.split("/")
         user_info, _, host = authority.rpartition("@")
         named = [
-            (name, unquote(text)) for name, _, text in (each.partition("=") for each in query.split("&"))
+            (name, unquote(text)) for name, _, text in (pair.partition("=") for pair in query.split("&"))
         ]
         return [("credentials", user_info), *enumerate((scheme, host, *segments)), *named]
     if names := field_names(kind):
@@ -347,7 +350,7 @@ def _keyed_parts(value: Any) -> list[tuple[object, Any]]:
     if issubclass(kind, set | frozenset):
         return [*enumerate(sorted(map(str, value)))]
     if issubclass(kind, dict):
-        return [(str(key), each) for key, each in [*value.items()]]
+        return [(str(key), item) for key, item in [*value.items()]]
     if kind in (FunctionType, partial, CellType):
         return [*enumerate(bound_objects(value))]
     return [(0, value.__self__)] if hasattr(kind, "__self__") else []

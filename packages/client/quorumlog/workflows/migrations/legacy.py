@@ -51,7 +51,7 @@ class Frontier:
             self._first_new.setdefault(step_id.rpartition(".")[0], step_id)
 
     def may_have_run(self, step_id: str) -> bool:
-        return self._has_run and not any(_follows(step_id, each) for each in self._first_new.values())
+        return self._has_run and not any(_follows(step_id, first) for first in self._first_new.values())
 
 
 def convert(items: Sequence[Mapping[str, Any]], converted: Mapping[str, Any], *, is_aborting: bool) -> Legacy:
@@ -61,7 +61,7 @@ def convert(items: Sequence[Mapping[str, Any]], converted: Mapping[str, Any], *,
     events: dict[str, str] = {}
 
     def fire_elapsed_sleeps(unix_ms: int, step_id: str = "", began_ms: int = 0) -> None:
-        for timer in [each for each in timers.values() if each.type == "sleep"]:
+        for timer in [pending for pending in timers.values() if pending.type == "sleep"]:
             is_concurrent = abs(began_ms - timer.began) <= _EARLY_MS  # as in `asyncio.gather(sleep, step)`
             if timer.deadline <= unix_ms or (_follows(step_id, timer.id) and not is_concurrent):
                 entries.append(Entry("fired", timers.pop(timer.id).id))
@@ -142,11 +142,11 @@ class LegacyReplay(Replay):
     def _may_have_run_unrecorded(self, step_id: str) -> bool:
         return self._frontier.may_have_run(step_id)
 
-    def _close_when_due(self, scope: Scope) -> None:
+    def _schedule_close(self, scope: Scope) -> None:
         if self.position < self._offset:  # the closure has no record, and later entries may depend on it
             self._close(scope)
         else:
-            super()._close_when_due(scope)
+            super()._schedule_close(scope)
 
     def _deliver(self, entry: Entry) -> None:
         if self.position >= self._offset and entry.kind in ("done", "refused", "failed", "fired", "wait"):

@@ -10,6 +10,8 @@ from ...errors import Stopped
 
 
 class Ended(NamedTuple):
+    """The outcome of a finished workflow."""
+
     succeeded: bool
     text: str
     """The result as JSON, or the reason for the rollback."""

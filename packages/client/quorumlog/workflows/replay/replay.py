@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Protocol
 
-from ..._protocol.entries import ASKED_KINDS, ELSEWHERE, OUTCOME_KINDS, Entry
+from ..._protocol.entries import ELSEWHERE, OUTCOME_KINDS, REQUESTED_KINDS, Entry
 from ..signals import Halted
 from .identity import describe, is_same_step
 from .inbox import Inbox
@@ -115,7 +115,7 @@ class Replay:
             self._index_entry(position, entry, self._position_after(entry.seen))
 
     def _index_entry(self, position: int, entry: Entry, requested_at: int) -> None:
-        if entry.kind in ASKED_KINDS:
+        if entry.kind in REQUESTED_KINDS:
             self._replay_end = position + 1
             if self.recorded.setdefault(entry.id, entry) is entry:
                 self._required_at[requested_at].append(entry)
@@ -151,7 +151,9 @@ class Replay:
     @property
     def has_rollback(self) -> bool:
         """Whether the journal contains the start of a rollback, even if it is not delivered yet."""
-        return self.rollback is not None or any(each.kind in ("cancel", "rollback") for each in self._backlog)
+        return self.rollback is not None or any(
+            entry.kind in ("cancel", "rollback") for entry in self._backlog
+        )
 
     @property
     def is_fresh(self) -> bool:
@@ -180,7 +182,7 @@ class Replay:
         """Return whether the journal had any record of a step or branch with this id when it was claimed."""
         return step_id in self.recorded or step_id in self._recorded_branches or step_id in self._closures
 
-    def _is_due(self, scope: Scope) -> bool:
+    def _should_close(self, scope: Scope) -> bool:
         """Return whether to close a scope now. Its branches must have requested their steps at this position.
 
         Other steps and closures at this position may result from closing it, so they are not awaited.
@@ -188,12 +190,12 @@ class Replay:
         recorded = self._closures.get(scope.id)
         if recorded is None:
             return self.position >= self._recorded_length
-        inside = (each for each in self._required_at[self.position] if each.id.startswith(scope.branches))
+        inside = (entry for entry in self._required_at[self.position] if entry.id.startswith(scope.branches))
         return self.position >= self._position_after(recorded.seen) and all(map(self._is_reached, inside))
 
     # --- called by the workflow function --------------------------------------------------------------------
 
-    def ask(self, operation: Operation) -> None:
+    def register(self, operation: Operation) -> None:
         """Register an operation. Its result comes from the journal. Raises Halted for nondeterminism."""
         recorded = self.recorded.get(operation.id) or self._recorded_branches.get(operation.id)
         if operation.id in self.operations:
@@ -288,8 +290,8 @@ class Replay:
             return True
         if self.position >= self._recorded_length:
             return False
-        is_closed = any(each.id in self._closures for each in scope.lineage())
-        steps = (each for each in self.recorded.values() if not self._is_undecided_race(each))
+        is_closed = any(enclosing.id in self._closures for enclosing in scope.lineage())
+        steps = (step for step in self.recorded.values() if not self._is_undecided_race(step))
         return is_closed or self._next_entry(steps, next_place, outer)[0] is not None
 
     def _is_undecided_race(self, entry: Entry) -> bool:
@@ -300,7 +302,7 @@ class Replay:
         self, steps: Iterable[Entry], next_place: Place, outer: Sequence[Place]
     ) -> tuple[Entry | None, bool]:
         """Return the first recorded entry from `next_place` on, and whether it is in the same branch."""
-        ahead = (each for each in steps if not (each.place and each.id in self.operations))
+        ahead = (step for step in steps if not (step.place and step.id in self.operations))
         entries = [*ahead, *self.unreached_children.values()]
         for entry in entries:
             if next_place.precedes(entry.place or entry.id):
@@ -331,7 +333,7 @@ class Replay:
             return
         recorded = self._closures.get(scope.id)
         self._closing[scope.id], scope.cause = scope, int(recorded.data) if recorded else cause
-        self._close_when_due(scope)
+        self._schedule_close(scope)
         self.schedule()
 
     def abandon(self, operation: Operation) -> None:
@@ -403,7 +405,7 @@ class Replay:
             return
         self._is_scheduled = False
         while not self._is_scheduled:
-            for scope in [*filter(self._is_due, self._to_close)]:
+            for scope in [*filter(self._should_close, self._to_close)]:
                 self._to_close.remove(scope)
                 self._close(scope)
             for operation in [*self._deferred_cancels.values()]:
@@ -544,7 +546,7 @@ class Replay:
             operation.result.set_result(entry)
             self.schedule()
 
-    # --- hooks for migrations/legacy.py --------------------------------------------------------------
+    # --- hooks for migrations/legacy.py ---------------------------------------------------------------------
 
     def _seen_at(self, position: int) -> int:
         """Convert a position to a value of `Entry.seen`."""
@@ -558,7 +560,7 @@ class Replay:
         """Return whether a worker that kept no journal may have started a step."""
         return False
 
-    def _close_when_due(self, scope: Scope) -> None:
+    def _schedule_close(self, scope: Scope) -> None:
         self._to_close.append(scope)
 
 

@@ -64,7 +64,7 @@ class Operation:
 
     def __init__(self, entry: Entry, scope: Scope, work: Work | None = None) -> None:
         self.entry = entry
-        """The operation's first journal entry, one of `ASKED_KINDS`."""
+        """The operation's first journal entry, one of `REQUESTED_KINDS`."""
         self.id = entry.id
         self.scope = scope
         self.work = work
@@ -107,7 +107,7 @@ class Lock(NamedTuple):
     """The fencing token, once the lock is granted."""
 
     @property
-    def is_given_up(self) -> bool:
+    def is_abandoned(self) -> bool:
         return not self.token and any(scope.is_exited or scope.is_closed for scope in self.scope.lineage())
 
 
@@ -168,8 +168,8 @@ class Scope:
         try:
             if not self.is_closed:
                 self._closing = self._closing or asyncio.get_running_loop().create_future()
-                either: list[asyncio.Future[Any]] = [task, self._closing]
-                await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+                futures: list[asyncio.Future[Any]] = [task, self._closing]
+                await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
             if task.done():
                 return task.result()
             raise Cancelled

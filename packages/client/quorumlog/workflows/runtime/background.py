@@ -59,6 +59,7 @@ _LOOP: Final = _Loop()
 
 
 def begin[Result](coroutine: Coroutine[Any, Any, Result]) -> Future[Result]:
+    """Schedule a coroutine on the background loop."""
     return asyncio.run_coroutine_threadsafe(coroutine, _LOOP.get())
 
 
@@ -84,6 +85,7 @@ async def _as_external_wait[Result](request: Coroutine[Any, Any, Result]) -> Res
 
 
 def check_no_loop() -> None:
+    """Raise RuntimeError if the current thread is running an event loop."""
     try:
         asyncio.get_running_loop()
     except RuntimeError:
@@ -94,6 +96,7 @@ def check_no_loop() -> None:
 
 
 def result[Result](future: Future[Result], timeout_s: float | None = None) -> Result:
+    """Block until a future is done, and cancel it if the wait is interrupted or times out."""
     try:
         return future.result(timeout_s)
     except BaseException:  # such as Ctrl-C

@@ -21,6 +21,8 @@ _TICKS: Final = count(1)
 
 
 class LogicalClock:
+    """The logical time of one branch, which advances only when the branch is woken."""
+
     def __init__(self, changed: asyncio.Event, parent: LogicalClock | None) -> None:
         """Create a clock that sets `changed` whenever its `earliest_end` may have changed."""
         self.time = 0
@@ -39,7 +41,7 @@ class LogicalClock:
             return inf
         if self.has_ended or self._is_computing:
             return self.time
-        return max(self.time, *(each.earliest_end for each in self._joined)) if self._joined else inf
+        return max(self.time, *(clock.earliest_end for clock in self._joined)) if self._joined else inf
 
     def start(self) -> None:
         CLOCK.set(self)
@@ -71,7 +73,7 @@ class LogicalClock:
             yield
         finally:
             self._joined = ()
-            self.time = max(self.time, *(each.time for each in branches))
+            self.time = max(self.time, *(branch.time for branch in branches))
             self._resume()
             self._notify()
 

@@ -71,7 +71,7 @@ class _ContextMirror:
                 self._added[variable] = variable.set(value)
             elif value is not self._last[variable]:
                 variable.set(value)
-        for variable in [each for each in self._added if each not in context]:
+        for variable in [added for added in self._added if added not in context]:
             variable.reset(self._added.pop(variable))
         self._last = context
 

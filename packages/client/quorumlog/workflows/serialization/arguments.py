@@ -24,7 +24,7 @@ from types import FunctionType
 from typing import Any, Final, Literal, NamedTuple, get_origin
 
 from ..._protocol.limits import EVENT_NAME_CHARACTERS_MAX, PROGRESS_BYTES_MAX
-from ..._protocol.payload_digests import is_left_out, payload_digest
+from ..._protocol.payload_digests import is_excluded, payload_digest
 from ..._protocol.starts import CANONICAL_DIGEST, CANONICAL_HASH, hash_arguments
 from ...values import (
     NotStorable,
@@ -196,7 +196,7 @@ def canonical_arguments(function: Callable[..., Any], text: str) -> tuple[Sequen
 def blank_credentials(function: Callable[..., Any], args: Sequence[Any]) -> list[Any]:
     """Blank the positional arguments that are named like credentials, since their JSON has no names."""
     names = chain(parameters_of(function).positional[1:], repeat(""))
-    return [None if is_left_out(name) else value for value, name in zip(args, names, strict=False)]
+    return [None if is_excluded(name) else value for value, name in zip(args, names, strict=False)]
 
 
 def _normalize_arguments(function: Callable[..., Any], text: str) -> tuple[Sequence[Any], Mapping[str, Any]]:
@@ -277,9 +277,9 @@ def canonical_call(
         if argument is None:  # the `Run`
             continue
         if parameter.kind is parameter.VAR_POSITIONAL:
-            positional += [each.form for each in argument if each is not None]
+            positional += [item.form for item in argument if item is not None]
         elif parameter.kind is parameter.VAR_KEYWORD:
-            named |= {key: each.form for key, each in argument.items()}
+            named |= {key: item.form for key, item in argument.items()}
         elif parameter.default is parameter.empty and parameter.kind is not parameter.KEYWORD_ONLY:
             positional.append(argument.form)
         elif argument.value != parameter.default:
@@ -288,6 +288,8 @@ def canonical_call(
 
 
 class _Encoder(NamedTuple):
+    """Converts a value to its canonical form."""
+
     keeps_tags: bool
     """Whether to keep `Literal` fields, which may be all that distinguishes the classes of a union."""
     keeps_generated: bool = False
@@ -371,7 +373,7 @@ def _has_default(value: Any, name: str) -> bool:
     field = _field(value, name)
     factory = field.default_factory
     if factory is type(item) and (names := field_names(field.default_factory)):
-        return all(_has_default(item, each) for each in names)
+        return all(_has_default(item, inner) for inner in names)
     return bool(item == (factory() if _is_constant(factory) else field.default))
 
 

@@ -35,7 +35,7 @@ def text_of(error: BaseException) -> str:
 def describe_bug(error: BaseException) -> str:
     """Return the class and message of an error. For a group, describe the first member that is a bug."""
     if isinstance(error, BaseExceptionGroup):
-        return describe_bug(min(error.exceptions, key=lambda each: reason_to_roll_back(each) is not None))
+        return describe_bug(min(error.exceptions, key=lambda inner: reason_to_roll_back(inner) is not None))
     return f"{type(error).__name__}: {redact(text_of(error))}"
 
 
@@ -45,7 +45,7 @@ def reason_to_roll_back(error: BaseException) -> str | None:
     `asyncio.TaskGroup` wraps refusals in a group.
     """
     if isinstance(error, BaseExceptionGroup):
-        reasons = [reason_to_roll_back(each) for each in error.exceptions]
+        reasons = [reason_to_roll_back(inner) for inner in error.exceptions]
         return None if None in reasons else next(filter(None, reasons), "")
     return text_of(error) if isinstance(error, Refused | StepFailed | RolledBack | Cancelled) else None
 
@@ -63,9 +63,9 @@ def encode_class(error: Exception) -> str:
             f"a replay could not find the exception {kind.__qualname__}: define it once, in a module"
         )
     bases = [
-        [each.__module__, each.__qualname__]
-        for each in kind.__mro__[1:]
-        if issubclass(each, Refused) and each is not Refused
+        [base.__module__, base.__qualname__]
+        for base in kind.__mro__[1:]
+        if issubclass(base, Refused) and base is not Refused
     ]
     return json.dumps([kind.__module__, kind.__qualname__, _encode_attributes(error) | {_BASES: bases}])
 

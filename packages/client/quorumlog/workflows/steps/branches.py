@@ -27,7 +27,7 @@ from ..replay.scopes import Operation, Place, Scope, Work
 from ..signals import Continued, Halted
 
 CALLS_MAX: Final = 10_000
-"""The most calls to other workflows that a journal records for the function. The rest are unrecorded."""
+"""The most calls from the function to other workflows that a journal records. The rest go unrecorded."""
 
 
 class Branch:
@@ -129,10 +129,10 @@ class Branch:
         return " ".join(name if decided.get(name) else ELSEWHERE + name for name in taken)
 
     def note_child(self, gid: str) -> Entry:
-        """Return the entry that records a wait for a child. A task that starts with this wait derives its ids
-        from the child's id.
+        """Return the entry that records a wait for a child.
 
-        An unrecorded call does not record when its child ended, so ids allocated afterwards would vary.
+        A task that starts with this wait derives its step ids from the child's id. The journal does not show
+        when the child of an unrecorded call ended, so ids allocated in order of arrival would vary on replay.
         """
         branch, is_new_task = self._current()
         entry = Entry("child", branch.peek(), name=gid, seen=self.execution.replay.seen, patches=self.patches)
@@ -178,10 +178,10 @@ class Branch:
         self._check_no_step_left("its function returns")
         return result
 
-    def _check_no_step_left(self, instead: str) -> None:
+    def _check_no_step_left(self, actual: str) -> None:
         if not self.execution.is_terminated:
             try:
-                self.execution.replay.check_unused(self.peek(), instead)
+                self.execution.replay.check_unused(self.peek(), actual)
             except Halted as error:
                 self.execution.fail(error)
 

@@ -32,7 +32,7 @@ class Fork[Result]:
                 execution.replay.check_unused(branch_id, "concurrent branches begin", may_be_a_branch=True)
         except Halted as error:
             execution.fail(error)
-        self._scope = Scope(f"{ids[0]}.", parent.scope, tuple(f"{each}." for each in ids))
+        self._scope = Scope(f"{ids[0]}.", parent.scope, tuple(f"{name}." for name in ids))
         self.finished = CompletionQueue(len(functions))
         """The indexes of the branches, in order of completion."""
         self.tasks: list[asyncio.Task[Result]] = []
@@ -108,7 +108,7 @@ class Race[Result](AsyncGenerator[tuple[int, Result]]):
         self._is_closed = False
 
     def __aiter__(self) -> Any:
-        return _Loop(self)
+        return _RaceIterator(self)
 
     async def asend(self, value: None) -> tuple[int, Result]:
         if self._is_closed or self._start is None:
@@ -158,7 +158,7 @@ class Race[Result](AsyncGenerator[tuple[int, Result]]):
         self.leave()
 
 
-class _Loop[Result](AsyncIterator[tuple[int, Result]]):
+class _RaceIterator[Result](AsyncIterator[tuple[int, Result]]):
     """The iterator of a `Race`. Only `async for` refers to it, so it is finalized when the loop ends."""
 
     def __init__(self, race: Race[Result]) -> None:

@@ -172,12 +172,12 @@ class Step(NamedTuple):
             assert self.execution.definition is not None
             headers = self.execution.definition.headers.headers_for(url)
             reply = await self.execution.environment.post(url, params, content, timeout_s, headers)
-            verdict = reply.verdict
-            if verdict == UNCLEAR:
+            result = reply.verdict
+            if result == UNCLEAR:
                 raise UnclearAnswer(f"{redact_url(url)}: {reply.status}: {UNCLEAR_ADVICE}")
-            if verdict != "SUCCESS":
+            if result != "SUCCESS":
                 text = redact(message_of(reply), secrets_of(headers, [url]))
-                if verdict == "FAILURE":
+                if result == "FAILURE":
                     raise Refused(text)
                 kind = TimeoutError if reply.text == NO_ANSWER_IN_TIME else ConnectionError
                 raise kind(f"{redact_url(url)}: {reply.status or 'no answer'}: {text[:200]}")
@@ -218,7 +218,7 @@ def undo_arguments(
     `cancel` that undoes a workflow's `start` or `run` receives only the workflow's id."""
     if workflow_method(undo) != "cancel" or workflow_method(function) not in ("start", "run"):
         return arguments
-    if not all(ismethod(getattr(each, "__wrapped__", each)) for each in (function, undo)):
+    if not all(ismethod(getattr(target, "__wrapped__", target)) for target in (function, undo)):
         return arguments  # a `partial` has bound some of them
     return arguments[:1] if workflow_of(function) else arguments[1:2]  # a client takes the workflow first
 

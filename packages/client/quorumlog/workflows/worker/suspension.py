@@ -136,9 +136,8 @@ class Suspender:
         for execution in find_external_waiters(due.keys()):
             execution.may_suspend = False  # permanently, since a replay would repeat the external wait
             del due[execution]
-        risks = suspension_risks(
-            {each for each in due if not (each.definition and each.definition.may_suspend)}
-        )
+        forced = {execution for execution in due if execution.definition and execution.definition.may_suspend}
+        risks = suspension_risks(due.keys() - forced)
         for execution in due:
             if execution in risks:
                 logger.debug("workflow %s stays in memory: %s", execution.gid, risks[execution])
@@ -172,14 +171,15 @@ def _gathers_tasks(task: asyncio.Task[object]) -> bool:
     """Return whether a task waits in `asyncio.gather`, and only for tasks of its workflow."""
     children, owner = gathered_by(task), _find_owner(task)
     return children is not None and all(
-        each.done() or (isinstance(each, asyncio.Task) and _find_owner(each) is owner) for each in children
+        child.done() or (isinstance(child, asyncio.Task) and _find_owner(child) is owner)
+        for child in children
     )
 
 
 def suspension_risks(executions: Collection[Execution]) -> dict[Execution, str]:
     """Return the executions whose result a suspension might change, each with the reason."""
-    _flag_opaque_objects([each for each in executions if not each.replay_risk])
-    risks = {each: each.replay_risk for each in executions if each.replay_risk}
+    _flag_opaque_objects([execution for execution in executions if not execution.replay_risk])
+    risks = {execution: execution.replay_risk for execution in executions if execution.replay_risk}
     threads = blocked_threads(Channel.wait)
     for task in asyncio.all_tasks():
         owner = _find_owner(task)
@@ -191,7 +191,7 @@ def suspension_risks(executions: Collection[Execution]) -> dict[Execution, str]:
 
 def _flag_opaque_objects(executions: Collection[Execution]) -> None:
     """Assume that steps changed every object that cannot be compared, unless it is shared state."""
-    steps = [(each, step) for each in executions for step in _invocations(each) if step.opaque]
+    steps = [(execution, step) for execution in executions for step in _invocations(execution) if step.opaque]
     shared = find_shared(
         [key for _, step in steps for key in step.opaque],
         {execution.function for execution, _ in steps},
@@ -203,5 +203,5 @@ def _flag_opaque_objects(executions: Collection[Execution]) -> None:
 
 
 def _invocations(execution: Execution) -> list[Invocation]:
-    actions = (each.work.action for each in execution.replay.operations.values() if each.work)
+    actions = (step.work.action for step in execution.replay.operations.values() if step.work)
     return [action for action in actions if isinstance(action, Invocation)]

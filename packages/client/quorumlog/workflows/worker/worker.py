@@ -50,8 +50,8 @@ GRACE_S: Final = 3.0
 RUNNING_MAX: Final = 1_000
 BACKLOG_MAX: Final = 256
 CLAIMS_MIN: Final = 16
-"""While `BACKLOG_MAX` workflows await the coordinator or their suspension, a heartbeat requests only this
-many more. Further workflows would not run any sooner, and each takes about 25 KB."""
+"""Once `BACKLOG_MAX` workflows are waiting for the coordinator or for suspension, a heartbeat requests only
+`CLAIMS_MIN` more. Further workflows would not run any sooner, and each takes about 25 KB."""
 SUSPEND_AFTER_S: Final = 10.0
 CANCEL_S_MAX: Final = 1.0
 """How long cancelled steps have to finish after a shutdown's grace period."""
@@ -193,7 +193,7 @@ class Worker(ServiceClient):
             "patience_ms": round(settings.patience_s * 1000),
             "wait_ms": round(wait_s * 1000),
             "own": owned,
-            "functions": {name: each.limits for name, each in settings.functions.items()},
+            "functions": {name: definition.limits for name, definition in settings.functions.items()},
             "capacity": capacity,
             "release": RELEASE,
             "format": FORMAT,
@@ -216,9 +216,12 @@ class Worker(ServiceClient):
         if gid != self._next_in_queue[0]:
             self._next_in_queue = gid, now_s
         elif gid in self.executions and now_s >= self._next_in_queue[1] + FULL_S:
-            holders = [each for each in self.executions.values() if each.definition is not None]
-            if holders and all(each.is_waiting for each in holders):
-                [(function, number)] = Counter(each.claimed["function"] for each in holders).most_common(1)
+            holders = [
+                execution for execution in self.executions.values() if execution.definition is not None
+            ]
+            if holders and all(holder.is_waiting for holder in holders):
+                counts = Counter(holder.claimed["function"] for holder in holders)
+                [(function, number)] = counts.most_common(1)
                 attention = _FULL.format(number=number, function=function)
                 logger.error("workflow %s needs attention: %s", gid, attention)
                 self.executions[gid].health.flag("full", attention)
@@ -313,7 +316,7 @@ class Worker(ServiceClient):
                 execution.health.flag("full", "")
                 outcome = await run_workflow(execution, self._settings, partial(self._cancel_child, gid))
         except Gone:
-            if steps := [each.task for each in execution.running.values()]:
+            if steps := [step.task for step in execution.running.values()]:
                 await asyncio.wait(steps)
         except Exception as error:
             outcome = error
