@@ -22,9 +22,9 @@ SEQUENCE_MAX: Final = (1 << VERSION_SHIFT) - 1
 VERSION_MAX: Final = (1 << 64 - VERSION_SHIFT) - 1
 
 SWITCH: Final = ORIGIN.pack(0, VERSION_MAX << VERSION_SHIFT)
-"""The data of the marker entry after which a JsonMachine rolls back refused commands
-(json_machine/switch.py). The previous release reads it as a command with too high a version, and stops. It
-never reaches a state machine.
+"""The data of a marker entry. From this entry on, a JsonMachine rolls back refused commands
+(json_machine/switch.py). The previous release reads the marker as a command whose version is too high, and
+stops. The marker is never passed to a state machine.
 """
 
 

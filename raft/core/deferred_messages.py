@@ -1,12 +1,13 @@
-"""Timers for the messages that a leader defers, because they usually turn out to be unnecessary.
+"""Timers for messages that the leader defers in order to batch them or to avoid sending them at all.
 
-    a new commit index      the next append carries it (Config.delays_commits)
-    a read round            the previous round's fastest quorum confirms it (Config.asks_quorum_first)
-    the next round          it collects reads until the previous one is confirmed (reads.py)
-    the next append         under load, it collects entries until the previous one is acknowledged
+* A new commit index waits to be piggybacked on the next append (Config.delays_commits).
+* A read round (reads.py) is first sent only to the fastest quorum (Config.asks_quorum_first).
+* The next read round accumulates reads until the previous round is confirmed.
+* Under load, the next append accumulates entries until the previous append is acknowledged.
 
-The next heartbeat would flush all four. These timers do so sooner, and affect only latency. At most one timer
-of each kind runs. Timers are never cancelled: one that fires while newer work is deferred is restarted.
+The next heartbeat would flush all four. The timers flush them sooner, so they affect only latency. At most
+one timer of each kind runs. Timers are never cancelled: if one fires while newer work is deferred, it is
+restarted.
 """
 
 from __future__ import annotations
@@ -24,12 +25,12 @@ ROUND_DELAY_S: Final = 0.003
 may begin. The delay can double if the round closely follows another."""
 
 APPEND_DELAY_FACTOR: Final = 3
-"""A busy leader holds entries back for this many times the delay of its event loop, or up to twice as long.
-So batches grow with the load, but do not wait for a round trip to a distant member."""
+"""A busy leader defers new entries for this multiple of its event loop lag, or up to twice as long. Batches
+therefore grow with the load, but do not wait for a round trip to a distant member."""
 
 
 class DeferredMessages:
-    """Requests the timers of one leadership, and flushes the deferred messages when they fire."""
+    """Requests timers during one term as leader, and flushes the deferred messages when they fire."""
 
     __slots__ = ("_leadership", "_log", "_running")
 

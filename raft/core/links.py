@@ -3,11 +3,12 @@
     leader --LinkProbe--> voter --LinkProbe--> every other member
     leader <-LinkReport-- voter <-LinkReport--
 
-A voter reports the members that have answered it within an election timeout, so each link is tested in both
-directions. With more than three voters, the leader always probes, since it may have to hand over at any
-moment. With three or fewer, it forms a majority with any active voter, and probes only for the ack policy.
+The leader asks each voter to probe the other members. The voter reports those that have answered it within an
+election timeout, so each link is tested in both directions. With more than three voters the leader always
+probes, since it may have to transfer leadership at any moment. With three or fewer, the leader and any active
+voter form a majority, so it probes only if the ack policy needs the reports.
 
-This affects only who leads, never what is committed or acknowledged. Nothing is durable.
+The results affect only the choice of leader, never what is committed or acknowledged, and are not persisted.
 """
 
 from __future__ import annotations
@@ -23,24 +24,23 @@ if TYPE_CHECKING:
     from raft.core.raft import Raft
 
 PROBES_PER_TIMEOUT: Final = 4
-"""Probes per election timeout while a transfer is likely, so that one lost probe is not taken for an
-outage."""
+"""The probe rate while a transfer is likely: high enough that one lost probe does not look like an outage."""
 IDLE_PROBES_PER_TIMEOUT: Final = 2
-"""Probes per election timeout at other times: the minimum at which no reply expires."""
+"""The probe rate at other times: the lowest at which each reply is renewed before it expires."""
 
 
 class Links:
-    """Probes the other members at a voter, and collects the voters' reports at the leader."""
+    """On a voter, probes the other members. On the leader, collects the voters' reports."""
 
     __slots__ = ("_answer_left_ticks", "_core", "_reports", "are_wanted")
 
     def __init__(self, core: Raft) -> None:
         self._core = core
         self._answer_left_ticks: dict[NodeId, int] = {}
-        """At a follower: how much longer each member's last answer counts."""
+        """On a follower: the ticks left until each member's last reply expires."""
         self._reports: dict[NodeId, frozenset[NodeId] | None] = {}
-        """At the leader: the members that each responsive member last reported reaching. None after its first
-        report, which it sends before it has probed anyone."""
+        """On the leader: the peers that each responsive member can reach, according to its last report. A
+        member's first report is stored as None, because it is sent before that member has probed anyone."""
         self.are_wanted = False
         """Whether the ack policy needs reports, however many voters there are."""
 

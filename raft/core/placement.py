@@ -5,22 +5,22 @@ counts as priority 0 (`Speed`). The leader transfers leadership to a voter with 
 own, once that voter has been *fit* for a hold time: it responds, keeps up with the log, has applied it, and
 reaches a majority (links.py).
 
-The ack policy comes before priorities. If some voter could meet it as the leader, voters that could not are
-unfit, and a leader that cannot meet it hands over regardless of priorities (acks/reachability.py).
+The ack policy takes precedence over priorities. If some voter could meet it as leader, the voters that could
+not are unfit, and a leader that cannot meet it steps aside regardless of priority (acks/reachability.py).
 
-    the leader's priority                       hold time, in election timeouts
-    any, if it cannot meet the ack policy       3
-    0, or it is slow                            1
-    any other                                   10
-    any, if it has chosen this voter before     30, doubled with each further transfer
+    situation                                   hold time, in election timeouts
+    the leader cannot meet the ack policy       3
+    the leader has priority 0 or is slow        1
+    the leader has any other priority           10
+    the leader has chosen this voter before     30, doubled with each further transfer
 
 The last row keeps leadership from flapping, whatever the cause: a member that keeps crashing, a transfer that
 keeps failing, or a load that slows down whichever member leads. Writes may fail while the ack policy is
-unmet, so only earlier transfers for the policy delay another one for it. After an operator has moved the
-leader, priorities are ignored for `OPERATOR_HOLD`.
+unmet, so a transfer made for the policy backs off only after earlier transfers made for the same reason.
+After an operator has moved the leader, priorities are ignored for `OPERATOR_HOLD`.
 
-A member of priority 0 also campaigns later than the others. Nothing here affects who may get a vote: that
-member may have the only surviving copy of a committed entry. Nothing here is durable.
+A member with priority 0 also campaigns later than the others. It can still be elected, because it may have
+the only surviving copy of a committed entry. None of this module's state is persisted.
 """
 
 from __future__ import annotations
@@ -37,20 +37,20 @@ PRIORITY_LABEL: Final = "leader-priority"
 DEFAULT_PRIORITY: Final = 1
 
 SLOW_FACTOR: Final = 4
-"""A member is slow if its log writes take this many times as long as those of a majority, and over a tick."""
+"""A member is slow if its log writes take over a tick, and this many times as long as a majority's."""
 
 # In election timeouts:
 SLOW_AFTER: Final = 3
 """How long a member must be slow before it loses its priority."""
 URGENT_HOLD: Final = 1
 ACK_POLICY_HOLD: Final = 3
-"""A member that restarts may connect to another voter sooner than to the leader."""
+"""Allows for a restarting member, which may connect to another voter before it connects to the leader."""
 HOLD: Final = 10
 REPEATED_HOLD: Final = 30
 HOLD_MAX: Final = 1800
 OPERATOR_HOLD: Final = 300
 BACKOFF_RESET: Final = 2 * HOLD_MAX
-"""Earlier transfers no longer lengthen a hold time after this long without another."""
+"""Hold times return to their initial values after this long without a transfer."""
 
 
 class LeaderReason(IntEnum):
@@ -153,7 +153,7 @@ class Placement:
         self._config = config
         self.speed = Speed(config)
         self._transfers: Counter[NodeId] = Counter()
-        """Per member, the recent transfers to it, and the takeovers from it because it was slow."""
+        """For each member, how often we recently transferred to it, or took over because it was slow."""
         self._policy_transfers: Counter[NodeId] = Counter()
         """How many of those transfers were for the ack policy."""
         self._quiet_ticks = 0
@@ -161,7 +161,7 @@ class Placement:
         self.meets_policy: Mapping[NodeId, bool] = {}
         """At the leader: whether each voter could meet the ack policy as leader, where known."""
         self._policy_fit_ticks: dict[NodeId, int] = {}
-        """For how long each fit voter could have met the ack policy while this member could not."""
+        """How long each fit voter has been able to meet the ack policy while this member has not."""
         self._operator_ticks = 0
         self.reconfigure(membership)
 

@@ -1,13 +1,14 @@
 """Avoids split votes: a member that grants a pre-vote postpones its own campaign (ADR 0013).
 
-Random timeouts separate candidates only if they differ by more than the message latency. Among distant
-members the pre-votes cross instead, each member grants the other's, and both then vote for themselves.
+Randomized timeouts separate two candidates only if they differ by more than the message latency. Between
+distant members, the two pre-vote requests often cross in flight: each member grants the other's request, and
+both then vote for themselves.
 
-Of two pre-candidates only the lower-ranked withdraws. It learns of its rival in time, since the rival's
-request travels ahead of the rival's grant.
+If both members are pre-candidates, only the one with the lower rank (`_rank`) withdraws. It finds out in
+time, because its rival's request arrives before its rival's grant does.
 
-No request is answered differently, so safety does not depend on this. Nor does liveness: the rival may be
-unable to win, so the election timer allows only one postponement until there is an election or a leader.
+Safety is unaffected, since every request gets the same answer as it would otherwise. The rival may be unable
+to win, so to preserve liveness, a member postpones only once until an election starts or a leader appears.
 """
 
 from __future__ import annotations
@@ -33,5 +34,5 @@ def yield_to_rival(core: Raft, granted: PreVote) -> None:
 
 
 def _rank(core: Raft, member: NodeId, last: LogPosition) -> tuple[LogPosition, int, int]:
-    """Return a key on which both rivals agree: equal logs contain the same priorities."""
+    """Return a sort key. Both rivals compute the same order, since equal logs contain the same priorities."""
     return last, core.placement.priority(member), -member

@@ -1,10 +1,10 @@
 """The history of a log's terms, which detects divergent logs even after they were compacted.
 
-A leader begins its term with an entry that contains the id of its run. All entries of that term form one
-sequence, written by one process. So two logs are equal up to an index if the last term that began before it
-is the same in both. This stays true when a majority has forgotten a term and reuses its number, since each
-run has a different id. (A machine that was restored from a memory image continues under the same id. Nothing
-in the log shows that.)
+The first entry of each term contains the leader's run id, a random number chosen at process start. All
+entries of the term are written in sequence by that process. Two logs are therefore equal up to an index if
+the last term that began before that index has the same first entry in both. This holds even if a majority
+loses data and reuses a term number, because the run ids differ. (The exception is a machine restored from a
+memory image, which keeps its run id. That cannot be detected from the log.)
 
 The history is not updated on each append, since the log has its own terms. Terms are recorded only when
 compaction is about to drop them (raft/storage/past_terms.py).
@@ -27,11 +27,11 @@ class TermStart(NamedTuple):
     index: LogIndex  # type: ignore[assignment] # shadows tuple.index, which nobody calls
     term: Term
     checksum: int
-    """`entry_checksum`."""
+    """The result of `entry_checksum` for this entry."""
 
 
 class TermHistory(NamedTuple):
-    """The known terms of a log, in order. After the first of them, none is missing."""
+    """The first entries of a contiguous range of a log's terms, in order."""
 
     last_index: LogIndex = 0
     """The history ends here: later terms are unknown."""

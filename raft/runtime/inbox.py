@@ -1,9 +1,8 @@
-"""Step 1 of the driver's turn: feeds the core the input received since the last turn, in this order.
+"""Step 1 of the driver's turn (driver.py): feeds the core the input that arrived since the last turn.
 
-messages                       as many as fit into the turn's time budget
-refused connections, ticks     after the messages. Otherwise a leader whose heartbeat is still queued
-                               would seem dead, or a dead one alive again
-proposals, reads               of this node's callers
+Peer messages go first, as many as fit into the turn's time budget. Refused connections and ticks come next.
+In the opposite order, a leader whose heartbeat is still queued would appear dead, and old messages would make
+a dead leader appear alive. Local proposals and reads go last.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Checks the log and the state that a member finds on disk at startup, before it joins the protocol.
 
-both are intact                  the log is replayed from the state's applied index
-the log lost its tail            recovering: no vote until it has caught up with a leader
-log and state do not connect     the state is lost: nothing is applied until a peer has sent a snapshot
-no peer could restore the loss   startup fails, with an error that says what to do
+If both are intact, the log is replayed from the state's applied index. If the log has lost its tail, the
+member is *recovering*, and cannot vote until it has caught up with a leader. If the log does not continue
+from the state, the state is *lost*, and nothing is applied until a peer sends a snapshot. If no peer could
+repair the damage, startup fails with an error that says what to do.
 """
 
 from __future__ import annotations
@@ -53,18 +53,18 @@ def open_directory(config: NodeConfig) -> DataDirectory:
 def with_ids(config: NodeConfig, directory: DataDirectory) -> NodeConfig:
     """Return the settings with omitted ids filled in from the directory. Raises ConfigError if the directory
     belongs to another member or cluster."""
-    faults = []
+    problems = []
     identity = directory.identity
     node_id, cluster_id = config.node_id or identity.node_id, config.cluster_id or identity.cluster_id
     if (identity.cluster_id, identity.node_id) != (cluster_id, node_id):
-        faults.append(
+        problems.append(
             f"{directory.path} belongs to member {identity.node_id:x} of cluster {identity.cluster_id:x}"
         )
     if config.members and set(directory.members) != set(config.members):
         known = ", ".join(f"{i:x}" for i in sorted(directory.members))
-        faults.append(f"{directory.path} was made for a cluster of other members: {known}")
-    if faults:
-        raise ConfigError(faults)
+        problems.append(f"{directory.path} was made for a cluster of other members: {known}")
+    if problems:
+        raise ConfigError(problems)
     return replace(config, node_id=node_id, cluster_id=cluster_id)
 
 
@@ -94,8 +94,8 @@ def moved_members(config: NodeConfig, directory: DataDirectory) -> dict[NodeId, 
 
 def refuse_known_copy(directory: DataDirectory) -> None:
     """Raise CopyOfMember if an earlier run found the directory to be a copy. Otherwise a supervisor would
-    keep restarting the copy until the original is briefly down, and it would pass for a member that has
-    moved."""
+    keep restarting the copy until the original is briefly down, and peers would then accept the copy as the
+    original at a new address."""
     if (original := directory.original()) is not None:
         raise CopyOfMember(
             f"{directory.path} is a copy of the data directory of the member at {original}, and must not "

@@ -1,7 +1,8 @@
 """The interface for state machines whose members compare their states, as those of raft.json_machine do.
 
-Raft ensures that all members apply the same commands, but not that these have the same effect everywhere. A
-state machine that checks this supplies a StateCheck, which may take its member out of service.
+Raft ensures that all members apply the same commands, but not that the commands have the same effect
+everywhere. A state machine that verifies this supplies a StateCheck, which can take a diverged member out of
+service. The methods of CheckedMachine are called only by the runtime.
 """
 
 from __future__ import annotations
@@ -61,17 +62,17 @@ class CheckedMachine(ABC):
 
     @abstractmethod
     def make_check(self, components: Components) -> StateCheck:
-        """Return the check for the node that runs this machine. For the runtime only."""
+        """Return the check for the node that runs this machine."""
 
     @abstractmethod
     def follow_log(self) -> None:
-        """Prepare for the commands of a log, which may precede the entry SWITCH. For the runtime only."""
+        """Prepare to replay a log, which may start before the SWITCH marker (raft/common/origin.py)."""
 
     @abstractmethod
     def apply_switch(self) -> None:
-        """Apply the entry SWITCH, which is the next one. For the runtime only."""
+        """Apply the SWITCH marker, which must be the next entry."""
 
     @abstractmethod
     def discard_initial_state(self, *, is_new: bool = True) -> None:
         """Prepare a joining member to fetch another member's state, unless it has a saved state. `is_new` is
-        whether its log is empty. For the runtime only."""
+        True if its log is empty."""

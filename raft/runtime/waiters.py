@@ -3,8 +3,8 @@
 A future wakes its caller in the next event loop iteration. Any other waiter runs its own code, so a server
 can respond in the same turn that produces the result. That code may re-enter the node, or raise:
 
-    a result    is delivered synchronously, so the owner of the waiter must have finished its own bookkeeping
-    an error    is delivered in the next iteration, since errors arise in the middle of loops over the queues
+* Results are delivered synchronously, so the code that delivers one must finish its own bookkeeping first.
+* Errors are delivered in the next iteration, because they arise while the node is iterating over its queues.
 
 An exception in that code is treated like one in any callback of the event loop. It does not stop the node.
 """

@@ -26,8 +26,8 @@ class AckRequest:
     timeout_ms: int | None = None
     """Counted from when this node applies the write. None uses the ack policy's timeout."""
     asks: bool = field(init=False, compare=False, repr=False)
-    """Whether it requires anything beyond the policy. A stage without `replicas` applies only to the members
-    that the policy requires: to none, if the policy is off."""
+    """Whether the request requires anything beyond the policy. A stage without `replicas` applies only to the
+    members that the policy requires, so it has no effect while the policy is off."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.replicas <= ACK_REPLICAS_MAX:

@@ -1,13 +1,13 @@
 """Decides whether writes that share one ack request still have to wait.
 
-    MET       enough members have the write
-    LIFTED    too few do, but a committed entry has degraded the policy to a majority, as the response reports
-    UNMET     too few do, and the wait has timed out or can no longer succeed
-    UNKNOWN   like UNMET, but after a leader change: the new leader may not know yet which members have it
+    MET       Enough members have the write.
+    LIFTED    Too few have it, but the policy has degraded to a majority. The response reports this.
+    UNMET     Too few have it, and the wait has timed out or can no longer succeed.
+    UNKNOWN   Like UNMET, but after a leader change. The new leader may not know yet which members have it.
 
-A caller's own request is never lifted. An applied entry is in every later leader's log, so a write keeps
-waiting across leader changes. Only reports from the newest term's leader count, because an earlier leader may
-have a different entry at the same index.
+Degrading takes effect once it is committed. It waives the cluster's policy, but never a caller's own request.
+An applied entry is in every later leader's log, so a write keeps waiting across leader changes. Only reports
+from the newest term's leader count, because an earlier leader may have a different entry at the same index.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ INDEX_MAX: Final = (1 << 64) - 1
 
 
 class Verdict(Enum):
-    """How the wait of a write ends. The module's docstring explains the values."""
+    """The outcome of a write's wait. The module docstring explains the values."""
 
     MET = "met"
     LIFTED = "lifted"
@@ -88,9 +88,8 @@ class Thresholds:
             self.request is not None and self.request.timeout_ms is not None
         )
         if degrades and not has_own_requirement and index > self.base_index:
-            # Keep waiting for the leader's entry that degrades the policy, which takes effect only once
-            # committed. The leader considers only the cluster's requirement, so no such entry comes if only
-            # the combination with the caller's request is unmet.
+            # Keep waiting for the leader to commit the entry that degrades the policy. The leader checks only
+            # the cluster's requirement, so it appends that entry only if `base_index` is behind too.
             return None
         return self.failure(term)
 

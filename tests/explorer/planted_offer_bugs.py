@@ -26,7 +26,7 @@ def _ignores_own_disk(*, at_leader):
             index, log.last_index if (self._core.leadership is not None) == at_leader else log.stable_index
         )
 
-    return _offers(_durable_part=durable_part)
+    return _offers(_clamp_to_durable=durable_part)
 
 
 class ReadIgnoresOffer(Raft):
@@ -74,9 +74,9 @@ _CORES = {
     "takes-offer-before-sync": _ignores_own_disk(at_leader=False),
     "takes-offer-of-earlier-term": _offers(_is_offer_current=lambda _: True),
     "takes-offer-while-recovering": _offers(
-        _counts_for=lambda self, index: self._core.log.term(index) == self._core.term
+        _counts_towards_quorum=lambda self, index: self._core.log.term(index) == self._core.term
     ),
-    "takes-offer-for-any-entry": _offers(_counts_for=lambda self, _: not self._core.is_recovering),
+    "takes-offer-for-any-entry": _offers(_counts_towards_quorum=lambda self, _: not self._core.is_recovering),
     "round-ignores-offer": mutant(Leadership, read_index=property(lambda self: self._log.commit_index)),
     "round-ends-before-commit": mutant(
         ReadRounds, finish=lambda self, membership, _: ReadRounds.finish(self, membership, 1 << 62)

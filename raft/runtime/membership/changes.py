@@ -1,18 +1,16 @@
 """Pending membership changes that were requested at this node.
 
-    waiting    No leader is known, or another change, an election or a transfer blocks it. Retried at each
-               tick.
-    asked      The leader was asked. It replies with the change's position in the log, or why it refuses.
-    appended   The change has an index and a term. The entry committed there settles it. If it is the same
-               entry, the change is done, or half done if it led into a joint configuration. If it is another
-               entry, the change never happens, and is retried.
-    leaving    The joint configuration is committed, and has yet to be left.
+    waiting    No leader is known, or the change is blocked by another change, an election or a leadership
+               transfer. It is retried on each tick.
+    asked      The request was sent to the leader, which replies with a log position or a refusal.
+    appended   The change has an index and a term. If that entry is committed, the change is complete, or
+               moves on to `leaving` if the configuration is joint. If a different entry is committed at that
+               index, the change was lost and is retried.
+    leaving    The joint configuration is committed, but the final configuration is not.
 
 At the deadline, a `waiting` change has definitely not been made. In any later state the outcome is unknown,
 and the caller can check the member list. The outcome is also unknown if a snapshot replaces the log up to the
 change's index.
-
-Few changes are pending at a time, so a list suffices.
 """
 
 from __future__ import annotations
@@ -46,8 +44,8 @@ _RETRYABLE: Final = frozenset(
         ChangeRefusal.TRANSFERRING,
     }
 )
-"""Transient refusals. A lagging learner or inactive members may take long to recover, so those refusals go to
-the caller, who may prefer to do something else."""
+"""Refusals that are retried automatically. A lagging learner or an inactive member may take a long time to
+recover, so those refusals are returned to the caller instead."""
 
 
 @dataclass(slots=True, eq=False)
@@ -122,7 +120,7 @@ class MembershipChanges:
                 if entry.term == waiter.term and entry.kind == EntryKind.MEMBERSHIP:
                     waiter.is_committed = True
                 else:
-                    # Another leader's entry took its place, so the change is in no valid log.
+                    # Another leader overwrote the entry, so it can never be committed.
                     waiter.term = waiter.index = 0
                     self._attempt(waiter)
         self._resolve_completed()

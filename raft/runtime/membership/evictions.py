@@ -1,10 +1,10 @@
-"""Distinguishes an eviction, the leader's own removal of a member, from an operator's removal (ADR 0046).
+"""Distinguishes an *eviction*, which the leader makes automatically, from a removal by an operator.
 
-An eviction also adds a marker to the configuration's removed ids, which the core treats as an ordinary id.
-Markers are persisted, so their formula must never change.
+An eviction adds a 64-bit marker to the configuration's list of removed ids (ADR 0046). The core treats it as
+an ordinary id. Markers are persisted, so their format must never change:
 
-    40 bits   a hash of the member's id, by which any member can recognize the marker
-    24 bits   a hash of its incarnation, by which its data directory recognizes the cluster
+    40 bits   a hash of the member's id, so that any member can tell who was evicted
+    24 bits   a hash of its incarnation (data directory id), so that the evicted node can identify its cluster
 """
 
 from __future__ import annotations

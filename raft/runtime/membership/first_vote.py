@@ -4,15 +4,14 @@ entries.
     restart (its log has entries):   once all other voters have answered, or an election timeout has passed
     bootstrap (it never had a log):  once all initial members have connected, or a leader has sent entries
 
-Restart: in every handshake, each member reports the last start id that it saw from the other
-(raft/storage/starts.py). A member enters recovery if a peer remembers a start id that the member has no
-record of. A sole voter has no peers to consult and votes immediately, unless its data directory was copied
-since the last startup. The copy may date from when the cluster had one member, so the voter waits once for
-later members to connect.
+Restart: each start of a member gets a *start id* (raft/storage/starts.py), and in every handshake the peer
+reports the last one it saw. If the member has no record of that id, its disk was rolled back, and it enters
+recovery. A sole voter has no peers to ask and votes immediately, unless its data directory was copied since
+the last start. Such a copy may predate the other members, so the voter waits once for them to connect.
 
-Bootstrap: a wiped disk looks like a new one. If a majority could bootstrap a cluster, a wiped member and a
-late member could bootstrap it again while the third holds acknowledged writes. A member rejects a peer that
-it knows with a different data directory, and the rejected peer exits (raft/transport/handshake.py).
+Bootstrap: a wiped disk looks like a new one. If a majority were enough, a wiped member and a member that
+starts late could bootstrap the cluster again while the third holds acknowledged writes. A member rejects a
+known peer whose data directory has changed, and the rejected peer exits (raft/transport/handshake.py).
 """
 
 from __future__ import annotations

@@ -1,38 +1,39 @@
 """The rules for admitting an empty member and removing a dead one, as pure functions (ADR 0042, 0046).
 
-The empty member queries its peers, and `decide` applies the first matching rule:
+An *empty member* is a process without an identity or data. It queries its peers, and `decide` applies the
+first matching rule:
 
-    a cluster has its peer URLs under an id that never started    take that place, once enough voters confirm
+    its peer URLs belong to a member that has never started       join as that member once voters confirm it
     without auto-join
-        its cluster knows its id with another directory           refuse
-        it may bootstrap a cluster                                bootstrap
-        a cluster has answered                                    refuse
+        its id was already used with another data directory       refuse to start
+        its settings allow it to bootstrap                        bootstrap
+        a peer already belongs to a cluster                       refuse to start
     with auto-join
         a cluster is running                                      ask the leader
-        all listed members are empty, and it knows of no others   bootstrap
+        all listed members are empty, and no others are known     bootstrap
     otherwise                                                     wait
 
 On a join request, the leader confirms its majority and checks the cluster token. `admission` then applies the
 first matching rule:
 
-    a member has this name and these URLs, and is silent          replace it, under a new id
-    a member has this name or one of these URLs                   change nothing
-    a member of this name was removed                             change nothing
+    a member has this name and these URLs, and is unresponsive    replace that member, using a new id
+    a member has this name or one of these URLs                   reject the request
+    a member with this name was removed                           reject the request
     otherwise                                                     add a learner, which promotes itself
 
-With a target number of voters, a new member can replace a dead voter. `admission_with_target` adds these
-rules:
+With a target number of voters, a new member can replace a dead voter. `admission_with_target` adds the
+following rules. spares.py defines *provisional* voters and *stand-ins*.
 
-    a dead member has this name or one of these URLs              replace it, under a new id
-    a member of this name was removed, but a voter is needed      admit provisionally (spares.py)
-    a dead voter is in another zone than this member              likewise
-    a stand-in should give its vote back to this member           likewise
-    the target is reached, and a voter may turn out to be dead    change nothing until that is known
-    a learner that joined on its own is dead                      remove it with the same change
+    a dead member has this name or one of these URLs              replace that member, using a new id
+    a member with this name was removed, but a voter is needed    admit provisionally
+    a dead voter is in a different zone than the new member       admit provisionally
+    the new member should replace a stand-in                      admit provisionally
+    the target is reached, but a voter is unresponsive            reject until it returns or is declared dead
+    an auto-joined learner is dead                                remove it in the same change
 
 `removal` removes a dead voter whenever there are more voters than the target, provided that a majority is
 responding and the ack policy remains satisfiable. If all voters respond, it removes the stand-in that a
-provisional voter displaces, or else the provisional voter.
+provisional voter replaces or, if there is none, the provisional voter itself.
 """
 
 from __future__ import annotations
@@ -338,10 +339,10 @@ def admission_with_target(
     is_in_other_zone = not all(spares.shares_zones(current, voter, labels) for voter in dead_voters)
     change = _addition_change(request, None, labels)
     change = replace(change, removes=frozenset(joining.intersection(dead)))
-    namesakes = [node_id for node_id in current.removed if has_name(node_id, request.name, names)]
-    if (namesakes and is_needed) or is_in_other_zone or _displaces(change, current, namesakes, liveness):
+    former_ids = [node_id for node_id in current.removed if has_name(node_id, request.name, names)]
+    if (former_ids and is_needed) or is_in_other_zone or _displaces(change, current, former_ids, liveness):
         return _with_status(change, spares.SpareStatus(is_provisional=True))
-    if namesakes:
+    if former_ids:
         raise NotYet(f"{request.name} was removed from the cluster, and returns once that needs a voter")
     if not is_needed and (suspected := liveness.suspected & _started_members(current) & current.voters):
         # If the new member became ready while a voter is about to be removed, the next replacement could
@@ -351,14 +352,14 @@ def admission_with_target(
 
 
 def _displaces(
-    addition: MembershipChange, current: Membership, namesakes: Sequence[NodeId], liveness: Liveness
+    addition: MembershipChange, current: Membership, former_ids: Sequence[NodeId], liveness: Liveness
 ) -> bool:
-    """Whether the learner in `addition` should take over a running stand-in's vote. `namesakes` are the
-    former members with the same name. A machine removed by an operator never displaces a voter."""
+    """Whether the learner in `addition` should replace a running stand-in. `former_ids` are the removed
+    members with the same name. A machine removed by an operator never displaces a voter."""
     is_busy = current.is_joint or spares.provisional(current) - addition.removes
     if is_busy or not current.voters <= liveness.answering:
         return False
-    if not evictions.are_evicted(namesakes[-1:], current.removed):
+    if not evictions.are_evicted(former_ids[-1:], current.removed):
         return False
     [learner] = addition.learners
     added = apply_change(current, addition, len(current.learners) + 1)

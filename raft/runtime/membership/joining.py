@@ -55,7 +55,7 @@ ATTEMPT_S_MAX: Final = 5.0
 """The timeout of one attempt. A request that was lost with its leader is repeated after this time."""
 
 SEED_TIMEOUT_S: Final = 2.0
-"""How long a seed that hangs can delay a restart."""
+"""The longest time for which an unresponsive seed can delay a restart."""
 
 ID_BYTES: Final = 6
 """The size of a generated id, small enough for JSON parsers that use floating point."""
@@ -177,11 +177,11 @@ async def check_cluster(
     """Raise WrongIdentity if a newly started member belongs to a different cluster than its seeds. `answers`
     are the seeds' responses from before startup. The first matching case decides:
 
-    1. A seed answers for this cluster, or is silent at the address of another of its members: accept. So one
-       address that was reused cannot keep a whole cluster from restarting.
-    2. A seed answers for another cluster: refuse.
-    3. This cluster has never had another member, and no seed is this one: refuse.
-    4. Accept: the seeds may have been removed since, or have other names here.
+    1. Accept if a seed belongs to this cluster, or does not respond but has the address of a known peer. This
+       keeps a single reused address from preventing the whole cluster from restarting.
+    2. Refuse if a seed belongs to another cluster.
+    3. Refuse if this member has always been alone in its cluster, and is not itself one of the seeds.
+    4. Otherwise accept: the seeds may have been removed since, or be known here under other host names.
     """
     peers = {address for peer in members.peers(NO_NODE)[0] for address in peer.addresses}
     other_clusters = {

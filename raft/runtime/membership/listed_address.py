@@ -1,6 +1,7 @@
-"""Checks whether a process that was refused as a copy is now at the member's listed address (ADR 0044).
+"""Checks whether a data directory that was rejected as a copy now runs at the member's address (ADR 0044).
 
-Such a process receives no entries, so its log may lack the address change. It queries its peers instead.
+An operator may have updated the member's peer URLs to point to the copy. A rejected copy receives no entries,
+so its own log may lack that update, and it has to ask its peers for the member list.
 """
 
 from __future__ import annotations
@@ -43,8 +44,9 @@ async def listed_here(config: NodeConfig, directory: DataDirectory, members: Mem
 
 
 async def reconsider_copy(config: NodeConfig, directory: DataDirectory, members: Members) -> None:
-    """Delete copy.json if this process itself answers at the member's address. Advertising that address
-    proves nothing, since settings are copied too. Raises ListenError, StorageError."""
+    """Clear the copy marker (copy.json) if a connection to the member's address reaches this process. It is
+    not enough to advertise that address, since settings are copied too. Raises ListenError or
+    StorageError."""
     if directory.original() is None or not (addresses := await listed_here(config, directory, members)):
         return
     cluster_id, node_id, incarnation = directory.identity

@@ -3,15 +3,15 @@
 The member leaves the directory untouched and runs discovery like an empty member (join_rules.py), except that
 it never bootstraps, and joins only its former cluster. The first matching rule applies:
 
-    no peer answers for the directory's cluster          wait; refuse if it knows that it was removed
-    it was evicted (evictions.py), and not retired       ask the leader, which admits it once it is needed
-    it was removed, and no successor has started         refuse: an operator has decided
-    the cluster lists it at other peer URLs              wait
-    no member has dialled it yet                         wait: its URL may lead to another process
+    no peer of its former cluster responds               wait, or give up if it was told of its removal
+    it was evicted (evictions.py) and may return         ask the leader, which admits it once it is needed
+    it was removed, and no replacement has started       give up, since an operator removed it
+    the cluster lists it under different peer URLs       wait
+    no member has connected to it yet                    wait, since its URL may point to another process
     otherwise                                            ask the leader to replace the member at its URLs
 
-The leader returns a Place only once the replacement is committed, which requires a majority without the old
-member. From then on the cluster no longer needs the directory.
+The leader returns the new id (a `Place`) only once the replacement is committed, which requires a majority
+without the old member. From then on the cluster no longer needs the old directory.
 """
 
 from __future__ import annotations
@@ -64,8 +64,8 @@ class Rejoining(Discovery):
         """Whether discovery showed that the member was evicted and has no successor at its peer URLs."""
         logged_urls = logged_urls or {}
         self._may_be_copy = not overlap(logged_urls.get(self._old.node_id, own.peer_urls), own.peer_urls)
-        """True if the address has changed. Only the configured seeds can then confirm that this process is
-        meant for the directory's cluster."""
+        """True if the address has changed, so the directory may be a copy. Only the configured seeds can then
+        confirm that this process belongs in the directory's cluster."""
         self._seeds = self._others()
         for urls in (old.founder_urls, *logged_urls.values()):
             super().learn(addresses_of(urls))

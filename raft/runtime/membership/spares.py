@@ -1,9 +1,12 @@
 """Pure functions that choose which running voter a spare replaces. Used by join_rules.py (ADR 0046).
 
-A *spare* is a machine that returns after being evicted. It joins provisionally: once it is a voter, the
-leader evicts a dead voter, or else the voter chosen by `displaced`, or else the spare itself. The cluster
-therefore never grows. A spare that takes the vote of a member with different labels is a *stand-in* for those
-labels. A new machine outside a dead voter's zone joins in the same way.
+A *spare* is a machine that rejoins after the leader evicted it (evictions.py). It joins *provisionally*: once
+it is a voter, the leader evicts one voter, so that the cluster does not grow. The leader picks a dead voter
+if there is one, then the voter returned by `displaced`, and otherwise the spare itself. A new machine that is
+not in the same zone as a dead voter also joins provisionally.
+
+A spare that replaces a voter with different labels, such as another zone, is a *stand-in*. It remembers the
+original labels, so that a machine which has them can later replace it.
 
 The provisional and stand-in status is stored in the member's details, so it survives a leader change.
 """
@@ -21,8 +24,7 @@ from raft.runtime.membership.tolerance import survives_more, zone_label_names
 
 
 class SpareStatus(NamedTuple):
-    """Whether a member's vote is provisional, and which labels it stands in for. Field names are
-    persisted."""
+    """Whether a member is provisional, and which labels it stands in for. The field names are persisted."""
 
     is_provisional: bool = False
     stands_in_for: Labels | None = None
@@ -31,7 +33,7 @@ class SpareStatus(NamedTuple):
 class Displaced(NamedTuple):
     node_id: NodeId
     successor: SpareStatus
-    """The status of the member that takes its vote."""
+    """The new status of the spare that replaces it."""
 
 
 def spare_status(current: Membership, node_id: NodeId) -> SpareStatus:
@@ -65,16 +67,16 @@ def shares_zones(current: Membership, voter: NodeId, labels: Labels) -> bool:
 
 
 def succession(current: Membership, spare: NodeId, voter: NodeId) -> SpareStatus:
-    """Return the status with which `spare` takes the vote of `voter`."""
+    """Return the status that `spare` gets when it replaces `voter`."""
     wanted = _wanted_labels(current, voter)
     return SpareStatus(stands_in_for=None if wanted == member_labels(current, spare) else wanted)
 
 
 def displaced(current: Membership, spare: NodeId, leader: NodeId) -> Displaced | None:
-    """Return the running stand-in that should give its vote back to the member `spare`, if any.
+    """Return the running stand-in that the member `spare` should replace, if any.
 
-    A stand-in is displaced if the voters lack the labels of `spare`, unless that would reduce fault
-    tolerance. The leader is chosen last.
+    A stand-in is replaced if fewer voters have the labels of `spare` than originally did, unless that would
+    reduce fault tolerance. The leader is chosen last.
     """
     joining = provisional(current) | {spare}
     voters = current.voters - joining

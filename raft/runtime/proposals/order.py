@@ -2,11 +2,11 @@
 
 A leader appends in arrival order, so only a retry can reorder proposals. Therefore:
 
-* Nothing is offered to the core while an earlier proposal awaits its retry, or proof that it was lost.
+* No proposal is passed to the core while an earlier one is waiting to be retried, or may have been lost.
 * A retry waits while later proposals are in flight. It fails with Overtaken if one of them is applied, or if
-  a live leader does not respond to them for too long.
-* After a retry is sent to a leader that is transferring leadership, nothing follows until the response
-  arrives. If the transfer fails, that leader could reject the retry and accept later proposals.
+  a live leader leaves them unanswered for too long.
+* After a retry is sent to a leader that is transferring leadership, nothing more is sent until it responds.
+  If the transfer fails, that leader could otherwise reject the retry but accept later proposals.
 """
 
 from __future__ import annotations
@@ -79,8 +79,8 @@ class CallOrder:
                 self._overtaken_below = self._last_offered
 
     def _awaits_new_term(self) -> bool:
-        """Whether proposals sent to a former leader are in flight. The next leader's first entry settles
-        them."""
+        """Whether proposals sent to a former leader are still in flight. Their outcome becomes known when the
+        next leader's first entry is applied."""
         return bool(self._in_flight) and next(iter(self._in_flight)).term != self._leader_term()
 
     def _is_retry_blocked(self, queue: Sequence[int]) -> bool:

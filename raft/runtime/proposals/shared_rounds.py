@@ -5,13 +5,12 @@ batch and wait for it before proposing the next would take turns, using one roun
 holds a batch until all members of the last round have proposed again, up to the batch's maximum delay
 (`patience_s` of Node.propose). Those members then get their results together and stay in step.
 
-    no batch --one arrives--> gathering --all have arrived, or a delay expires--> the core gets all, in order
+    Most batches allow no delay. Such a batch starts the round immediately, and the core gets it along with
+    any held batches, in order. After a wait times out, the next round does not wait. Otherwise two members
+    could keep missing each other by the same margin forever.
 
-Most batches allow no delay, and start the round immediately along with any held batches. After a wait times
-out, the next round does not wait. Otherwise two members could keep missing each other by the same margin
-forever.
-
-To Raft this is only a slow network: a held batch is in no log, and is lost if this process crashes.
+    Raft cannot tell this from network delay: a held batch is not in any log, and is lost if this process
+    crashes.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from raft.core.types import NodeId
 BATCH_DELAY_S_MAX: Final = 0.05
 """Upper limit on the delay that a sender may allow. Callers would notice a longer one."""
 HELD_MAX: Final = 64
-"""Maximum forwarded batches to hold. This many justify a round by themselves."""
+"""The maximum number of forwarded batches to hold. Once it is reached, the round starts."""
 IDLE_RESET_S: Final = 0.1
 """After this long without a round, the next round does not wait: rounds are too rare to be worth sharing."""
 

@@ -1,10 +1,9 @@
 """Installs a snapshot that has arrived from another member, one at a time.
 
-    idle -> offered -> finishing -> switching -> marking -> idle
-              |            the applier finishes what it was given
-              |                        `installing.json` is written, then the state is switched, durably
-              |                                     the log writer lets the log start after the snapshot
-              '--> not needed: discarded
+    offered      the core has accepted the snapshot (one that is not needed is discarded instead)
+    finishing    the applier finishes the entries that it was already given
+    switching    an intent record (`installing.json`) is written, and then the state is durably replaced
+    marking      the log writer resets the log to start after the snapshot
 
 The core decides whether the snapshot also replaces the log. If so, the append that resets the log and all
 later appends are held until the state is switched, because a log that starts after its state ends cannot be
@@ -12,12 +11,12 @@ replayed. Otherwise the snapshot is useful only if the local state is lost, and 
 
 On-disk state after a crash in each phase (the state machine's own steps are atomic):
 
-    offered, finishing      the old state; the state machine removes what has arrived
-    intent written,         the old state, and an intent record (`installing.json`) for an index that it does
-      not switched          not have: removed at the next start
-    switched, not marked    the new state, and a log that may not reach it: the intent record has the term,
-                            and the next start resets the log to begin after the snapshot (startup.py)
-    marked                  the new state and the log after it; the intent record is removed
+    offered, finishing      The old state. The state machine removes the received data.
+    before the switch       The old state, and an intent record that does not match its index. The next start
+                            removes the record.
+    after the switch        The new state, and a log that may end before it. The next start resets the log,
+                            using the term from the intent record (startup.py).
+    after marking           The new state and the log that follows it. The intent record is removed.
 
 Skipped entries are never applied locally, so a proposal that may be among them gets no result
 (Proposals.skipped). Linearizable reads proceed as if the entries had been applied.
@@ -217,7 +216,7 @@ class Installer(Plugin):
         self._worker.submit(switch, self._on_switched)
 
     def log_replaced(self) -> None:
-        """Finish, now that the log durably starts after the snapshot, and the core knows."""
+        """Complete the installation. Called once the log reset is durable and reported to the core."""
         self._worker.submit(self._intents.clear_installing, self._on_intent_cleared)
         self._finish()
 
