@@ -109,11 +109,10 @@ class Settings:
     tls_name: str = ""
     """The name in the server's certificate, if it differs from the dialled host."""
     address_rotation: int = 0
-    """Channels with consecutive values start with different addresses of a host name."""
+    """The index of the first address to try, which spreads channels over the addresses of a host name."""
     first_dial_races: bool = True
     early_method: str = ""
-    """A method that is called before the handshake completes, and resent if another connection wins the
-    dial."""
+    """An idempotent method that is sent before the handshake completes, and resent if that dial loses."""
     connections_max: int = 0
     """0: as many as `spare_descriptors` allows."""
     spare_descriptors: int = 0
@@ -126,12 +125,11 @@ class Settings:
     new calls while it is exceeded. One message of the maximum size is always accepted."""
 
     server_bytes_max: int = 256 * MIB
-    """The same limit for all of a server's connections. Each may use a quarter of the free memory."""
+    """Memory limit for all of a server's connections. Each one may use a quarter of what is still free."""
     window_bytes: int = MIB
     """The flow-control window of a stream: how much it may receive before it is read."""
     flush_bytes_max: int = MIB // 2
-    """Maximum bytes to send without yielding to the event loop. A socket whose peer reads fast never
-    blocks."""
+    """Maximum bytes to send before yielding to the event loop, which a fast reader could otherwise starve."""
 
     @property
     def held_bytes_max(self) -> int:

@@ -59,7 +59,7 @@ class Outcome(NamedTuple):
     details: str
     trailing: Metadata = ()
     is_given_up: bool = False
-    """Whether this side cancelled the call."""
+    """Whether the client cancelled the call."""
 
 
 _CANCELLED: Final = Outcome(StatusCode.CANCELLED, "Locally cancelled by application!", is_given_up=True)

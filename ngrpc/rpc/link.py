@@ -147,9 +147,11 @@ class Link(_http2.LinkBase, asyncio.Protocol):
         return None
 
     def _silence_s(self, now_s: float) -> float:
-        """Return the time since the last input or, on a server, the last output if that is older. A client's
-        ping queues behind its upload, so on a slow link only the server's ping shows that the connection is
-        alive."""
+        """Return the time since data was last received or, on a server, last sent if that was earlier.
+
+        A server pings even while it is receiving. On a slow link, the client's own ping is queued behind its
+        upload, so the server's ping is the client's only evidence that the connection is alive.
+        """
         if self.http2.sent_bytes > self._sent_bytes:
             self._sent_s, self._sent_bytes = now_s, self.http2.sent_bytes
         return now_s - (min(self.last_received_s, self._sent_s) if self._is_server else self.last_received_s)

@@ -1,11 +1,11 @@
 """Memory budgets for large responses that clients have yet to read.
 
-Requests and small responses share their connection's limit, beyond which new calls are refused. Large
-responses are counted here instead, so that they never cause the refusal of a small call. Each `Kind` has its
-own budget, so that a 100 KB value does not wait behind a 100 MB list.
+Requests and small responses count towards the connection's memory limit, above which new calls are refused.
+Large responses count towards these budgets instead, so they never cause a small call to be refused. Each
+`Kind` has its own budget, so that a 100 KB value does not wait behind a 100 MB list.
 
-When a budget is exhausted, unary responses and new streaming calls are refused. A handler gets
-backpressure instead if it calls `reserve_room` before it builds its response.
+When a budget is exhausted, unary responses and new streaming calls are refused. A handler that would rather
+wait for space calls `reserve_room` before it builds its response.
 """
 
 from __future__ import annotations
@@ -75,8 +75,8 @@ class SendBudget:
         self._grant()
 
     def _is_within_limits(self) -> bool:
-        """Return whether the connection is within its share: a quarter of the server's free budget, and at
-        least one response. A call therefore waits only for its own client."""
+        """Return whether the connection uses less than its share, a quarter of the server's free budget. One
+        response is always allowed, so that a call is never blocked by other clients."""
         free_bytes = self._settings.shared_bytes_max - self._server_bytes[self._kind]
         return not self._reserved or self._used_bytes < min(self._settings.held_bytes_max, free_bytes // 4)
 

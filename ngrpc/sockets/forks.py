@@ -21,8 +21,8 @@ class Socket(Protocol):
 
 
 _sockets: WeakKeyDictionary[object, Socket] = WeakKeyDictionary()
-"""Sockets by owner. Only the socket object shows whether a socket is closed and its number reused: on macOS,
-all TCP sockets have the same device and inode."""
+"""The registered sockets, by owner. We keep the socket objects because `fstat` cannot detect that a
+descriptor was closed and reused: on macOS, all TCP sockets have the same device and inode."""
 _files: dict[int, tuple[int, int]] = {}
 """The device and inode of each registered descriptor. They reveal whether its number was reused."""
 _locks: WeakSet[ForkSafeLock] = WeakSet()
@@ -45,7 +45,7 @@ def forget(descriptor: int) -> None:
 
 
 class ForkSafeLock:
-    """A lock for `with` that is free in a forked child, where the thread that held it does not exist."""
+    """A lock that is reset in a forked child, where the thread that held it no longer exists."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -78,8 +78,7 @@ def _after_fork() -> None:
 
 
 def _close(descriptor: int) -> None:
-    """Close the underlying file, but keep the descriptor number in use, since its owner may still close
-    it."""
+    """Redirect a descriptor to /dev/null. Its number must stay in use, since its owner may still close it."""
     with suppress(OSError), open(os.devnull, "rb") as null:
         os.dup2(null.fileno(), descriptor, inheritable=False)
 

@@ -14,8 +14,8 @@ _ERROR_RANKS: Final = {
     errno.EADDRNOTAVAIL: 2,
     errno.EAFNOSUPPORT: 2,
 }
-"""Error ranks, lowest first. The error from a host's unused IPv6 address must not mask a certificate
-error."""
+"""If all attempts fail, the error with the lowest rank is raised. Unlisted errors have rank 0, so that an
+unreachable IPv6 address, for example, does not mask a certificate error."""
 
 
 async def first_success[Result](

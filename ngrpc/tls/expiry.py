@@ -1,4 +1,4 @@
-"""Computes when a certificate chain expires, which is when its first certificate does.
+"""Computes when a certificate chain expires, which is the earliest expiry of any of its certificates.
 
 A CA file may hold several CAs, for example the old and the new CA during a rotation. Issuers are matched by
 name and key identifier, as OpenSSL does. No signature is verified, so this must never grant access.

@@ -27,7 +27,7 @@ TIMEOUT_S: Final = 10.0
 TIMEOUT_S_MAX: Final = 86_400
 
 _DESCRIPTION = """\
-Replay the journals of a service's open workflows with the code at hand, and list those that would halt.
+Replay the journals of a service's open workflows with the current code, and list those that would halt.
 Run it in the service's environment, before you deploy. It reads with the worker's own addresses and token.
 
 It claims and writes nothing, runs no step or undo, and calls no other workflow. It never unwinds a waiting
@@ -103,7 +103,7 @@ def build_parser(program: str) -> argparse.ArgumentParser:
     add("--function", action="append", default=[], metavar="NAME", help=text)
     add("--strict", action="store_true", help="also exit with 1 if a workflow is at risk")
     add("--allow-unknown", action="store_true", help="pass if the cluster does not know the service")
-    text = f"give a replay up after this time without progress (default: {TIMEOUT_S:g})"
+    text = f"abandon a replay after this long without progress (default: {TIMEOUT_S:g})"
     add("--timeout", type=_seconds, default=TIMEOUT_S, metavar="SECONDS", help=text)
     add("--json", action="store_true", help="print JSON, with the ids of all workflows that have not passed")
     add("--verbose", action="store_true", help="show what the service's code prints and logs")

@@ -1,7 +1,8 @@
 """Replays one workflow with the real engine, up to the point at which a worker would act or wait.
 
-No step or compensation is attempted. The engine's appends are dropped, and since a function only sees results
-that come back from the journal, it never runs past the journal's end.
+No step or compensation is executed, and journal writes are discarded. A workflow function only sees results
+that it reads back from the journal, so it cannot run past the last entry. It is then *frozen*: it is never
+scheduled again, but is not cancelled either, because that would run its `finally` blocks.
 """
 
 from __future__ import annotations
@@ -45,14 +46,14 @@ _CHANGED_DATA: Final = (
 
 
 class Freezer:
-    """Stops the tasks, timers and callbacks that descend from the context in which it was set."""
+    """Freezes all tasks, timers and callbacks that inherit it through the `FREEZER` context variable."""
 
     def __init__(self) -> None:
         self.is_frozen = False
 
     def freeze(self) -> None:
         self.is_frozen = True
-        gc.freeze()  # the collector would close a coroutine that nothing can wake
+        gc.freeze()  # otherwise the garbage collector would close the unreachable coroutines
 
 
 FREEZER: Final[ContextVar[Freezer | None]] = ContextVar("freezer", default=None)
@@ -97,7 +98,7 @@ class FreezingLoop(asyncio.SelectorEventLoop):
         self._idle_selector.on_idle = callback
 
     def park(self) -> NoReturn:
-        """Block forever, so that even running code can be frozen. A new thread takes over the loop."""
+        """Freeze the running code by blocking its thread forever. A new thread takes over the event loop."""
         if task := asyncio.current_task():
             asyncio._leave_task(self, task)
         self._thread_id = None  # mark the loop as stopped, so that the new thread can run it
@@ -145,7 +146,7 @@ class DryConnection(Connection):
 
 
 class _NoEffects:
-    """An `Environment` that calls neither a function nor a service."""
+    """An `Environment` that blocks forever instead of calling a step function or a service."""
 
     async def listen[Result](self, thread: Future[Result]) -> Result:
         return await shield(asyncio.wrap_future(thread))
@@ -165,7 +166,7 @@ class _NoEffects:
 
 
 class DryRun(Execution):
-    """An execution that ends with a verdict, and is frozen from then on."""
+    """An execution that replays a journal, reports a `Verdict`, and is then frozen."""
 
     loop: FreezingLoop
 
@@ -179,7 +180,7 @@ class DryRun(Execution):
         self._freezer = Freezer()
         self._is_rolling_back = False
         self._blocked: Verdict | None = None
-        """The verdict to use if the replay is blocked on a call that the check withholds."""
+        """The verdict to report if the replay cannot continue without a call that `withhold` has blocked."""
         self._call_sites: dict[str, Place] = {}
         """The call site of each step whose data changed or whose undo was removed."""
 
@@ -211,13 +212,13 @@ class DryRun(Execution):
         return self._blocked or Verdict("unchecked", cause, *self._locate(stacks))
 
     async def withhold(self, call: str) -> NoReturn:
-        """Block instead of making an unrecorded call to another workflow."""
+        """Block forever instead of making a call to another workflow that is not in the journal."""
         cause = f"to replay its journal, a worker would {call}, which the check does not do"
         stacks = chain([tracebacks.caller_stack()], self._task_stacks())
         self._blocked = self._blocked or Verdict("unchecked", cause, *self._locate(stacks))
         await forever()
 
-    # --- where a worker would act ---------------------------------------------------------------------------
+    # --- overrides that suppress side effects ---------------------------------------------------------------
 
     def attempt(self, attempts: Any, action: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
         return forever()
@@ -235,7 +236,7 @@ class DryRun(Execution):
     async def _rewind(self) -> None:
         await forever()
 
-    # --- where a worker would halt --------------------------------------------------------------------------
+    # --- overrides that turn a halt into a verdict ----------------------------------------------------------
 
     def halt(self, error: Halted) -> None:
         raised = error.__context__ or error  # the function may have skipped a recorded step by raising
@@ -255,7 +256,7 @@ class DryRun(Execution):
     # --- the verdict ----------------------------------------------------------------------------------------
 
     def _on_idle(self) -> None:
-        """Conclude if the function has reached the end of its journal."""
+        """Report a verdict if the function has reached the end of its journal or cannot make progress."""
         replay = self.replay
         if self.activity.computing or self.reads:
             return
@@ -289,7 +290,7 @@ class DryRun(Execution):
         return "passed", "", Place()
 
     def _check_compensations(self, *, only_later: bool) -> tuple[str, Place] | None:
-        """Return why and where a rollback (or a rewind, with `only_later`) would halt."""
+        """Return the cause and location if a rollback would halt. `only_later` checks a rewind instead."""
         rollback = self._new_rollback()
         step = next(filter(self._has_lost_undo, self.replay.operations.values()), None)
         try:
@@ -324,7 +325,7 @@ class DryRun(Execution):
 
 
 def _fake_claim(workflow: Answer) -> Answer:
-    """Return a claim response, omitting state unrelated to the code: timers, holds and health."""
+    """Simulate the response to a claim. Timers, holds and health are omitted: they don't depend on code."""
     claim = workflow["claim"] + 1
     entries = [*workflow["entries"], Entry("claim", start=claim).to_json()]
     kept = {name: value for name, value in workflow.items() if name not in ("timer_ms", "holds")}

@@ -62,7 +62,7 @@ def _get_reader(owner: Workflows | WorkflowClient, loop: asyncio.AbstractEventLo
 
 
 class _Reader(ServiceClient):
-    """Serves calls to other workflows where a read suffices, and otherwise blocks the caller forever."""
+    """A client that answers calls to other workflows by reading. Calls that write or wait block forever."""
 
     async def request_start(self, call: Call, *, parent: str = "", started_by: str = "") -> Answer:
         try:
@@ -118,7 +118,7 @@ class ReadOnlyTransport:
 
 
 def _is_read(command: Mapping[str, Any]) -> bool:
-    return command["do"] in _READS and not command.get("parent")  # a parent would adopt the workflow
+    return command["do"] in _READS and not command.get("parent")  # with `parent`, a read also writes
 
 
 async def read_page(connection: Connection, **request: object) -> Answer:
@@ -131,7 +131,7 @@ async def read_page(connection: Connection, **request: object) -> Answer:
 
 
 async def fetch_full_journal(connection: Connection, workflow: Answer) -> Answer:
-    """Return a listed workflow with all its entries, or else its current state. Raises CheckFailed."""
+    """Fetch the rest of a workflow's journal, or its state if it is no longer open. Raises CheckFailed."""
     gid, generation, entries = workflow["gid"], workflow["generation"], [*workflow["entries"]]
     while len(entries) < workflow["length"]:
         page: list[Answer] = (await read_page(connection, gid=gid, seen=len(entries)))["workflows"]

@@ -1,4 +1,4 @@
-"""The `Environment` of a simulated worker. For determinism, blocking code alternates with the event loop.
+"""The `Environment` of a simulated worker. For determinism, the loop stops while blocking code runs.
 
 Fake clocks and random numbers expose nondeterminism. A workflow must be deterministic, so it may read the
 time and draw random numbers only inside steps. During a test, its module sees these fakes, whose values
@@ -120,9 +120,9 @@ class SimulatedEnvironment:
         return function()
 
     def sleep(self, seconds: float) -> None:
-        """Replace `time.sleep`. The loop keeps running if `start` sleeps, or a step sleeps past its timeout.
+        """A substitute for `time.sleep` that runs the event loop during a sleep in `start` or past a timeout.
 
-        Like a thread, the step cannot be cancelled, and it dies with its process.
+        As in a real thread, a sleeping step cannot be cancelled. It stops only if its process is killed.
         """
         attempt, is_blocking = TIMED.get(), get_ident() == self._thread and not self._loop.is_running()
         if is_blocking and IN_START.get():
@@ -176,7 +176,7 @@ class SimulatedEnvironment:
         return outcome
 
     def of(self, flows: Workflows, network: Network) -> Self:
-        """Return the environment of one worker, which signs its calls."""
+        """Return a copy for one worker, which sends its calls over `network` and signs them with its keys."""
         environment, nodes = copy(self), Nodes(LoopIo(), ["http://simulated"], "", 1.0, None)
         nodes._participants = network  # type: ignore[assignment]
         environment.post = RealEnvironment(nodes, configured_keys(flows._secrets)).post
@@ -223,12 +223,12 @@ class _FakeType(type):
 
 
 class Clocks:
-    """Provides the fakes, and records which are read outside steps. `unix_s` returns the virtual time."""
+    """Provides fake clocks, driven by `unix_s`, and fake randomness. Records their use outside steps."""
 
     def __init__(self, unix_s: Callable[[], float]) -> None:
         self._unix_s = unix_s
         self.random_source = BiasedRandom(0)
-        """Replaced after each crash."""
+        """Replaced after each crash, so that a replay draws different numbers."""
         self.read: dict[str, None] = {}
 
     def _now(self, name: str, zone: datetime.tzinfo | None = None) -> datetime.datetime:

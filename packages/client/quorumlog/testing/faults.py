@@ -105,11 +105,11 @@ def faults_at(events: Sequence[Event], *, cancels: bool) -> Iterator[Fault]:
 def stops_during_rollback(
     runs: Iterable[tuple[Fault, Sequence[Event]]], stop: Literal["crash", "deploy"]
 ) -> Iterator[Sequence[Fault]]:
-    """Yield each fault that may cause a rollback, paired with each worker stop that can follow it.
+    """Yield pairs of a fault that may cause a rollback and a later crash or deploy.
 
-    `runs` pairs each fault with the events of its run. A stop between two given events is tried only in the
-    first (and shortest) run that contains them. Otherwise, doubling the steps would take eight times as long.
-    For the same reason, a step's third and later attempts are treated as identical.
+    `runs` pairs each fault with the events of its run. If several runs have the same two consecutive events,
+    the worker is stopped between them only in the first run, which is the shortest. Otherwise the test's
+    duration would be cubic in the number of steps. Likewise, all attempts after the second count as one.
     """
     tried: set[tuple[Kind | Event, ...]] = set()
     for fault, events in runs:
@@ -122,7 +122,7 @@ def stops_during_rollback(
 
 
 class Injector:
-    """Injects the faults of one run and records its events. `crash` and `cancel` perform those faults."""
+    """Injects the faults of one run and records its events. Callbacks trigger crashes and cancellations."""
 
     def __init__(
         self, faults: Iterable[Fault], *, crash: Callable[[], None], cancel: Callable[[], None]
@@ -140,7 +140,7 @@ class Injector:
         self._cancel = cancel
         self._seen: Counter[Event] = Counter()
         self._refusing_steps: set[Event] = set()
-        """Steps that refuse when they are called again."""
+        """Steps that will raise `Refused` on their next attempt."""
         self._persistent: dict[Event, Kind] = {}
         """The faults that affect all remaining attempts of a step."""
 

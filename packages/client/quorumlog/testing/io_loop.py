@@ -62,8 +62,8 @@ class WaitsForever(RuntimeError):
 class Call:
     """A call into the code under test, together with the tasks and timers that it creates.
 
-    With `is_background`, work that it leaves running is never cancelled and never prevents a clock jump.
-    With `outlives_crashes`, a crash also spares the tasks that the library creates for it.
+    If `is_background` is true, work that the call leaves running is never cancelled and never delays a clock
+    jump. If `outlives_crashes` is true, the tasks that the library creates for it survive simulated crashes.
     """
 
     def __init__(self, name: str, *, is_background: bool = False, outlives_crashes: bool = False) -> None:
@@ -97,9 +97,9 @@ class IoLoop(asyncio.SelectorEventLoop):
         self.begin(0.0)
 
     def begin(self, now_s: float) -> None:
-        """Take control of the clock and of all waiting."""
+        """Switch to virtual time, starting at `now_s`, and intercept the selector's waits."""
         self.on_idle: Callable[[], bool] = lambda: False
-        """Called before the clock jumps. Returns whether it found more work to do first."""
+        """Called before the clock jumps. Returning True means that it scheduled work, and skips the jump."""
         self._now_s = now_s
         self._calls: dict[Call, None] = {}
         self._call_tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
@@ -164,11 +164,11 @@ class IoLoop(asyncio.SelectorEventLoop):
             yield
         finally:
             del self._calls[call]
-            with suppress(ValueError):  # the garbage collector closes an abandoned coroutine in any context
+            with suppress(ValueError):  # the garbage collector may run this in a different context
                 _CALL.reset(token)
 
     def create_future(self) -> asyncio.Future[Any]:
-        """Return a tracked future. A driver may call this after a borrowed loop is restored."""
+        """Create a future with `new_future`. Drivers may call this even after a borrowed loop is restored."""
         return new_future(self, sys._getframe(1).f_globals.get("__name__", ""))
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
@@ -184,7 +184,7 @@ class IoLoop(asyncio.SelectorEventLoop):
     async def cancel_tasks(self) -> None:
         """Cancel and await all other tasks, except connection pool tasks.
 
-        A task is assumed to belong to a pool if a call left it behind and it is not in `asyncio.sleep`.
+        A task is assumed to belong to a pool if it outlived the call that created it and is not sleeping.
         """
         for timer in self._scheduled:
             if _is_sleep(timer) and self._is_orphaned(timer) and not _is_background(timer):
@@ -219,7 +219,7 @@ class IoLoop(asyncio.SelectorEventLoop):
         self._iterations, self._waited_s = 0, 0.0
 
     def _wait(self, select: Callable[[float], Ready], timeout: float | None) -> Ready:
-        """Let time pass until a file is ready or the next timer is due, in `timeout` seconds."""
+        """Replace `select`: wait until a file is ready or the next timer is due, in `timeout` seconds."""
         self._iterations += 1
         if self._iterations > ITERATIONS_MAX:
             raise WaitsForever("it waits in a loop for something that never comes")
@@ -258,7 +258,7 @@ class IoLoop(asyncio.SelectorEventLoop):
     def _jump(self) -> None:
         """Advance to the next timer.
 
-        Timeouts left behind by a call, such as a pool's housekeeping timers, are postponed instead.
+        Timers that have outlived their call, such as a pool's housekeeping timers, are postponed instead.
         Otherwise they would fire thousands of times during a long sleep.
         """
         timers = [timer for timer in self._scheduled if not timer.cancelled()]
@@ -286,7 +286,7 @@ class IoLoop(asyncio.SelectorEventLoop):
 
 
 def new_future(loop: asyncio.AbstractEventLoop, creator: str = "") -> asyncio.Future[Any]:
-    """Return a future for the module `creator`, and track it if the current call may await I/O with it."""
+    """Create a future on behalf of the module `creator`. Track it if it may represent the call's I/O."""
     future, call = asyncio.Future[Any](loop=loop), _CALL.get()
     if call and isinstance(loop, IoLoop) and call in loop._calls and not creator.startswith(_NEVER_IO):
         call.futures[future] = creator

@@ -95,7 +95,8 @@ class Process:
         return True
 
     def kill(self) -> None:
-        """Stop storing entries and starting steps. Running steps are cancelled, so they roll back."""
+        """Simulate a crash: stop writing entries and starting steps. Running steps are cancelled and roll
+        back."""
         if not self.killed.done():
             self.killed.set_result(None)
             for worker in self.workers.values():
@@ -194,7 +195,7 @@ class Process:
 
 
 class _Client(ServiceClient):
-    """A client that raises rather than wait on another event loop, which would block the test's loop."""
+    """A client that raises if it is awaited on another event loop, since that would deadlock the test."""
 
     async def wait(self, gid: str) -> Ended | None:
         if not isinstance(asyncio.get_running_loop(), IoLoop):
@@ -229,8 +230,8 @@ class _InstrumentedExecution(Execution):
     def _can_fail(self, attempts: Attempts) -> bool:
         """Return whether the test may make a step refuse or fail permanently.
 
-        This is not allowed during a rollback, which the step may be part of, or for a call to an existing
-        workflow, which would keep running although a refusal implies that it was rolled back.
+        It may not during a rollback, because the step could be part of that rollback. Nor may it fail a call
+        to an existing workflow: `Refused` would imply that the callee was rolled back, but it keeps running.
         """
         records = self._simulation.coordinator.records
         tested, action = records.get(self._simulation.gid), attempts._work.action

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 
 
 IDLE_FAILURES_MAX: Final = 3
-"""The run stops waiting for a message after this many failures with no other activity."""
+"""A run gives up on a message after this many failed deliveries during which nothing else happened."""
 
 TIMEOUT_S: Final = 10.0
 """`Relay`'s default timeout, which results in 30-second leases."""
@@ -81,7 +81,7 @@ class SimulatedRelay:
         self.stuck: dict[str, tuple[str, AttemptResult]] = {}
         """The name and last result of each undelivered message by id, except messages to workflows."""
         self.using_database = asyncio.Lock()
-        """A crash waits for this lock, since cancelling a driver may leave its connection broken."""
+        """Held during queries. A crash waits for it, since cancelling a query may break the connection."""
         self._process = process
         self._simulation = process.simulation
         self._services = process.simulation.setup.services
@@ -91,7 +91,7 @@ class SimulatedRelay:
         self._workflows._nodes = self  # type: ignore[assignment]
 
     def wake(self) -> None:
-        """Poll the tables again, since there may be new messages, or rejected ones may now be accepted."""
+        """Trigger a poll, because there may be new messages, or a rejected message may now be accepted."""
         self._attempts_left.clear()
         self.is_idle.clear()
         self._is_woken.set()
@@ -139,7 +139,7 @@ class SimulatedRelay:
                 return await outbox.use(body)
 
     async def _next_due_s(self) -> float | None:
-        """Return the time until the next attempt worth waiting for, or None."""
+        """Return the time until the next message with attempts left is due, or None if there is none."""
         due = [
             due_ms
             for outbox in self._services.relays

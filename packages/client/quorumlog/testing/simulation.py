@@ -294,7 +294,7 @@ class Simulation:
             with self.loop.calling(f"the step {name}"):
                 yield
         finally:
-            with suppress(ValueError):  # the garbage collector closes an abandoned coroutine in any context
+            with suppress(ValueError):  # the garbage collector may run this in a different context
                 in_step.reset(token)
 
     def fail(self, error: Exception) -> None:

@@ -1,14 +1,14 @@
 """Calls from one workflow to another: start, run, await the result, send and cancel.
 
-    made by                     the journal records               so that
+    caller                      journal entry                     purpose
     --------------------------  --------------------------------  -------------------------------------------
-    the function itself         `call`, and then its outcome      a replay does not make the call again
-    a step or a compensation    `request`, before it is sent      a rerun is rejected, and a retried step
-                                                                  sends no message twice
-    either, to await a child    `child`, before it is created     a rollback cancels the child
+    the function itself         `call`, and then its outcome      keeps a replay from repeating the call
+    a step or a compensation    `request`, before it is sent      rejects an operator's rerun, and keeps a
+                                                                  retry from sending a message twice
+    either, to await a child    `child`, before it is created     lets a rollback cancel the child
 
-A call made by the function has no step id, so a deploy may add or remove one, unless a replay could mistake
-it for another (`child_ids.py`). A call added at a point that the workflow has passed is not recorded.
+Calls made directly by the workflow function use no step number, so a deploy may add or remove one, unless a
+replay could mistake it for another (`child_ids.py`). A new call is not recorded if later steps already are.
 """
 
 from __future__ import annotations
@@ -146,8 +146,8 @@ class ChildCall:
     async def cancel(self, reason: str) -> None:
         """Cancel the workflow. A compensation that cancels a workflow started here also waits for it to end.
 
-        If the compensated step did not succeed, the other workflow may not exist. A request to start it may
-        still be in flight, even from an earlier worker, so the coordinator reserves the id to block it.
+        If the compensated step did not succeed, the other workflow may not exist yet, but a request to start
+        it may be in flight, even from an earlier worker. The coordinator then reserves the id to reject it.
         """
 
         async def request(caller: Caller) -> None:
@@ -317,7 +317,7 @@ class ChildCall:
         return self._execution.gid
 
     async def _block_if_rewound(self, caller: Caller) -> None:
-        """Block a request recorded after an operator's rerun was accepted, and so missed by its checks."""
+        """Block a request recorded after an operator's rerun, since the rerun's checks did not see it."""
         if self._gid in self._execution.actions.late_children and not caller.is_undo:
             await caller.wait_for_child(self._execution.until(lambda: False, unless_halted=False))
 

@@ -135,7 +135,7 @@ class ServiceClient:
             try:
                 answer = await send_request()
             except AccessDenied as error:  # re-raising would wrongly tell the caller that nothing was started
-                raise OutcomeUnknown(gid, f"it goes on, but waiting for it was refused: {error}") from None
+                raise OutcomeUnknown(gid, f"it is still running, but the wait was refused: {error}") from None
         return Ended.of(answer)
 
     def _child_call(self, gid: str) -> ChildCall | None:

@@ -1,17 +1,18 @@
 """Compares a replay's calls to other workflows with the calls recorded in the journal.
 
-A call is identified by its key, not by its position, so recorded calls may be reordered.
+A call is identified by a key that is derived from its type and target (see `key_of`). Its position is not
+part of the key, so a replay may make the recorded calls in a different order.
 
     a replayed call with                                          is treated as
     ------------------------------------------------------------  --------------------------------------------
     a recorded key and the recorded data                          the recorded call
     a recorded key and different data                             the recorded call, with its values tainted
                                                                   like a step's (`divergence.py`)
-    a new key, at the position of a recorded call of the same     a difference: it may repeat that call, e.g.
+    a new key, at the position of a recorded call of the same     a mismatch: it may repeat that call, e.g.
     kind that the replay has not made                             with an id from `uuid4()`
     a new key anywhere else                                       a new call
 
-A difference halts the workflow. Calls recorded before an operator's `tx accept` are exempt.
+A mismatch halts the workflow, unless an operator has run `tx accept` since the call was recorded.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ def digest_of(name: str, data: str) -> str:
 
 
 class ChildIds:
-    """The calls in the journal at the time of the claim, and which of them the replay has made."""
+    """Tracks the calls that the journal had when it was claimed, and which of them the replay has made."""
 
     def __init__(self, recorded: Sequence[Entry], gid: str) -> None:
         self._gid = gid
@@ -72,14 +73,14 @@ class ChildIds:
         self._replayed: set[str] = set()
         self._to_compare: dict[str, Entry] = {}
         """The first entry of each call, by key. Calls that precede a `tx accept` are left out."""
-        self._by_place: defaultdict[tuple[str, str, bool], dict[str, Entry]] = defaultdict(dict)
-        """The calls that a new call could repeat, by position and key."""
+        self._by_position: defaultdict[tuple[str, str, bool], dict[str, Entry]] = defaultdict(dict)
+        """The recorded calls that a new call might duplicate, by position and then by key."""
         for entry in recorded:
             if (entry.kind, entry.type) == ("retry", ACCEPT):
                 self._to_compare.clear()
-                self._by_place.clear()
+                self._by_position.clear()
             elif key := _recorded_key(entry):
-                self._by_place[_position_key(entry)][key] = entry
+                self._by_position[_position_key(entry)][key] = entry
                 if key not in self._keys:
                     self._keys.add(key)
                     self._to_compare[key] = entry
@@ -90,10 +91,10 @@ class ChildIds:
         if key in self._keys:
             return self._to_compare.pop(key, None)
         place = _position_key(call)
-        self._by_place[place] = {
-            other: entry for other, entry in self._by_place[place].items() if other not in self._replayed
+        self._by_position[place] = {
+            other: entry for other, entry in self._by_position[place].items() if other not in self._replayed
         }
-        for recorded in self._by_place[place].values():
+        for recorded in self._by_position[place].values():
             if call.kind != "call" or _function_name(recorded) == _function_name(call):
                 raise self._mismatch_error(recorded, call)
         return None

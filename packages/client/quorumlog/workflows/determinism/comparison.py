@@ -22,7 +22,7 @@ _AMBIGUOUS_MESSAGE: Final = (
     f"{DIFFERS}: two steps of {{name}} differ only in `{{input}}`, which is a credential or no plain data, "
     "so a replay could not tell them apart. Give each an argument that says what it is for, such as the"
     " account's name. If they only use a new client or token, get that inside the step. If their order is the"
-    " same in every run, `quorumlog tx accept` lets this workflow go on"
+    " same in every run, `quorumlog tx accept` lets this workflow continue"
 )
 
 
@@ -72,7 +72,7 @@ class Comparison:
                 self.divergence.check_call(recorded, inputs)
 
     def check_output(self, data: str, target: str) -> None:
-        """Check that JSON leaving the workflow contains no value that is unique to this replay."""
+        """Check that outgoing JSON contains no value that differs from the workflow's first run."""
         if self.divergence and not self._replay.has_rollback:
             self.divergence.check_output(data, target)
 
@@ -88,7 +88,8 @@ class Comparison:
 
 
 class AmbiguousSteps:
-    """Detects steps that differ only in hidden inputs, which a replay could not distinguish."""
+    """Detects steps that differ only in credentials or objects. These hidden inputs are not in the journal,
+    so a replay could not tell the steps apart."""
 
     def __init__(self) -> None:
         self._hidden: dict[Hashable, Mapping[str, list[Any]]] = {}

@@ -1,18 +1,21 @@
 """Matches each replayed step to the recorded step with the same data (`fingerprints.py`), or halts.
 
 A step's *data* is its plain argument values. Its *locations* are URL hosts and the names of global objects.
+The outcome that a replayed step receives depends on where the journal has a step with the same data:
 
-    the recorded step with this data is     the replayed step receives
+    recorded step with the same data        outcome that the replayed step receives
     --------------------------------------  ----------------------------------------------------------------
-    at this position                        that step's outcome
-    at another position, and both are done  that step's outcome: they were reordered, as in a set
-    missing                                 the outcome at this position, which it *borrows* from a *lender*
+    at the same position                    that step's outcome
+    at another position, and both are done  that step's outcome, as when iterating over a set in a new order
+    none                                    the outcome of the step at the same position, despite its data
 
-A changed value is *tainted* (`taints.py`): the workflow halts if it reaches a step that will run, a child or
-the result. The workflow also halts if a borrower must be compensated. Finally, it halts if another step has
-the lender's data, since the steps were then reordered: one would be skipped and the other repeated.
+In the last case, the replayed step *borrows* the outcome, and the recorded step is its *lender*. The values
+that changed are *tainted* (see `taints.py`). The workflow halts if a tainted value reaches a step that will
+run, a child workflow or the result, or if the borrowing step must be compensated. It also halts if another
+step turns out to have the lender's data, because the two were then reordered: one would be skipped and the
+other repeated.
 
-Among steps with the same data, a match on locations is preferred. A changed location taints nothing.
+If several steps have the same data, one with the same locations is preferred. Locations are never tainted.
 """
 
 from __future__ import annotations
@@ -60,7 +63,6 @@ _MISSING_PATCH: Final = (
 )
 
 STEP_TYPES: Final = ("step", "transaction", "post")
-"""The types of the steps that have inputs."""
 
 
 class Divergence:
@@ -78,13 +80,13 @@ class Divergence:
         self._recorded = RecordedSteps(journal)
         self._taints = Taints()
         self._changed_steps: dict[str, Inputs | None] = {}
-        """The recorded steps whose inputs changed, by id, with their new inputs. None forbids the undo."""
+        """The new inputs of each recorded step whose inputs changed, or None if its undo must not run."""
         self._unrequested_ids = {*self._recorded.records}
         self._early_steps: list[tuple[Operation, Inputs]] = []
         """New steps that the function requested before the last recorded step. They have not started."""
 
     def discard(self) -> None:
-        """Drop the inputs, which may refer to the execution."""
+        """Drop all inputs, since they may form a reference cycle with the execution."""
         self._taints, self._changed_steps, self._early_steps = Taints(), {}, []
         self._recorded.old.discard()
 
@@ -109,9 +111,9 @@ class Divergence:
         return matches
 
     def check(self, step: Operation, inputs: Inputs, replay: Replay, *, is_ending: bool) -> None:
-        """Match a step to a recorded step, and set its `twin` if they were reordered. Raises Halted.
+        """Match a step to a recorded step, which becomes its `twin` if their positions differ. Raises Halted.
 
-        If `is_ending`, no further steps run, so only compensations matter.
+        `is_ending` means that no further steps will run, so a difference only matters for compensations.
         """
         entry, outcome = self._recorded.records.get(step.id), self._recorded.outcomes.get(step.id)
         self._unrequested_ids.discard(step.id)
@@ -160,7 +162,7 @@ class Divergence:
         self._recorded.take(match, is_borrowed=is_borrowed)
 
     def _borrow(self, step: Operation, entry: Entry, inputs: Inputs, patches: Collection[str]) -> None:
-        """Reuse the outcome of a step with equal data but other locations, or else of the step `entry`."""
+        """Borrow the outcome of a step that differs only in its locations or, failing that, of `entry`."""
         recorded, old = self._recorded, self._recorded.old
         if fingerprint_of(entry) and recorded.is_unmatched(entry) and recorded.has_same_data(entry, inputs):
             lender: Entry | None = entry
@@ -190,7 +192,7 @@ class Divergence:
         self._assign(step, lender or entry, is_borrowed=True)
 
     def _check_unmatched(self, step: Operation, inputs: Inputs, *, will_run: bool) -> None:
-        """Raise Halted if a step has the data of a lender, or will run with a tainted value."""
+        """Raise Halted if another step borrowed this step's outcome, or it will run with a tainted value."""
         for lender in self._recorded.find_lenders(step_name(step.entry), inputs):
             raise self._reorder_error(lender)
         self._check_lost(step.entry, inputs)
@@ -239,7 +241,7 @@ class Divergence:
     def _note_difference(
         self, step: Entry, recorded: Fingerprint, inputs: Inputs, *, is_retried: bool = False
     ) -> None:
-        """Taint a step's changed values, unless `is_retried`: its last attempt runs with the new values."""
+        """Taint a step's changed values, except if `is_retried`, when its last attempt uses the new ones."""
         difference = Difference.between(recorded, inputs)
         if difference.swaps_journal_values(inputs):
             raise self._reorder_error(step)
@@ -268,7 +270,7 @@ def _path_values(step: Entry) -> list[Value]:
 
 
 def _check_patches(recorded: Entry, inputs: Inputs, patches: Collection[str]) -> None:
-    """Raise Halted if this code predates a step's patch: it lacks the patch and passes other data."""
+    """Raise Halted if a step was recorded under a patch that this code lacks, and its data now differs."""
     missing = [name for name in recorded.patches.split() if name not in patches and name[0] != ELSEWHERE]
     if missing and recorded.arguments and not inputs.digest.matches(recorded.arguments, recorded.fields):
         raise Halted(_MISSING_PATCH.format(id=recorded.id, name=redact(recorded.name), patch=missing[0]))
@@ -361,6 +363,6 @@ def has_inputs(entry: Entry) -> bool:
 
 
 def _pins_data(entry: Entry) -> bool:
-    """Return whether a step's data must not change, because it has an outcome, an undo or a barrier."""
+    """Return whether an entry fixes its step's data, as an outcome, an undo or a barrier does."""
     is_begun = entry.kind == "begun" and (entry.undo != "" or entry.type != "step")
     return entry.type in STEP_TYPES and (is_begun or entry.kind in OUTCOME_KINDS)

@@ -1,9 +1,10 @@
-"""The hashes of a step's inputs (`inputs.py`) that a journal stores, salted with the workflow id.
+"""Fingerprints: the hashes of a step's inputs (see `inputs.py`) that a journal stores, salted with its id.
 
-One hash over all the data determines whether a replay passes the step the same inputs. If not, further hashes
-identify the values that differ. Hashing each value separately would let a reader of the journal guess a short
-secret that is not named like one, so only times, floats, small numbers and already public values are hashed
-separately. All other values share one hash, and if it differs, any of them may be the cause.
+One hash over all the data shows whether a replay passes the same inputs to the step. If it does not, the
+other hashes show which values differ. Hashing every value separately would let anyone who reads the journal
+brute-force a short secret that we did not recognize by its name. So only times, floats, small numbers and
+values that are already public get their own hash. All other values are *private* and share a single hash. If
+that hash differs, any of them may have changed.
 """
 
 from __future__ import annotations
@@ -38,13 +39,13 @@ class Fingerprint(NamedTuple):
     scalars: str
     """The hash of the scalar inputs, if there are also other inputs."""
     private: str
-    """The shared hash of the values that are not hashed separately."""
+    """The combined hash of the private values."""
     order: str
     """The hash of all values in their order, if there are several."""
     values: str
-    """The concatenated hashes of the remaining values."""
+    """The concatenated hashes of the values that are not private."""
     fields: str
-    """The concatenated tags of the inputs and their fields."""
+    """The concatenated tags (short hashes of the names) of the inputs and their fields."""
 
     def encode(self, mark: str = FINGERPRINT_START) -> str:
         return ",".join((mark, *self))
@@ -83,7 +84,7 @@ class Inputs:
     def __init__(
         self, journal: JournalValues, workflow: Any, digest: Digest, arguments: Sequence[Input]
     ) -> None:
-        """Collect the inputs of the step `digest.function` of the function `workflow`."""
+        """Collect the inputs of a call to `digest.function` from the workflow function `workflow`."""
         self.journal, self.digest, self._workflow = journal, digest, workflow
         self._names: dict[int, str] | None = None
         self._restricted: dict[str, Inputs] = {}

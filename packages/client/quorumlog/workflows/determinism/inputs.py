@@ -1,6 +1,6 @@
 """Decomposes the inputs of a step: its arguments and any values bound to its function.
 
-    data        scalars, containers, dataclasses and models. Nothing is omitted because of its form or size
+    data        scalars, containers, dataclasses and models, whatever their size
     locations   URL hosts and the names of global objects. They distinguish steps but may change
     hidden      credentials, clients and other objects. They are never stored
 
@@ -38,7 +38,7 @@ from ..introspection.functions import closure_of, positional_defaults, unwrap
 from ..introspection.shared_state import package_of
 
 VALUES_MAX: Final = 64
-"""The most values per step that are described individually. Further containers count as one value each."""
+"""The limit on a step's individually described values. Beyond it, each container counts as one value."""
 DEPTH_MAX: Final = 50
 """Objects nested more deeply than this are hidden."""
 REVISITS_MAX: Final = 20_000
@@ -82,7 +82,7 @@ _TIME: Final = re.compile(
 )
 """A date, a time or a Unix time, and its zone."""
 _HOST: Final = re.compile(r"\0([\w+.-]+://[^/\0\s]*)")
-"""Matches the host of each URL in a column."""
+"""Matches the scheme and host of each URL in a NUL-separated list of strings."""
 
 _is_credential = lru_cache(1_024)(is_credential_name)
 

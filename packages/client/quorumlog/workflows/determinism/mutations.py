@@ -1,13 +1,12 @@
 """Detects a step that mutates the workflow's objects, and stops the function from using its result.
 
-A change is attributed to the step if no task of the function ran since the objects were last seen unchanged.
-To keep that true, the objects are also compared just before a concurrent branch resumes, and again once the
-function is waiting.
+Objects are compared with snapshots. A change is attributed to the step only if none of the workflow
+function's tasks has run since the previous comparison. The objects are therefore also compared just before a
+concurrent branch resumes, and again when all of the function's tasks are waiting.
 
 The result of a mutating step is *unusable*, because a replay skips the step and so misses the change. The
-journal stores the result with the prefix `MARK`, which makes it invalid JSON, so that workers of earlier
-releases halt there too. A result that cannot be stored is also unusable, and is recorded as an `attempt` with
-the error `LOST`.
+result is stored with the prefix `MARK`. That makes it invalid JSON, so workers of earlier releases also halt
+at it. A result that cannot be stored is unusable too, and is recorded as an `attempt` with the error `LOST`.
 """
 
 from __future__ import annotations
@@ -29,10 +28,10 @@ from ..signals import Held
 
 PAUSE_S: Final = 0.002
 PAUSE_FACTOR: Final = 4
-"""A watch pauses whenever the function runs. Pauses grow by this factor, to keep comparisons infrequent."""
+"""A `MutationWatch` pauses whenever the workflow function runs. Each pause is longer by this factor."""
 
 type AwaitedFutures = dict[asyncio.Future[Any], object]
-"""The future that each of a function's tasks is awaiting. If it has changed, the task has run."""
+"""The future that each of the function's tasks is awaiting. A task that awaits another one has run since."""
 
 MARK: Final = "withheld: "
 LOST: Final = "lost"
@@ -57,7 +56,7 @@ _UNDO_WITHOUT_RESULT: Final = (
 
 
 class TaskActivity:
-    """The tasks of one workflow's function, and the watches that they interrupt."""
+    """Tracks when a workflow function's tasks run, so that a `MutationWatch` can attribute changes."""
 
     def __init__(self, tasks: Collection[asyncio.Task[Any]]) -> None:
         """Track the engine's `tasks`. User tasks are registered when they request a step."""
@@ -114,7 +113,10 @@ class MutationWatch:
         record: Callable[[], Sequence[Snapshot]],
         report: Callable[[Snapshot, dict[int, object], bool], None],
     ) -> None:
-        """Start watching. `report` takes a snapshot, its changed objects, and whether a step changed them."""
+        """Start watching the objects in the snapshots that `record` returns.
+
+        `report` is called with a snapshot, its changed objects, and whether the step is certainly the cause.
+        """
         self._activity, self._record, self._report = activity, record, report
         self._snapshots = record()
         self._awaited: AwaitedFutures | None = None
@@ -149,7 +151,7 @@ class MutationWatch:
         self._begin()
 
     def _compare(self, result: object = None, *, is_last: bool = False) -> None:
-        """Report any changes. `result` woke the current task, which has run no user code since."""
+        """Report any changes. `result` is the future that woke this task, if no user code has run since."""
         changes = [(snapshot, changed) for snapshot in self._snapshots if (changed := snapshot.changed())]
         if changes:
             is_certain = self._awaited is not None and all(
@@ -161,7 +163,7 @@ class MutationWatch:
 
 
 class UnusableResults:
-    """The ids of a workflow's steps whose results are withheld."""
+    """Tracks the steps whose results must be withheld from the workflow function."""
 
     def __init__(self, gid: str) -> None:
         self._gid = gid
@@ -170,7 +172,7 @@ class UnusableResults:
         self.lost: set[str] = set()
 
     def open(self, journal: Sequence[Entry]) -> list[Entry]:
-        """Read a whole journal, and return it without the marks."""
+        """Find the unusable results in a journal, and return its entries with the `MARK` prefixes removed."""
         entries = [*journal]
         for position, entry in enumerate(journal):
             if entry.kind == "done" and entry.data.startswith(MARK):
@@ -183,7 +185,7 @@ class UnusableResults:
         return entries
 
     def entry_to_store(self, outcome: Entry) -> Entry | None:
-        """Return the entry to store for an outcome, or None if the step mutated objects without success."""
+        """Return the entry to store for an outcome, or None for a mutating step that did not succeed."""
         if outcome.id not in self.changed or outcome.kind == "undone":
             return outcome
         return outcome._replace(data=MARK + outcome.data) if outcome.kind == "done" else None

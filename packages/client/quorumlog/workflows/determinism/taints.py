@@ -1,8 +1,9 @@
 """Tracks the values that differ between a replay and the first run.
 
-When a recorded step or call receives different data, its old values, known only by their hashes, are *lost*,
-and its new values are *tainted*. A lost value that appears in a similar step shows that the two steps were
-reordered. A tainted value must have no effect, since the recorded step already acted on the old value.
+When a replay passes different data to a recorded step or call, we call the old values *lost* and the new
+values *tainted*. The journal has only hashes of the old values. If a lost value shows up in a similar step,
+the two steps were reordered. A tainted value must never reach a side effect, because the recorded step has
+already acted on the old value.
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ from .fingerprints import Fingerprint, Inputs
 from .inputs import Value
 
 PART_CHARACTERS_MIN: Final = 4
-"""Shorter tainted values are matched only as whole values, since any text may contain them."""
+"""The minimum length for substring matches. Shorter values would occur in unrelated text by chance."""
 
 _ID_SUFFIX: Final = re.compile(r"(?=[A-Za-z]{0,11}\d)[0-9A-Za-z]{12}(?![0-9A-Za-z])")
-"""The tail of a long id. It is tainted separately too, since the function may reuse it in other strings."""
+"""Matches the end of a long id, which is also tainted because the workflow may reuse it in other strings."""
 _ID: Final = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}|[0-9a-f]+")
 _ANY_PRIVATE: Final = "any"
-"""A wildcard for a lost combined hash that included a generated id. Such an id differs in every run, so the
-hash would never match even if the other values had moved to another step."""
+"""A wildcard for any `Fingerprint.private` hash. It is added when the lost hash covered a generated id. The
+id differs in every run, so that hash would never match, even if the other values moved to another step."""
 
 
 class Taint(NamedTuple):
@@ -42,8 +43,9 @@ class Difference(NamedTuple):
     """The difference between a step's inputs and a recorded fingerprint."""
 
     lost: frozenset[str]
+    """The hashes of the recorded values that are no longer among the inputs."""
     gained: Sequence[Value]
-    """The values that the recorded step may not have had."""
+    """The input values that may be new."""
 
     @classmethod
     def between(cls, recorded: Fingerprint, inputs: Inputs) -> Difference:
@@ -72,7 +74,7 @@ class Difference(NamedTuple):
         return cls(lost, gained)
 
     def swaps_journal_values(self, inputs: Inputs) -> bool:
-        """Return whether one journal value replaced another. A clock or a new constant cannot cause this."""
+        """Return whether the old and the new value both came from the journal, which implies a reordering."""
         return (
             bool(self.lost)
             and any(value.text in inputs.journal for value in self.gained)
@@ -81,7 +83,7 @@ class Difference(NamedTuple):
 
 
 class Taints:
-    """The lost and the tainted values of one replay."""
+    """Tracks the lost and tainted values of one replay."""
 
     def __init__(self) -> None:
         self._lost: dict[tuple[str, str], Entry] = {}
@@ -93,7 +95,7 @@ class Taints:
         self._confirmed.update(value.text for value in inputs.parts.values if value.kind is not list)
 
     def record_lost(self, step: Entry, difference: Difference) -> None:
-        self._lost |= {(_swap_group(step), digest): step for digest in difference.lost}
+        self._lost |= {(_reorder_group(step), digest): step for digest in difference.lost}
 
     def taint(self, step: Entry, difference: Difference, inputs: Inputs) -> None:
         is_one_private = sum(map(inputs.is_private, difference.gained)) < 2
@@ -103,7 +105,7 @@ class Taints:
 
     def find_steps_that_lost(self, step: Entry, inputs: Inputs) -> Iterator[Entry]:
         if self._lost:
-            group, private = _swap_group(step), inputs.fingerprint.private
+            group, private = _reorder_group(step), inputs.fingerprint.private
             for digest in (*map(inputs.hash_value, inputs.parts.values), private, private and _ANY_PRIVATE):
                 if earlier_step := self._lost.get((group, digest)):
                     yield earlier_step
@@ -142,7 +144,7 @@ class _TextIndex:
         self.whole = {*texts, *_ID_SUFFIX.findall(self._joined)}
 
     def has(self, text: str) -> bool:
-        """Return whether any string equals `text` or contains it between other words."""
+        """Return whether any string equals `text` or contains it as a whole word."""
         if text in self.whole or len(text) < PART_CHARACTERS_MIN or text not in self._joined:
             return text in self.whole
         return len(text) > 100 or bool(re.search(f"(?<![a-z]){re.escape(text)}(?![a-z])", self._joined))
@@ -152,6 +154,6 @@ def _new_id_suffixes(text: str, inputs: Inputs) -> list[str]:
     return [suffix for suffix in _ID_SUFFIX.findall(text) if not inputs.journal.has_substring(suffix)]
 
 
-def _swap_group(entry: Entry) -> str:
-    """Return the key shared by steps or calls that could be swapped with each other."""
+def _reorder_group(entry: Entry) -> str:
+    """Return a key that is equal for steps or calls that a reordering could swap."""
     return f"{entry.type} {entry.data.partition(' ')[2]}" if entry.kind == "call" else step_name(entry)

@@ -40,13 +40,13 @@ class Children:
 
     def __init__(self, execution: Parent) -> None:
         self.ids: dict[str, bool] = {}
-        """The workflows that a rollback cancels, each mapped to whether the journal records it yet."""
+        """The children, which a rollback cancels. The value says whether the `child` entry is stored yet."""
         self.started: set[str] = set()
         """The workflows started without waiting. Each becomes a child once it is awaited."""
         self.inherited: set[str] = set()
         """The children from before `continue_as_new` whose outcome the function has not received."""
         self.awaited: Counter[str] = Counter()
-        """The awaited workflows, including in steps. "" means a backoff or another cluster's workflow."""
+        """The number of waits for each workflow. The key "" stands for a backoff or another cluster."""
         self.cancelled: list[Ended] = []
         """The outcomes of the workflows that compensations cancelled."""
         self.unrecorded: set[str] = set()
@@ -59,7 +59,7 @@ class Children:
         self._requests: dict[tuple[str, ...], Entry] = {}
         self._unstored_requests: set[tuple[str, ...]] = set()
         self._reported_waits: dict[str, str] = {}
-        """The waits reported to the coordinator: each child's id, and the step that it completes or ""."""
+        """The waits reported to the coordinator, as child id to the id of the waiting step, or "" if none."""
 
     def receive(self, entries: Iterable[Entry]) -> None:
         """Process entries on arrival, before they are delivered to the function."""
@@ -172,5 +172,6 @@ class Children:
 
 
 def _key(request: Entry) -> tuple[str, ...]:
-    """Return the key of a request. Each start is recorded, but only a step's first signal or cancel."""
+    """Return the key that deduplicates requests. Every start is recorded, but only a step's first signal or
+    cancellation."""
     return request.id, request.undo, request.type, request.name if request.type == "start" else ""

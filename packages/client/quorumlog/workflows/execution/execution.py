@@ -1,6 +1,6 @@
 """Executes one workflow under one claim, until it ends or this worker cannot continue.
 
-the function                       then
+if the function                    then
 ---------------------------------  -------------------------------------------------------------------
 returns                            the workflow succeeds, unless a cancel came first
 raises Refused or StepFailed,      running steps end, children are cancelled, steps are compensated in
@@ -48,7 +48,7 @@ UNWIND_S: Final = 5.0
 """How long a cancelled function has to unwind before its steps are compensated anyway."""
 
 _CLEARING_KINDS: Final = frozenset(("cancel", "retry", "complete", "rewind"))
-"""The entry kinds that make the coordinator clear the reason for attention."""
+"""The kinds of entries on which the coordinator clears a workflow's "needs attention" flag."""
 
 _IRREVERSIBLE: Final = (
     "it has failed after its point of no return, and cannot be rolled back. Let the function handle this, run"
@@ -197,7 +197,7 @@ class Execution(ExecutionState):
         self.replay.schedule()
 
     async def _run_to_end(self, task: asyncio.Task[Any], returns: Any, cancel_child: CancelChild) -> NoReturn:
-        """Wait for the function or for a cancel, and end the workflow. Raises Gone once the end is stored."""
+        """Wait for the function or a cancel, and end the workflow. Raises Gone once its outcome is stored."""
         replay = self.replay
         if BARRIERS in self.holds or RESENT in self.holds:
             await self._check_barriers()
@@ -233,7 +233,7 @@ class Execution(ExecutionState):
     async def _begin_unawaited_steps(self, function: asyncio.Task[Any]) -> None:
         """If the function returned or continued as new, start the steps that its tasks requested.
 
-        Such a step may be the loser of a race and run indefinitely, so its outcome is not awaited.
+        Such a step may have lost a race, as in `asyncio.wait`, and could run forever, so it is not awaited.
         """
         replay = self.replay
         if not function.done() or function.cancelled():
@@ -253,7 +253,7 @@ class Execution(ExecutionState):
         self.comparison.check_output(request.arguments, "continue_as_new")
         self.lost_steps.check_end(continues=True)
         replay = self.replay
-        self._drain()  # the losers of a race
+        self._drain()  # steps that lost a race may still be running
         await self._drain_if_locked()
         await self.until(
             lambda: (
@@ -398,7 +398,7 @@ class Execution(ExecutionState):
                 waiter.set_result(None)
 
     async def _rewind(self) -> None:
-        """Compensate the later steps. Raises Gone once that is stored, or returns if a cancel came first."""
+        """Undo the steps after the rewind point. Raises Gone when done, or returns if a cancel came first."""
         replay, self._must_rewind = self.replay, False
         for attempts in self.running.values():  # an earlier step may have no attempts left
             attempts.stop(interrupt=self._is_after_rewind_point(attempts.operation))

@@ -1,6 +1,7 @@
-"""Reports whether a workflow needs attention, and whether it is healthy.
+"""Reports to the coordinator whether a workflow needs an operator's attention, and whether it is healthy.
 
-A workflow whose earlier worker died is a *suspect*: it may have caused the crash. Progress clears it.
+If a workflow's previous worker died, the workflow may have caused the crash. It is treated as a *suspect*
+until it makes progress, and is then reported as healthy.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ class Health:
     """The reasons why an execution needs attention. Each is cleared when its cause is resolved."""
 
     def __init__(self, journal: Journal, attention: str, expiries: int) -> None:
-        """Initialize with the reason reported by an earlier worker, and the number of workers lost."""
+        """`attention` is the previous worker's reason, and `expiries` counts the workers that have died."""
         self.on_healthy: Callable[[], None] = lambda: None
         self._journal = journal
         self._reasons = {_INHERITED: attention} if attention else {}
@@ -31,11 +32,11 @@ class Health:
 
     @property
     def is_flagged(self) -> bool:
-        """Whether a flag prevents suspension. The flag for lost steps is exempt: it outlasts a suspension."""
+        """Whether any reason prevents suspension. `WENT_ON` (lost steps) does not, since it persists."""
         return any(cause != WENT_ON for cause in self._reasons)
 
     def flag(self, cause: str, attention: str) -> None:
-        """Set the reason for a cause, such as a step id. An empty string clears it."""
+        """Set the reason for attention under the key `cause`, such as a step id. "" clears it."""
         if attention:
             self._reasons.pop(_INHERITED, None)
             self._reasons[cause] = attention

@@ -1,16 +1,17 @@
 """Tracks *lost steps*: steps that a workflow's databases record but a restore removed from its journal.
 
-Each call to a barrier first queries it for the workflow's rows from before the restore
-(`_protocol/step_rows.py`). While any lost step is known, the workflow needs attention, and these rules apply:
+A barrier is the table in a service's database that records which steps have run there. After a restore, each
+call first asks the barrier to *list* this workflow's rows from before the restore (`_protocol/step_rows.py`).
+While any lost step is known, the workflow needs attention. If it is *held*, it halts until an operator acts:
 
-    the function                        then                            unless an operator has run
+    if the function                     then                            unless an operator has run
     ----------------------------------  ------------------------------  --------------------------
     reaches a lost step                 it gets the recorded outcome
     reaches a step without a barrier    it is held                      `tx release`, once
     reaches any other step              it is held                      `tx accept`, for that step
     ends, or is to be rolled back       it is held                      `tx accept`
 
-`tx done` declares that the step at which the workflow is held is one of the lost steps.
+With `tx done`, an operator declares that the step at which the workflow is held is one of the lost steps.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ LISTED_STEPS_MAX: Final = 12
 """The most lost steps named in a reason for attention. The rest are only counted."""
 
 _RUN_SUFFIX: Final = re.compile(r"(?:-r(\d+))?(?:=[0-9a-f]+)?$")
-"""What may follow the step id in a branch id: `-rN` for a rerun, and `=TAG` if another step took the id."""
+"""Matches a branch id's suffixes: `-rN` marks a rerun, and `=TAG` avoids a clash with another step's id."""
 
 
 class _Execution(Protocol):
@@ -73,7 +74,7 @@ class LostSteps:
         self._started_ids: set[str] = set()
         self._finished_ids: set[str] = set()
         self._accepted_ids: set[str] = set()
-        """The steps that had started when an operator accepted a step."""
+        """The steps covered by a `tx accept`: all those that had started when the operator ran it."""
         self._may_repeat = self._may_end = False
 
     def receive(self, entries: Iterable[Entry]) -> None:
@@ -122,9 +123,9 @@ class LostSteps:
         is_undo: bool = False,
         is_look_up: bool = False,
     ) -> Any:
-        """Call a barrier, asking for its rows from before the restore.
+        """Call a step that has a barrier, and ask the barrier for its rows from before the restore.
 
-        A barrier with such rows lists them in a refusal. They are checked, and the call is then repeated.
+        If it has any, the barrier refuses the call and lists them. We check them, and then repeat the call.
         """
         if step.entry.earlier_digest:  # only a lookup of work done with other arguments (`redeliveries.py`)
             return await call()
@@ -151,8 +152,8 @@ class LostSteps:
         return await call()
 
     def _may_be_lost(self, row: StepRow) -> bool:
-        """Return whether a listed row needs checking. An untagged row cannot be matched with its step. If it
-        predates the backup, the restore did not lose it, so the barrier's ordinary rules apply."""
+        """Return whether the restore may have lost a row's step. A row without a tag cannot be matched to a
+        step, so it is ignored if it predates the backup, and the barrier's ordinary rules apply."""
         since_s: int = self._execution.claimed.get(step_rows.LOST_SINCE_FIELD, 0)
         return bool(row.tag) or not row.created_unix_s.isdecimal() or int(row.created_unix_s) >= since_s
 

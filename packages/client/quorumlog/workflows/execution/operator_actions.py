@@ -26,10 +26,10 @@ class OperatorActions:
         self.late_children: set[str] = set()
         """The workflows that the function reached after the rewind request. They must not be called."""
         self._earlier_runs: dict[str, list[Entry]] = {}
-        """The last entry of each run that a rewind voided, by step id."""
+        """For each step id, the last entry of each earlier run, which a rewind has invalidated."""
 
     def open(self, journal: Sequence[Entry]) -> list[Entry]:
-        """Read a whole journal. Return it with placeholders for the entries that rewinds have voided."""
+        """Load a journal, and return it with placeholders for the entries that rewinds have invalidated."""
         entries, by_rewind = split_void(journal)
         for void in by_rewind:
             runs = {entry.id: entry for entry in void if entry.kind == "begun" or entry.kind in OUTCOME_KINDS}
@@ -55,7 +55,6 @@ class OperatorActions:
         return len(self._earlier_runs.get(step_id, ()))
 
     def earlier_runs(self, step_id: str) -> Sequence[Entry]:
-        """Return the last entry of each run of a step that a rewind has voided."""
         return self._earlier_runs.get(step_id, ())
 
     def branch_id(self, step: Entry) -> str:

@@ -1,8 +1,9 @@
 """Prevents a workflow from mixing its work with that of an earlier workflow with the same id (ADR 0048).
 
-If a barrier reports an earlier attempt with the same fingerprint but different arguments, the remaining steps
-are looked up in their barriers instead of being executed. Each outcome records the earlier attempt's digest.
-If the worker crashes before it stores an outcome, the barrier reports the attempt again.
+A request may be redelivered with the same id and fingerprint but different arguments. A step's barrier (the
+record of executed steps in a service's database) then reports the earlier attempt. From that point, the
+remaining steps are not executed: their outcomes are looked up in their barriers, and stored with the digest
+of the earlier attempt's arguments. If the worker crashes first, the barrier reports that attempt again.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from .operator_actions import rollback_hold_error
 
 WITH_BARRIER: Final = ("transaction", "post")
 WITHOUT_BARRIER: Final = ("step", "start", "run", "send")
-"""The types of steps and calls that may have an effect, and cannot be looked up."""
+"""The types of steps and calls that may have side effects, but have no barrier in which to look them up."""
 
 
 class Redelivery:
@@ -42,7 +43,7 @@ class Redelivery:
         for entry in entries:
             if entry.kind == "done":
                 self.earlier_digest = self.earlier_digest or entry.earlier_digest
-                self._has_own_writes |= _has_written(entry)
+                self._has_own_writes |= _is_known_write(entry)
             elif entry.kind == "retry" and entry.type == ROLLBACK:
                 self._is_released = True
 
@@ -57,7 +58,7 @@ class Redelivery:
         return query
 
     async def attempt(self, step: Operation, call: Callable[[], Awaitable[Any]], *, is_undo: bool) -> Any:
-        """Make one attempt of a step or its compensation, or raise Held if the id's uses would mix."""
+        """Make one attempt of a step or its undo. Raises Held if that would mix the two workflows' work."""
         earlier = self.earlier_digest
         if earlier and step.entry.type in WITHOUT_BARRIER:
             raise self.held(f"{describe_step(step.entry)}, has no barrier to ask, and was not executed")
@@ -82,7 +83,7 @@ class Redelivery:
             self.earlier_digest = self.earlier_digest or reported
             return await self.attempt(step, call, is_undo=is_undo)
         if not is_undo:
-            self._has_own_writes |= _has_written(step.entry)
+            self._has_own_writes |= _is_known_write(step.entry)
             if self._has_own_writes and self.earlier_digest:
                 raise self.held("some steps may have run with the new arguments")
         return result
@@ -95,7 +96,7 @@ class Redelivery:
         )
 
 
-def _has_written(step: Entry) -> bool:
+def _is_known_write(step: Entry) -> bool:
     """Return whether a successful step is known to write, and was not merely looked up."""
     writes = step.type == "transaction" or step.has_barrier or step.undo
     return bool(writes) and not step.earlier_digest

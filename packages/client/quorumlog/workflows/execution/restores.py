@@ -1,8 +1,9 @@
-"""Checks a workflow restored from a backup against its barriers, and holds its rollback.
+"""Checks a workflow that was restored from a backup against its barriers, and guards its rollback.
 
-The services' databases were not restored with the cluster, so their barriers show whether a recorded step is
-still committed. There is no record of messages, cancels or points of no return after the backup. The states
-are defined in `_protocol/holds.py`.
+A barrier is the record of executed steps in a service's database. Those databases were not restored with the
+cluster, so they show whether a step in the journal is still committed. Messages, cancellations and points of
+no return that came after the backup are lost, so a rollback needs an operator's consent. `Held` halts the
+workflow until an operator acts. The reasons are defined in `_protocol/holds.py`.
 """
 
 from __future__ import annotations
@@ -40,12 +41,12 @@ _FINDINGS: Final = {
 
 
 async def check_barriers(execution: ExecutionState, undone: Container[str]) -> None:
-    """Query the barrier of each successful recorded step, and discover any other steps that it records.
+    """Verify each successful step against its barrier, and discover steps that the journal has lost.
 
     This has no side effects. Raises Held.
     """
     replay, unchecked = execution.replay, None
-    # Wait for the first step, which may name a database to query. A function in a thread takes time.
+    # The first step may identify a database to query. A function in a thread may not have reached it yet.
     if RESENT in execution.holds:
         with suppress(TimeoutError):
             async with asyncio.timeout(FIRST_STEP_TIMEOUT_S):

@@ -24,13 +24,13 @@ class Rollback:
     def __init__(
         self, execution: ExecutionState, start: Callable[[Attempts], None], running: Container[str]
     ) -> None:
-        """Prepare a rollback. `start` tracks a step, whose id is in `running` until it has an outcome."""
+        """`start` registers a started step. Its id then stays in `running` until it has an outcome."""
         self._execution = execution
         self._start = start
         self._running = running
 
     async def run(self, cancel_child: CancelChild) -> None:
-        """Roll back the children, compensate the steps, and report effects that the journal does not show."""
+        """Cancel the children, compensate the steps, and report whether any work may remain committed."""
         execution = self._execution
         children = [*execution.children.ids]
         child_outcomes = await execution.await_unless_terminated(asyncio.gather(*map(cancel_child, children)))
@@ -103,7 +103,7 @@ class Rollback:
     def _only_awaited_child(self, step: Operation, children: set[str]) -> bool:
         """Return whether a step did nothing but wait for one of these children, as `child.run` does.
 
-        This includes a `child.run` that stopped before naming its child.
+        A `child.run` that was stopped before it recorded its child also counts.
         """
         step_children, function = self._execution.children.children_of_step(step.id), step.function
         method = workflow_method(function) if function else None

@@ -18,16 +18,16 @@ from typing import Any, Final
 from .functions import closure_of, globals_of, unwrap
 
 VISITS_MAX: Final = 100_000
-"""The most objects visited by one search, nearest first and data before code. It blocks the event loop."""
+"""The limit on objects that `find_shared` visits, since its breadth-first search blocks the event loop."""
 ATTRIBUTE_LEVELS: Final = 3
-"""How many attributes `SharedObjects.widen` follows, as from a global to `app.shop.catalog.items`."""
+"""The depth to which `SharedObjects.widen` follows attributes, as in `app.shop.catalog.items`."""
 
 _CODE_TYPES: Final = (ModuleType, type, FunctionType)
 _FRAME_TYPES: Final = (FrameType, CoroutineType, GeneratorType, AsyncGeneratorType)
 _OPAQUE_PACKAGES: Final = frozenset(
     ("quorumlog", "asyncio", "_asyncio", "uvloop", "logging", "unittest", "sqlalchemy")
 )
-"""Packages whose objects reference a workflow's own objects, in tasks, log records, mocks or sessions."""
+"""Packages that are not searched: their tasks, log records, mocks or sessions refer to workflow locals."""
 _INSTALL_PATHS: Final = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
 
 
@@ -36,7 +36,7 @@ def package_of(module: object) -> str:
 
 
 def nonlocal_names(workflow: Callable[..., Any] | None, step: Callable[..., Any] | None) -> dict[int, str]:
-    """Map the ids of the program's easily found objects to their variable names.
+    """Map the ids of global and closure objects to their variable names.
 
     This covers both functions' globals, the workflow's closure, and the closures of functions inside it.
     """

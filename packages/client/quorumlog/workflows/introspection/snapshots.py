@@ -29,7 +29,7 @@ from .shared_state import SharedObjects, is_library, package_of
 SCALARS: Final = frozenset((str, int, float, bool, bytes, type(None)))
 CALLABLES: Final = (FunctionType, MethodType, BuiltinMethodType, partial, CellType)
 SMALL_PARTS_MAX: Final = 1_000
-"""If a snapshot would exceed this many items and attributes, a wider search first excludes shared state."""
+"""Above this many items and attributes, a snapshot first searches harder for shared state to exclude."""
 
 _CONSTANT: Final = (
     *(str, bytes, Number, date, time, timedelta, tzinfo, UUID, Enum, PurePath, range, frozenset),
@@ -82,8 +82,6 @@ class _SequenceAccessor:
 
 
 class _DictAccessor(_SequenceAccessor):
-    """Reads and restores the entries of dicts."""
-
     def _dicts(self, objects: Sequence[Any]) -> list[Any]:
         containers = self._containers(objects)
         if (kind := type(containers[0])) is dict:
@@ -131,7 +129,7 @@ class _SlotAccessor(_SequenceAccessor):
 
 _ATTRIBUTES: Final = _DictAccessor(attrgetter("__dict__"))
 _ASSIGNED_FIELDS: Final = _SequenceAccessor(attrgetter(_FIELDS_SET))
-"""The assigned fields of a pydantic model. They change with its attributes, so they are only restored."""
+"""A pydantic model's assigned fields. They follow its attributes, so they are restored but not compared."""
 _IDENTITY: Final = _SequenceAccessor(lambda row: [getattr(row, _ORM_STATE).has_identity])
 """Whether SQLAlchemy has stored an object."""
 
@@ -270,7 +268,7 @@ class Snapshot:
 
 
 def are_constant(function: Callable[..., Any], arguments: Iterable[Any]) -> bool:
-    """Return True if a call obviously reaches nothing that a snapshot would record."""
+    """Return True if a call has only scalar inputs, so that it needs no snapshot."""
     return isinstance(function, FunctionType) and SCALARS.issuperset(
         map(type, (*bound_objects(function), *arguments))
     )
@@ -290,7 +288,7 @@ def _have_all_fields(kind: Any, models: Sequence[Any]) -> bool:
 
 
 def are_equal(first: object, second: object) -> bool:
-    """Compare two containers. Python skips the items that are identical objects."""
+    """Compare two containers without raising. This is fast, since `==` skips identical items."""
     try:
         return first == second
     except Exception:  # a new item does not support plain equality, e.g. an array

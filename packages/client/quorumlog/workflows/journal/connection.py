@@ -28,7 +28,7 @@ type Cluster = str | Sequence[str] | None
 """The URLs with which a worker or a client was created. They identify its cluster."""
 
 UNPACED_BATCHES: Final = 2
-"""The number of batches that may always be in flight. Further batches wait, and grow meanwhile."""
+"""The number of concurrent batches allowed without pacing. Further commands wait, and form larger batches."""
 SPLIT_THRESHOLD: Final = 64
 """Above this many outstanding writes, they are split across batches. With a single batch, all workflows would
 move in lockstep, and this process and the coordinator would each be idle while the other works. Below the
@@ -129,7 +129,7 @@ class Connection:
         self._is_sender_scheduled = False
         self._pacer = Pacer()
         self._timer: asyncio.TimerHandle | None = None
-        """Adds a sender when the next batch is due."""
+        """Starts a sender task when the next batch is due."""
 
     @property
     def backlog(self) -> int:

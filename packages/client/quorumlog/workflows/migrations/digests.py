@@ -10,10 +10,10 @@ The digest is still stored, because the previous release reads it. It omits:
 The remainder is hashed with the workflow id to 32 bits. Journals store these digests, so the rules must not
 change.
 
-`OldSteps` compares steps with such entries. A digest omits so much that concurrent steps may have equal
-digests. Each such step therefore stores three things in `Entry.sibling`: the id of the first step with that
-digest, the value hashes unique to itself, and the value hashes unique to that first step. The first step of a
-task may instead store a hash of its arguments in `Entry.data`.
+`OldSteps` compares replayed steps with entries that have only a digest. A digest omits so much that
+concurrent steps may have the same one. To tell them apart, `Entry.sibling` holds three things: the id of the
+first step with that digest, the hashes of the values that only this step has, and the hashes of those that
+only the first step has. The first step of a task may instead have a hash of its arguments in `Entry.data`.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ _HASHES: Final = re.compile(r"([dpt])\d+\.([0-9a-f]{8})")
 """Matches the hash of one of a step's values: data, a credential that is in the journal, or a time."""
 _PLAIN_TYPES: Final = (str, bytes, Number, Enum, date, time, timedelta, PurePath, UUID)
 _FIRST_BOUND_INDEX: Final = 100
-"""The index at which a function's bound inputs start."""
+"""The values bound to a function are numbered from here, to keep them apart from its arguments."""
 
 
 class Digest(NamedTuple):
@@ -298,7 +298,7 @@ class OldWorkers:
     def would_confuse(
         self, step: Entry, digest: Digest, fingerprint: str, values: Sequence[str], *, is_concurrent: bool
     ) -> bool:
-        """Return whether such a worker would mistake this step, with these `values`, for an earlier one."""
+        """Return whether an old worker would mistake this step, which has `values`, for an earlier one."""
         if self._first.setdefault((step.name, step.arguments), fingerprint) != fingerprint:
             return True
         if not is_concurrent:

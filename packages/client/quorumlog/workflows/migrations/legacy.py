@@ -1,9 +1,9 @@
 """Converts the pre-journal storage format of a workflow into entries, and replays such workflows.
 
-The old format has only outcomes, in order. It stored the start of a sleep but never its end. A sleep is
-therefore taken to end just before the first outcome after its deadline or later in its own branch.
+The old format stored only outcomes, in order. For a sleep, it stored the start but not the end. We assume
+that a sleep ended just before the first outcome that is past its deadline or follows it in the same branch.
 
-The result depends only on data that no longer changes, so every replay sees the same entries.
+The conversion depends only on immutable data, so every replay sees the same entries.
 
 A replay delivers the converted entries first. They count towards the replay's position, but not towards the
 journal's `Entry.seen`. The old format records neither step starts nor scope closures.
@@ -22,7 +22,7 @@ from ..replay.scopes import Operation, Place, Scope
 _EARLY_MS: Final = 50
 """A sleep may end this much before its deadline by the wall clock."""
 _CLOCK_SKEW_MS: Final = 5_000
-"""In a rollback, a sleep with this much time left counts as ended, since the next step may have started."""
+"""In a rollback, a sleep with up to this much time left counts as ended: the next step may have started."""
 
 
 class Legacy(NamedTuple):
@@ -43,10 +43,9 @@ class Frontier:
     def __init__(self, legacy: Legacy) -> None:
         self._has_run = legacy.has_run
         self._first_new: dict[str, str] = {}
-        """The first step in each branch that no old worker got past."""
+        """The first step in each branch that was unfinished at the time of the conversion."""
 
     def note(self, step_id: str) -> None:
-        """Record a step that was unfinished at the time of the conversion."""
         if self._has_run:
             self._first_new.setdefault(step_id.rpartition(".")[0], step_id)
 

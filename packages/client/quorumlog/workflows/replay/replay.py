@@ -1,15 +1,18 @@
 """Delivers journal entries to the function, one at a time and in order. This module does no I/O.
 
-The first run and every replay take the same path: an outcome is appended first, and delivered when it is read
-back. The function's behaviour therefore depends only on the journal.
+The first run and every replay follow the same code path: an outcome is appended to the journal first, and is
+delivered to the workflow function when it is read back. The function therefore depends only on the journal.
 
-1. An entry is delivered only after the function has requested every step that it had requested at that
-   position in the first run (`Entry.seen`). A race thus has the same winner, however long a branch computes.
+A *position* is an index in the journal, and a *place* is a point in the function (`Place`). A *scope* is a
+group of concurrent branches. It is *closed* to stop them, and a *closure* is the entry that records this.
+
+1. An entry is held back until the function has requested all the steps that it had requested by that position
+   in the first run (`Entry.seen`). So a race always has the same winner, however long each branch computes.
 2. A step that is not in the journal starts only after the last entry has been delivered.
-3. When a branch fails or the function leaves a race, their scope is closed at a recorded position.
-   A replay closes it at the same position, so the losers stop at the same point.
-4. The closure is appended only together with a later step, which may depend on it. If a bug closes the
-   scope and halts the workflow, nothing is recorded, and the corrected code resumes all branches.
+3. A scope is closed when one of its branches fails or the function leaves a race. A replay closes it at the
+   recorded position, so the other branches stop at the same point.
+4. A closure is not appended until there is a later step that may depend on it. So if a bug closes the scope
+   and halts the workflow, nothing is recorded, and the corrected code resumes all branches.
 """
 
 from __future__ import annotations
@@ -46,11 +49,11 @@ class Effects(Protocol):
         """End the backoff of all steps, at an operator's request."""
 
     def notify_progress(self) -> None:
-        """Signal that entries were delivered."""
+        """Wake anything that is waiting for entries to be delivered."""
 
 
 class Replay:
-    """The progress of one execution of a workflow function through its journal."""
+    """Tracks how far one execution of a workflow function has advanced through its journal."""
 
     def __init__(self, recorded: Sequence[Entry], effects: Effects) -> None:
         """Start replaying `recorded`, the journal as it was when this worker claimed the workflow."""
@@ -61,16 +64,17 @@ class Replay:
         self.rollback: Entry | None = None
         """The `cancel` or `rollback` entry, once it is delivered."""
         self.is_irreversible = False
-        """Whether the `pivot` entry has been delivered."""
+        """Whether the workflow has passed its point of no return (the `pivot` entry)."""
         self.position = 0
         """The number of entries delivered."""
         self.is_paused = False
         """While true, no further steps start."""
         self.task_ids: set[str] = set()
-        """The id of each user task's first step. Tasks get ids in arrival order, so the starts of these steps
-        are recorded in the background, which lets a replay give each id to the same task."""
+        """The id of the first step of each task that user code created. These ids depend on the order in
+        which the tasks arrive, so the steps are recorded as they start, and a replay matches each id to its
+        task."""
         self.displaced: set[str] = set()
-        """The spare ids given to tasks that match no recorded step, and whose default id was taken."""
+        """The substitute ids given to tasks that match no recorded step and whose default id was taken."""
         self.patches: dict[str, bool] = {}
         """The patches that the function has reached, and whether any branch took the new path."""
         self.calls = 0
@@ -144,7 +148,8 @@ class Replay:
     def has_later_step(self) -> bool:
         """Whether an earlier execution recorded a step that it requested at or after this position.
 
-        A concurrent step's outcome is weaker evidence: it may have been stored before the function got here.
+        Unlike `is_replaying`, this ignores concurrent outcomes, which may predate the function's arrival
+        here.
         """
         return self.position <= self._last_requested_at
 
@@ -183,9 +188,9 @@ class Replay:
         return step_id in self.recorded or step_id in self._recorded_branches or step_id in self._closures
 
     def _should_close(self, scope: Scope) -> bool:
-        """Return whether to close a scope now. Its branches must have requested their steps at this position.
+        """Return whether to close a scope now. In a replay, its branches must first request their steps.
 
-        Other steps and closures at this position may result from closing it, so they are not awaited.
+        We do not wait for other steps and closures at this position, since closing the scope may cause them.
         """
         recorded = self._closures.get(scope.id)
         if recorded is None:
@@ -282,9 +287,9 @@ class Replay:
         return name in entry.patches.split() or (not in_branch and ELSEWHERE + name in entry.patches.split())
 
     def has_passed_call(self, gid: str, next_place: Place, outer: Sequence[Place], scope: Scope) -> bool:
-        """Return whether an earlier execution passed a call to the workflow `gid` without recording it.
+        """Return whether an earlier execution got past this point without recording a call to `gid`.
 
-        The replay may then depend on the call's outcome, so the outcome cannot be appended to the journal.
+        If so, the recorded steps may depend on the call's outcome, so it cannot be appended after them.
         """
         if gid in self.unreached_children:
             return True
@@ -295,7 +300,7 @@ class Replay:
         return is_closed or self._next_entry(steps, next_place, outer)[0] is not None
 
     def _is_undecided_race(self, entry: Entry) -> bool:
-        """Return whether an entry only records a wait for branches that is still in progress."""
+        """Return whether an entry is a pending wait in `as_finished` for the next branch to finish."""
         return entry.type == "order" and entry.id in self.operations and entry.id not in self._has_result
 
     def _next_entry(
@@ -314,7 +319,7 @@ class Replay:
         return None, False
 
     def check_unused(self, step_id: str, actual: str, *, may_be_a_branch: bool = False) -> None:
-        """Raise Halted if the journal has a step with this id, although the function does something else."""
+        """Raise Halted if the journal has a step with this id. `actual` is what the function did instead."""
         if self.position < self._recorded_length:
             self._passed_places.add(step_id)
             self.schedule()
@@ -426,7 +431,7 @@ class Replay:
                 self._start(operation)
 
     def _start(self, operation: Operation) -> None:
-        """Start a step, or first record its start if required, as it always is after a closure."""
+        """Start a step. If it needs a start entry, or a closure is being written, append that entry first."""
         if operation.result.done():
             return
         if self._to_record or self._abandoned_locks:
@@ -549,11 +554,9 @@ class Replay:
     # --- hooks for migrations/legacy.py ---------------------------------------------------------------------
 
     def _seen_at(self, position: int) -> int:
-        """Convert a position to a value of `Entry.seen`."""
         return position
 
     def _position_after(self, seen: int) -> int:
-        """Convert a value of `Entry.seen` to a position."""
         return seen
 
     def _may_have_run_unrecorded(self, step_id: str) -> bool:

@@ -14,7 +14,7 @@ from ..signals import Cancelled
 
 
 class Place(NamedTuple):
-    """A position in a branch, just before the step with this number."""
+    """A point in a branch of the workflow function, just before the step with this number."""
 
     prefix: str
     """The prefix of the branch's step ids."""
@@ -23,8 +23,8 @@ class Place(NamedTuple):
     def precedes(self, step_id: str, *, in_tasks: bool = True) -> bool:
         """Return whether a step is at this place or later in the branch, or in a branch that starts there.
 
-        Without `in_tasks`, only the first step of a task counts. An id that is derived from a child's
-        (`Branch.note_child`) has no place.
+        If `in_tasks` is false, only the first step of each task counts. Step ids that are derived from a
+        child workflow's id (see `Branch.note_child`) have no place, so they never match.
         """
         match = re.match(r"(\d{2,6})($|[.-])", step_id.removeprefix(self.prefix))
         if match is None or not step_id.startswith(self.prefix):
@@ -88,12 +88,13 @@ class Operation:
         """Whether its start is recorded immediately, although it runs without waiting for the write."""
         self.undo_needs_result = False
         self.twin: Entry | None = None
-        """The outcome of the step with which this step was swapped, if any (`divergence.py`)."""
+        """If a replay reordered this step, the outcome of the matching recorded step (`divergence.py`)."""
 
     @property
     def needs_record(self) -> bool:
-        """Whether the operation must be recorded before it runs, so that it can be compensated, count its
-        attempts, or keep its id. The id is its barrier's key, which a patch could give to another step."""
+        """Whether the operation must be recorded before it runs. That is needed to compensate it, to count
+        its attempts, or to reserve its id, which is its barrier's key and which a patch could give to another
+        step."""
         work, has_barrier = self.work, self.entry.type in ("transaction", "post")
         return work is None or work.undo is not None or work.retry.attempts is not None or has_barrier
 
@@ -128,7 +129,7 @@ class Scope:
         self.is_exited = False
         """Whether the function has left the scope. Only then can anything depend on its closure."""
         self.timers: list[str] = []
-        """The timers made obsolete by closing the scope."""
+        """The timers to drop now that the scope is closed."""
         self._parent = parent
         self._inner: dict[Scope, None] = {}
         self._closing: asyncio.Future[None] | None = None

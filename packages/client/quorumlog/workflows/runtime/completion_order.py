@@ -1,9 +1,10 @@
 """Orders the completion of `as_finished` branches by the journal rather than by thread timing.
 
-An async branch receives an entry and finishes running before the next entry is delivered. A blocking branch
-computes in a thread while later entries wake its competitors. Each branch therefore has a logical clock,
-which ticks when the branch is woken and stops while it computes. The branch with the earliest end wins, and a
-result is held back while any branch that was woken earlier is still computing.
+An async branch handles each journal entry before the next one is delivered. A blocking branch, however,
+computes in its thread while later entries wake other branches, so real time could change the order. Instead,
+each branch has a logical clock that ticks when the branch is woken and stands still while it computes.
+Results are yielded in logical time order, so each waits for any branch that was woken earlier and is still
+computing.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ class LogicalClock:
 
     @contextmanager
     def external_wait(self) -> Iterator[None]:
-        """Allow other branches to finish during the block, in which this thread may wait on a future."""
+        """Let other branches finish first during the block, while the thread may be blocked on a future."""
         self._external_waits += 1
         self._notify()
         try:
@@ -90,7 +91,7 @@ class LogicalClock:
                 self.time = next(_TICKS)
 
     def _resume(self) -> None:
-        """Hold the time until the task next yields to the event loop. Only a yield counts as a wait."""
+        """Keep the clock from ticking until the task yields to the event loop, which counts as a wait."""
         self._is_running = True
         asyncio.get_running_loop().call_soon(self._suspend)
 
@@ -108,7 +109,7 @@ class LogicalClock:
 
 
 CLOCK: Final[ContextVar[LogicalClock | None]] = ContextVar("clock", default=None)
-"""The current branch's clock. The workflow function itself has no competitors, and needs none."""
+"""The current branch's clock, or None in the top-level workflow function, which is not part of a race."""
 
 
 class CompletionQueue:

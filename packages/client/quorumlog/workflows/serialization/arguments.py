@@ -1,9 +1,9 @@
 """Encodes the arguments and results of workflows and steps according to their functions' annotations.
 
-Arguments also have a *canonical form*, a single JSON form shared by all equal values. Two starts are the same
-if their function receives equal arguments. Tombstones and barriers can compare only hashes, so they store the
-hash of this form alongside the hash of the arguments as written (ADR 0048). The form omits parameters and
-fields that have their default values, and normalizes numbers and instants.
+Arguments also have a *canonical form*, a single JSON form shared by all equal values. It omits parameters and
+fields that have their default values, and normalizes numbers and timestamps. Two start requests are
+duplicates if their arguments are equal. Tombstones (the records of deleted workflows) and barriers keep only
+hashes, so they store the hash of this form as well as the hash of the arguments as written (ADR 0048).
 
 An argument has a canonical form only if the form decodes to an equal value. Its hashes are stored for months,
 so these rules must not change.
@@ -268,7 +268,7 @@ class Argument(NamedTuple):
 def canonical_call(
     function: Callable[..., Any], args: Sequence[Argument], kwargs: Mapping[str, Argument]
 ) -> tuple[list[Any], dict[str, Any]]:
-    """Return a call's canonical arguments. Optional ones go by name, since a deploy may shift them."""
+    """Return a call's canonical arguments. Optional ones are named, since a deploy may reorder them."""
     signature = signature_of(function)
     positional: list[Any] = []
     named: dict[str, Any] = {}
@@ -341,7 +341,7 @@ class _Encoder(NamedTuple):
 
 
 def _generated_fields(value: Any) -> dict[str, Any]:
-    """Return the uncompared fields with a factory. They are not reduced, so they decode as they did."""
+    """Return the `compare=False` fields that have a default factory, unnormalized so that they round-trip."""
     kind: type = type(value)
     generated = {}
     for name in field_names(kind):

@@ -1,4 +1,7 @@
-"""Records why a step was refused or failed, and restores the exception from the journal."""
+"""Stores the exception of a refused or failed step in the journal, and restores it.
+
+A *refusal* is a `Refused` exception, with which a step declares that it did nothing and must not be retried.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ TEXT_CHARACTERS_MAX: Final = 10_000
 
 # Reserved keys among the stored attributes of a refusal.
 _TYPED: Final = "<typed>"
-"""The attributes that JSON would change, each with its standard type's name (or "") and its stored form."""
+"""The attributes that do not survive a JSON round trip, as [standard type name or "", stored form]."""
 _LOST: Final = "<lost>"
 """The attributes that were not stored but have a class-level default."""
 _BASES: Final = "<bases>"
@@ -86,7 +89,7 @@ def _encode_attributes(error: Refused) -> dict[str, Any]:
 
 
 def _encode_attribute(name: str, value: Any) -> tuple[str | None, str]:
-    """Return an attribute as in `_TYPED`. The type is None for plain JSON; the text is "" if unstorable."""
+    """Return an attribute's type name (None for plain JSON) and text ("" if it cannot be stored)."""
     with suppress(NotStorable):
         return None, to_json(value, name, Any)
     type_name = type(value).__name__ if type(value) in STANDARD_TYPES.values() else ""
@@ -135,7 +138,7 @@ class _RecordedMessage:
 
 
 def _with_message(kind: type[Refused]) -> type[Refused]:
-    """Return a subclass that has the same name, and shows the recorded message."""
+    """Return a subclass of the same name whose `__str__` returns the recorded message."""
     names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
     return type(kind.__name__, (_RecordedMessage, kind), names)
 
@@ -170,7 +173,7 @@ def _restore(kind: object, text: str) -> Exception | None:
 
 
 def _find_nearest(classes: Sequence[Sequence[str]]) -> type[Refused] | None:
-    """Return the class of a refusal, or its nearest base if only the step itself defines or imports it.
+    """Return a refusal's class, or its nearest base if the class exists only once the step has run.
 
     A replay does not run the step, so it cannot catch such a class, but it can catch a base class.
     """

@@ -27,7 +27,7 @@ from ..replay.scopes import Operation, Place, Scope, Work
 from ..signals import Continued, Halted
 
 CALLS_MAX: Final = 10_000
-"""The most calls from the function to other workflows that a journal records. The rest go unrecorded."""
+"""The limit on recorded calls from a workflow function to other workflows. Further calls are not recorded."""
 
 
 class Branch:
@@ -47,10 +47,10 @@ class Branch:
         self._calls: Counter[str] = Counter()
         self._task: asyncio.Task[Any] | None = None
         self._enclosing: Branch | None = None
-        """For a user task, the branch from which it took its id."""
+        """For a task that user code created, the branch that allocated its id."""
         self._coroutine: CoroutineType[Any, Any, Any] | None = None
-        """The coroutine under an `asyncio.wait_for`, in a replay of a journal that Python 3.11 wrote. There,
-        `wait_for` created a task, which this branch emulates while the coroutine runs."""
+        """The coroutine in `asyncio.wait_for`, when replaying a journal written on Python 3.11. That version
+        ran the coroutine in its own task, so this branch emulates the task to produce the same step ids."""
         origin = parent._current()[0] if parent else None
         self._patches: dict[str, bool] = dict(origin._patches) if origin else {}
         self._outer: tuple[Place, ...] = (origin._next_place, *origin._outer) if origin else ()
@@ -122,7 +122,7 @@ class Branch:
 
     @property
     def patches(self) -> str:
-        """The patches that the next step records."""
+        """The value of `Entry.patches` for the next step."""
         if not (patches := self.execution.replay.patches):
             return ""
         decided, taken = self._current()[0]._patches, (name for name, is_new in patches.items() if is_new)
@@ -131,8 +131,9 @@ class Branch:
     def note_child(self, gid: str) -> Entry:
         """Return the entry that records a wait for a child.
 
-        A task that starts with this wait derives its step ids from the child's id. The journal does not show
-        when the child of an unrecorded call ended, so ids allocated in order of arrival would vary on replay.
+        If this wait is a task's first action, the task's step ids are derived from the child's id. Ids in
+        order of arrival could differ on replay, since the journal does not show when an unrecorded call
+        ended.
         """
         branch, is_new_task = self._current()
         entry = Entry("child", branch.peek(), name=gid, seen=self.execution.replay.seen, patches=self.patches)

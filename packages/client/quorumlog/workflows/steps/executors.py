@@ -1,8 +1,8 @@
 """Tracks the jobs that an async step submits to executors, for example with `asyncio.to_thread`.
 
-Cancelling the step does not stop such a job, and asyncio loses track of it, but a compensation must not
-overtake it. asyncio has no hook for this, so the event loop's `run_in_executor` is wrapped while a step runs.
-Calls from other code pass through unchanged.
+Cancelling the step does not stop such a job, and asyncio loses track of it. Yet the step's compensation must
+not run until the job ends. asyncio has no hook for this, so we wrap the event loop's `run_in_executor` while
+a step runs. Calls from other code pass through unchanged.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class Jobs:
     """Tracks the jobs submitted during a `with` block, including by tasks created in the block."""
 
     def __init__(self, step: Callable[..., Any] | None) -> None:
-        """Create a tracker. If the block is in the coroutine `step`, cancellation waits for a running job."""
+        """If `step`, the enclosing coroutine function, is given, its cancellation waits for a running job."""
         self._step = step
         self._task: asyncio.Task[Any] | None = None
         self._jobs: dict[Future[Any], asyncio.Future[Any]] = {}
@@ -39,9 +39,9 @@ class Jobs:
     def __exit__(self, *_: object) -> None:
         self._task, self._is_cancel_deferred = None, False
         self._hook.release()
-        with suppress(ValueError):  # the garbage collector closes an abandoned coroutine in any context
+        with suppress(ValueError):  # the garbage collector may run this in a different context
             _JOBS.reset(self._token)
-        del self._token  # it refers to the context
+        del self._token  # break a reference cycle through the context
 
     def unfinished(self, *, has_succeeded: bool) -> list[Future[Any]]:
         """Return the running jobs, except those that a successful step deliberately left running."""

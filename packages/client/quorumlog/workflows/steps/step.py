@@ -1,6 +1,6 @@
 """The steps that call your code or another service: `Run.step`, `Run.transaction` and `Run.post`.
 
-Each is described by its first entry in the journal, and by the `Work` that `attempts.py` executes.
+Each step consists of its first journal entry and the `Work` that `attempts.py` executes.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ RERUN: Final = "run again by an operator"
 """The `reason` passed to a compensation outside a rollback. Other reasons come from the journal."""
 
 QUICK_SEARCH_VISITS_MAX: Final = 5_000
-"""How many objects a first, quick search visits to decide whether the changed objects are shared state."""
+"""The limit on objects visited by the first, quick check of whether changed objects are shared state."""
 
 
 class Step(NamedTuple):
@@ -101,7 +101,7 @@ class Step(NamedTuple):
         undo: Callable[..., Any] | None,
         call: Callable[[Any, Callable[[], Barrier], Any], Awaitable[Any]],
     ) -> tuple[Entry, Work]:
-        """Describe a step that calls user code, through `call(function, barrier, returns)`."""
+        """Build the entry and work of a step that runs user code via `call(function, barrier, returns)`."""
         options, returns = self.options, step_result_type(function)
         bind = partial if kind == "step" else _bind_trailing
         entry = Entry(
@@ -161,7 +161,7 @@ class Step(NamedTuple):
                 return await call(apply)
 
     def build_post(self, url: str, content: str, undo: str, returns: Any) -> tuple[Entry, Work]:
-        """Describe a call to a service. The HTTP client applies the timeout to both action and undo."""
+        """Build the entry and work of a `post`. The HTTP client applies the timeout, also to the undo."""
         timeout_s, retry, name = self.options
         assert timeout_s is not None
         identity = (name, NAMED) if name else (_strip_query(url), "")
@@ -256,7 +256,7 @@ class Invocation:
     ) -> None:
         self.step, self.function = step, function
         self.opaque: dict[int, object] = {}
-        """The objects that an attempt may have changed, by id."""
+        """The objects that an attempt may have changed without us being able to tell, by id."""
         self.late_result = "null"
         """The result of an attempt that succeeded after its timeout, as JSON."""
         self._execution, self._arguments, self._attempt = execution, arguments, attempt

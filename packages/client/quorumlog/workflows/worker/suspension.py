@@ -1,16 +1,14 @@
 """Suspends workflows that are only waiting, so that they use no resources on their worker.
 
 A suspended workflow has no owner. Once its timer, message, lock or child is ready, any worker replays it. To
-the function, this looks like a crash and a restart, so a workflow stays in memory in two cases:
+the workflow function, this looks like a crash and a restart, so a workflow stays in memory in two cases.
 
-An *external wait*: the function awaits something other than its steps. For example, `asyncio.wait_for` sets a
-timer, and a task may sleep or read a socket. None of these would wake a suspended workflow. They are detected
-through context variables, which every task and timer inherits from the code that creates it. Anything
-unrecognized counts as external.
+First, the function may have an *external wait*, such as the timer of `asyncio.wait_for`, or a task that
+sleeps or reads a socket. None of these would wake a suspended workflow. We find them through context
+variables, which every task and timer inherits from its creator. Any unrecognized wait counts as external.
 
-A *risk* to its result: a suspension cancels the function, so its cleanup code runs early. The replay then
-skips the steps, so their changes to the function's objects are lost, and `step.py` cannot detect every
-change.
+Second, suspension might change the workflow's result. It cancels the function, so cleanup code runs early.
+And a replay skips the steps, so it loses any changes to the function's objects that `step.py` did not detect.
 """
 
 from __future__ import annotations
@@ -46,8 +44,8 @@ SWEEP_S: Final = 0.2
 WAITING_MAX: Final = 200
 """If a worker has more waiting workflows, it suspends the oldest early."""
 DOUBLING_ENTRIES: Final = 1_000
-"""A workflow whose timer is due soon is not suspended. Long journals replay slowly, so "soon" grows with the
-journal, and has doubled at this many entries."""
+"""A workflow is not suspended if its timer is due within `after_s`. Long journals replay slowly, so this
+threshold grows by another `after_s` for each `DOUBLING_ENTRIES` entries."""
 BETWEEN_STEPS_S_MAX: Final = 5.0
 """A function that spends this long between two steps stays in memory, since each replay would be as slow."""
 
@@ -66,7 +64,7 @@ class Suspender:
         self._changed: dict[Execution, None] = {}
         """The executions that have made progress since the last sweep."""
         self._working: dict[Execution, float] = {}
-        """The working executions, each with the time since which it has been between steps, or infinity."""
+        """The active executions, each with the time at which it was first seen between steps, or infinity."""
         self._waiting: OrderedDict[Execution, float] = OrderedDict()
         """The candidates for suspension, oldest first, each with the time at which its wait started."""
         self._timer: asyncio.TimerHandle | None = None

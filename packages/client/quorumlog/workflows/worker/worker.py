@@ -1,7 +1,7 @@
 """One run of a worker: its lease and the workflows that it owns.
 
-The worker sends a heartbeat about once a second, as a long poll. The response contains hints: workflows that
-are free or have changed. The worker acts on a hint by sending a request, and the coordinator decides.
+The worker sends a heartbeat about once a second, as a long poll. The response contains *hints*: the ids of
+workflows that have no owner or have new entries. Hints are only advisory, and a claim may still be denied.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ HEARTBEAT_INTERVAL_S: Final = 1.0
 POLL_DELAY_S: Final = 0.05
 """The delay between heartbeats, which return as soon as there are hints. Skipped if a claim was granted."""
 STABLE_S_MAX: Final = 5.0
-"""A *suspect* is a workflow that lost several workers in a row. A worker claims none until it has been up for
-this long, or for its heartbeat timeout if shorter, so that unrelated early crashes are not blamed on them."""
+"""A *suspect* is a workflow whose last few workers died. A worker claims suspects only once it has been up
+for this long, or for its heartbeat timeout if shorter, so that a crash at startup is not blamed on them."""
 PROBATION_S_MAX: Final = 60.0
-"""How long other suspects wait for a suspect whose step is still running."""
+"""Suspects run one at a time. After this long, the next one starts even if a step is still running."""
 GRACE_S: Final = 3.0
 RUNNING_MAX: Final = 1_000
 BACKLOG_MAX: Final = 256
@@ -82,7 +82,7 @@ class Settings(NamedTuple):
     threads_max: float = inf
     """The most workflows that may be started concurrently, if each needs a thread."""
     hide_values: Mapping[str, bool] = {}
-    """The setting for each function that has one. The key "" is the default for all others."""
+    """The `hide_values` option by function name. The key "" holds the default."""
 
 
 class Worker(ServiceClient):
@@ -267,7 +267,7 @@ class Worker(ServiceClient):
         return self._spawn(claim())
 
     def _claim_next_suspect(self) -> None:
-        """Run suspects one at a time, so that a workflow that kills workers does not implicate the others."""
+        """Claim the next suspect. Only one runs at a time, so that a crash can be attributed to it."""
         while self._suspects and not self._on_probation:
             gid = self._suspects.pop()
             if gid not in self._claiming and gid not in self.executions:
@@ -402,7 +402,7 @@ def run_workflow(execution: Execution, settings: Settings, cancel_child: CancelC
 
 
 async def _any_granted(claims: Sequence[asyncio.Task[bool]], timeout_s: float) -> bool:
-    """Wait for the responses to claims. Until they arrive, a heartbeat would only repeat the same hints."""
+    """Return whether any claim is granted. A heartbeat sent before they return would get the same hints."""
     done, _ = await asyncio.wait(claims, timeout=timeout_s) if claims else ((), ())
     return any(not claim.cancelled() and claim.result() for claim in done)
 
