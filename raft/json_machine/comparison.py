@@ -1,8 +1,9 @@
-"""Exchanges votes and digests between JsonMachine members. A member that diverges stops serving (ADR 0041).
+"""Compares the states of JsonMachine members, and takes a diverged member out of service (ADR 0041).
 
-Each StateReport is self-contained, so reports may be lost. Members send their votes to the leader
-immediately, and the leader broadcasts its vote and decisions. Each member also broadcasts its report on every
-tick in which the report changes, and once per election timeout. A member evaluates only its own state:
+Members exchange *votes*, their records of which commands failed (votes.py), and digests of their states. Each
+StateReport is self-contained, so losing one is harmless. Members send their votes to the leader immediately,
+and the leader broadcasts its vote and the decisions. Each member also broadcasts its report on every tick in
+which it changes, and once per election timeout. A member judges only its own state:
 
     serving --an outcome contradicts a decision--> suspect ---its digest is a sound voter's--> serving
        |                                              '--it is not, and is overruled--> diverged
@@ -12,12 +13,14 @@ tick in which the report changes, and once per election timeout. A member evalua
 
     rebuilding --a voter's snapshot--> serving                          A new member starts as rebuilding.
 
-A voter is *sound* if it has a state that is not suspect. A suspect member blocks calls. A mismatch in digests
-alone requires a restart: it would recur after a rebuild, and be visible to reads until the next comparison.
+A voter is *sound* if it has a state that is not suspect. Calls to a suspect member block. If only the digests
+differ, the member must be restarted: the mismatch would recur after an automatic rebuild, and reads would see
+it until the next comparison.
 
-Only a majority of sound voters overrules a state, and copies do not count (digest_history.py). Without one,
-each member keeps its state, and `problem` asks the operator to choose. A disputed state is not sent to other
-members, and is read only if a majority shares it, unless the operator has marked it as trusted (files.py).
+Only a majority of sound voters can overrule a state, and states copied from another member do not count
+(digest_history.py). Without such a majority, each member keeps its state, and `problem` asks the operator to
+choose. Unless the operator marks a disputed state as trusted (files.py), it is not sent to other members, and
+serves reads only if a majority shares it.
 
 A member votes in elections and stores the log in all of these states, so the cluster keeps its quorum.
 """
@@ -80,8 +83,7 @@ FIX_NONDETERMINISM: Final = (
 
 
 class Comparison(StateCheck):
-    """Exchanges votes and digests with the other members, and takes this one out of service if its state
-    differs. All methods run on the event loop's thread."""
+    """Runs this protocol for one member. All methods run on the event loop's thread."""
 
     is_active = True
 
@@ -115,7 +117,8 @@ class Comparison(StateCheck):
         """The index of the latest digest, and the members whose digests it was compared with."""
         self._versions = VoterVersions()
         self._outvoted_peers: set[NodeId] = set()
-        """The members that differed while a majority of the voters shared this state."""
+        """The members whose digests differed in a round in which a majority of the voters matched this
+        state."""
         self._matching_peers: set[NodeId] = set()
         """The members whose digest was the same when it was last compared."""
         self._is_trusted = False
@@ -184,7 +187,7 @@ class Comparison(StateCheck):
         elif not is_lost and not self._snapshots.installer.is_busy:
             self._begin_digest_round()
             self._compare_digests()
-            self._limit_suspicion()
+            self._check_suspect_timeout()
             self._break_deadlock()
             self._save_history(retries=is_periodic)
         if self._core.role is Role.LEADER and not is_lost:
@@ -533,8 +536,8 @@ class Comparison(StateCheck):
         self._parts.snapshot_worker.submit(partial(self._replica.files.write_history, history), on_saved)
 
     def _admit_reads(self) -> None:
-        """Block reads while a voter has a different state and no majority has shared ours. Reads wait before
-        they are rejected, since the digests that resolve the dispute may be in flight."""
+        """Block reads while a voter has a different state and no majority has confirmed the local one. Reads
+        wait for a while before they are rejected, since digests that resolve the dispute may be in flight."""
         is_readable = self._replica.history.disputers <= self._outvoted_peers or self._has_trusted_state
         is_refused = not is_readable and self._dispute_ticks > self._lifetime_ticks
         self._reads.refusal = partial(StateDisputed, self._dispute) if is_refused else None
@@ -574,7 +577,7 @@ class Comparison(StateCheck):
             self.mismatched.add(node_id)
             logger.error("the state of member %x differs from this one: %s", node_id, reason)
 
-    def _limit_suspicion(self) -> None:
+    def _check_suspect_timeout(self) -> None:
         replica = self._replica
         is_decided = not self._snapshots.is_lost and 0 < replica.suspect_index <= replica.vote.decided_index
         self._suspect_ticks = self._suspect_ticks + 1 if is_decided and self._sound_voters() else 0

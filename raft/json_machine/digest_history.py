@@ -1,16 +1,16 @@
-"""The history of a member's digest comparisons, which keeps a copied state from counting as independent
-evidence.
+"""Tracks the results of a member's digest comparisons, so that a state copied from another member does not
+count as independent evidence of which state is correct.
 
-A state received in a snapshot inherits the sender's errors. It is therefore not evidence against another
-member until their digests have matched once: only a later mismatch is caused by its own program. After it has
-matched every voter, it counts against any member, like the state of an initial member.
+A state received in a snapshot inherits the sender's errors. A copy therefore counts as evidence against
+another member only after their digests have matched once, since a later mismatch cannot be inherited. Once a
+copy has matched every voter, it counts against any member, like the state of an initial member.
 
-A voter with a different digest *disputes* this state. The dispute lasts, even while that voter is down, until
-the digests match, a majority that counts against the voter shares this state, or the voter loses its state or
-its vote.
+A voter with a different digest *disputes* this member's state. The dispute persists even while that voter is
+down. It ends when the digests match, when the voter is overruled by a majority that shares this state, or
+when the voter loses its state or ceases to be a voter.
 
-A snapshot resets the history before it replaces the state. A member without a history counts as a copy. If
-its history is corrupt, every other voter also counts as disputing it.
+Installing a snapshot resets the history before it replaces the state. A member without a history is treated
+as a copy. If the history is corrupt, every other voter is also assumed to dispute the state.
 """
 
 from __future__ import annotations
@@ -50,5 +50,5 @@ class DigestHistory(NamedTuple):
 
 
 def overrules(supporters: Mapping[NodeId, DigestHistory], node_id: NodeId, membership: Membership) -> bool:
-    """Whether the `supporters` that count against `node_id` form a majority of the voters."""
+    """Whether a majority of the voters is among `supporters` and counts as evidence against `node_id`."""
     return membership.has_quorum(i for i, history in supporters.items() if history.counts_against(node_id))

@@ -1,7 +1,8 @@
 """The outcomes of commands. A command has failed if `apply` raised an exception or returned one.
 
-Only failures are recorded. The record is part of the state, and is included in images and snapshots. If two
-records differ, only the first difference counts, since it may have caused the later ones.
+Only failures are recorded: recent ones are *listed* by index, and older ones are only counted. The record is
+part of the state, so checkpoints and snapshots include it. If two records differ, only the first difference
+matters, since it may have caused the later ones.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Final, NamedTuple
 from raft.core.types import LogIndex
 
 LISTED_FAILURES_MAX: Final = 4096
-"""Older failures are only counted. This bounds a report to other members to some tens of kilobytes."""
+"""This limit keeps a report to other members within some tens of kilobytes."""
 
 FAILURES_PER_TRIM: Final = 128
 """Failures are trimmed in chunks of this size, because each trim rewrites the file."""
@@ -28,7 +29,7 @@ class Match(NamedTuple):
     same_index: LogIndex
     """The outcomes are the same up to this index."""
     different_index: LogIndex = 0
-    """The first index whose outcomes differ, or 0. If that command is no longer listed, a later index."""
+    """The first index at which the outcomes differ, or 0. If that failure was trimmed, a later index."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +38,8 @@ class Outcomes:
 
     last_index: LogIndex = 0
     origin: LogIndex = 0
-    """The record starts after this index. It is not 0 if the state comes from an image without outcomes."""
+    """The record starts after this index. It is 0 unless the state came from a checkpoint without
+    outcomes."""
     listed_after: LogIndex = 0
     unlisted_count: int = 0
     """The number of failures after `origin`, up to `listed_after`."""

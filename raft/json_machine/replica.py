@@ -3,12 +3,13 @@
 The state is held in memory. Its *image* (a checkpoint) serves as the file on disk, as the snapshot for other
 members, and as the rollback point when a command fails halfway.
 
-Once a command's outcome is in this member's vote (votes.py), a replay must produce the same outcome, even if
-the program has changed. A failure can be enforced by a rollback, but a success cannot. The state is then
-*suspect*, and is neither saved nor sent until comparison.py resolves the mismatch.
+Once a member has recorded whether a command succeeded (its *vote*, see votes.py), a replay must have the same
+outcome, even if the program has changed. A recorded failure can be enforced by a rollback, but a success
+cannot. If such a command now fails, the state is *suspect*, and is neither saved nor sent until comparison.py
+resolves the mismatch.
 
-A state that cannot be encoded does not stop the member: all members would stop at once, and again after each
-restart. The last image and the log after it are kept until a command removes the unsupported value.
+A state that cannot be encoded does not stop the member, because all members would stop at once, and again
+after each restart. The last image and the log after it are kept until a command removes the bad value.
 """
 
 from __future__ import annotations
@@ -50,7 +51,8 @@ ROLLBACK_BYTES_MAX: Final = 1024 * 1024
 that a burst of refusals does not delay heartbeats."""
 
 ROLLBACKS_PER_FLUSH_MAX: Final = 256
-"""A restart repeats the rollbacks since the last flush, however small their commands are."""
+"""A restart repeats all rollbacks since the last flush, so their number is limited even for small
+commands."""
 
 NEW_MEMBER: Final = Rebuild("this member is new")
 
@@ -89,9 +91,9 @@ class Replica[S]:
         self.has_complete_vote = False
         """False if failures.json is missing or has no `last_index`."""
         self.unrecorded_index: LogIndex = 0
-        """Without a complete vote, the commands up to this index may have been applied without a record."""
+        """If the vote is incomplete, commands up to this index may have been applied but not recorded."""
         self.follows_log = False
-        """Whether the commands come from a log. If so, refusals are rolled back only after SWITCH."""
+        """Whether commands come from a log. If so, refusals are rolled back only after SWITCH (switch.py)."""
         self.use(self._first_image)
 
     def load(self, path: str) -> None:
@@ -112,7 +114,7 @@ class Replica[S]:
         # If a new member has an image, it crashed just after receiving it.
         self.rebuild = rebuild if rebuild and (rebuild.applied_index or not image.applied_index) else None
         if not self.has_complete_vote:
-            # An incomplete vote may have the failures of a state that has diverged, or was replaced.
+            # The failures in an incomplete vote may belong to a state that has diverged or was replaced.
             self.vote = Vote() if self.rebuild else Vote(image.outcomes.continued_by(self.vote.outcomes))
 
     def use(self, image: Image) -> None:
@@ -256,7 +258,7 @@ class Replica[S]:
         self._unflushed_rollbacks += 1
         self._replayed_bytes += self._redo_bytes
         if self._replayed_bytes > self.image_bytes and self._redo_bytes > self._retry_after_bytes:
-            self._renew_image(self.outcomes.followed_by(self._failures, index))  # for a faster next rollback
+            self._renew_image(self.outcomes.followed_by(self._failures, index))  # speeds up later rollbacks
         else:
             self._search_defaultdicts()
 
@@ -305,7 +307,7 @@ class Replica[S]:
             return 0
         image = self.take_image()
         if not self.agrees_with_vote(image.outcomes):
-            return 0  # the saved image stays, so that the right program can replay the log on it
+            return 0  # keep the saved image, so that the correct program can replay the log on it
         if not image.applied_index:
             return 0  # the initial state must not take the place of an image that is missing or damaged
         # Flush early at first, to detect quickly if the state cannot be saved.

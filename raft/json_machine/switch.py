@@ -21,8 +21,8 @@ from raft.runtime.components import Components
 
 
 class Switch:
-    """Proposes the entry SWITCH. Any number of members may do so, since only the first entry counts.
-    `is_founder` is set if this process bootstraps a new cluster, which does not wait for silent members."""
+    """Proposes the SWITCH entry. Any number of members may do so, since only the first entry has an effect.
+    If this process bootstraps a new cluster (`is_founder`), it need not hear from unreachable members."""
 
     def __init__(self, components: Components, *, is_founder: bool) -> None:
         self._parts = components.parts

@@ -1,11 +1,12 @@
-"""How the voters decide which commands have taken effect. Pure functions.
+"""Decides by majority which commands have taken effect. This module does no I/O.
 
-A voter's vote is its record of outcomes. The record is append-only and is saved before it is counted, so a
-restart with a different program cannot change it. A success is decided once a majority has the same record up
-to that command. A failure is decided once no majority for success is possible. So decisions cannot conflict.
+A *vote* here is not an election vote, but a voter's record of which commands succeeded and which failed
+(outcomes.py). The record is append-only and is saved before it is counted, so a restart with a different
+program cannot change it. A command is decided as successful once a majority has the same record up to that
+command, and as failed once no majority for success is possible. Decisions therefore cannot conflict.
 
-A vote that contradicts a decision is void from there on, and is replaced by the decision. The only other
-change is `reconcile`, between outcomes that have led to the same state.
+If a vote contradicts a decision, it is discarded from that command on and replaced by the decision. The only
+other way for a vote to change is `reconcile`, when different outcomes have led to the same state.
 
 A voter that cannot apply commands, because its program is too old or its state is lost, copies the other
 voters' votes as far as they are unanimous. The cluster therefore still needs only a running majority, and a
@@ -38,10 +39,10 @@ class Vote(NamedTuple):
 class Electorate:
     """The voters whose votes count.
 
-    After a membership change, a member that missed a decision must not decide again with the new voters.
-    Until it knows the outcomes up to the change, it requires a majority of the remaining voters, which
-    overlaps every earlier majority. This rule expires after `change_ticks`, since some of them may be down
-    permanently.
+    After a membership change, a member that missed a decision must not reach a different one with the new
+    voters. Until it knows all outcomes up to the change, it requires a majority of the old voters that
+    remain, which overlaps every earlier majority. This rule expires after `change_ticks`, since some of those
+    voters may be down permanently.
     """
 
     def __init__(self, membership: Membership, change_ticks: int) -> None:
@@ -72,7 +73,7 @@ class Electorate:
 
 
 def follow_decisions(own: Vote, votes: Mapping[NodeId, Vote], membership: Membership) -> Vote:
-    """Return `own` with everything that is decided according to the `votes` of other voters."""
+    """Return `own`, updated with all decisions that the other voters report in `votes`."""
     for other in votes.values():
         decided_index = other.decided_index
         if index := own.outcomes.compare(other.outcomes).different_index:

@@ -387,7 +387,6 @@ class DataDirectory:
         return None if self._lock is None else self._lock.fileno()
 
     def close(self) -> None:
-        """Release the directory lock."""
         _release(self._lock)
         self._lock = None
 

@@ -1,17 +1,18 @@
 """Detects that a data directory was rolled back to an older copy, for example from a backup.
 
-Such a member has forgotten votes and acknowledgements, and cannot detect that on its own. So each start has
-an id, which is written to starts.json before any peer sees it. The other members store the last id that they
-have seen, and send it back in every handshake. A member that does not find this id in its own file was rolled
-back. It must not vote before it has caught up.
+Such a member has forgotten votes and acknowledgements, and cannot detect that on its own. Each start of the
+process therefore gets a *start id*, which is written to starts.json before any peer sees it. Peers store the
+last id that they have seen, and send it back in every handshake. If a member does not find that id in its own
+file, it was rolled back, and must not vote until it has caught up.
 
     normal --a peer reports an unknown start id--> rolled back --caught up--> normal
 
 A start id consists of a sequence number and 32 random bits. A rolled-back member reuses sequence numbers, so
-only whole ids are compared. Once it has caught up, all numbers that it may have lost are *settled*, that is,
-ignored: an offline peer may report one years later, which must not look like another rollback. A member that
-learns of a rollback immediately takes a new id above that range. Otherwise, if it is a copy that has stood in
-for the original (raft/transport/copies.py), the original could ignore its id on returning.
+the random bits are compared too. Once the member has caught up, it ignores all sequence numbers that it may
+have lost, which are then called *settled*. Otherwise a long-offline peer could report one of them, and
+trigger a false alarm. On learning of a rollback, a member immediately switches to an id above that range. It
+may be a copy that is standing in for the original (raft/transport/copies.py), and the original must not
+ignore the copy's id when it returns.
 
 A crash is harmless: it leaves an id that no peer has seen, and a rolled-back member stays marked as such.
 """
@@ -31,7 +32,8 @@ START_HISTORY_MAX = 1024
 
 _RANDOM_BITS = 32
 LOST_STARTS_MAX = 1 << 16
-"""An upper bound on the starts that a stale copy can have lost after the last one that a peer remembers."""
+"""An upper bound on how many more times a member may have started after the last start that a peer knows
+of."""
 _NUMBER_MAX = 1 << 31
 """The highest valid start number. Incrementing a corrupt id could overflow 64 bits."""
 
@@ -42,7 +44,8 @@ class _StartsState(NamedTuple):
     settled: int = 0
     """Unknown start ids up to this number are ignored."""
     lost: int = 0
-    """The highest number of a forgotten start if this member was rolled back, else 0."""
+    """If this member was rolled back, the highest sequence number that it is known to have lost. Otherwise
+    0."""
     inodes: tuple[int, ...] = ()
     """The inode numbers of the directory and two of its files, or of the original if this is a copy. Empty if
     unknown."""
@@ -107,14 +110,14 @@ class Starts:
         self._write(state if self.is_copied else state._replace(inodes=inodes))
 
     def trust_copy(self) -> None:
-        """Accept a copied directory once peers have had time to report a later start. Blocks. Raises
-        OSError."""
+        """Treat a copied directory as the original from now on. Call this once the peers have had time to
+        report a later start. Blocks. Raises OSError."""
         self._write(self._state._replace(inodes=self._inodes))
         self.is_copied = False
 
     def check_reported_start(self, start: int) -> bool:
-        """Check `start`, the last start id of this member that a peer has seen. Return whether it is the
-        first proof that the directory was rolled back. If so, blocks to persist that. Raises OSError."""
+        """Check `start`, the last start id of this member that a peer has seen. Return True if it reveals a
+        rollback that was not known yet. Blocks while a rollback is recorded. Raises OSError."""
         state = self._state
         number = start >> _RANDOM_BITS
         if not max(state.settled, state.lost) < number <= _NUMBER_MAX or start in state.starts:

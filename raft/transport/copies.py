@@ -1,14 +1,14 @@
 """Decides which process is the real member when two run with copies of one data directory (ADR 0044).
 
-Both processes have the member's id and incarnation, and differ only in run id. The address decides: **the
-member is the process that answers at its address.** When a process with a new run id connects, the receiver
-probes the member's configured addresses, followed by those that the current process advertised. The result
-comes from the first address in that order that responds.
+Both processes have the same member id and incarnation (the id of the data directory), and differ only in
+their run ids. The rule is that **the real member is the process that answers at the member's address.** When
+a process with a new run id connects, the receiver probes the member's configured addresses, followed by those
+that the current process advertised. The first address in that order that responds decides:
 
-    the newcomer answers     the newcomer is admitted, and the streams of the previous process end
-    another one answers      the newcomer is a copy, and is refused
-    nobody answers           the member has moved, so the newcomer is admitted, unless it is a known copy or
-                             the previous process still has a stream, and so may only be slow
+    the new process answers   It is admitted, and the streams of the previous process are closed.
+    another process answers   The new process is a copy, and is refused.
+    no process answers        The member has moved, so the new process is admitted. It is refused if it is a
+                              known copy, or if the previous process is still connected and may just be slow.
 
 A refusal alone does not stop a process, since the refusing member may have stale addresses. The refused
 process probes the member's addresses itself, and stops if another process answers (CopyOfMember). A process
@@ -35,8 +35,8 @@ KNOWN_COPIES_MAX: Final = 16
 """Maximum run ids of known copies remembered per member."""
 
 type Identify = Callable[[NodeId, int, str], Awaitable[int]]
-"""identify(node_id, incarnation, address) returns the run id of the process that answers at the address as
-that member, with that data directory. It returns 0 if none does so promptly."""
+"""identify(node_id, incarnation, address) returns the run id of the process at `address`, provided that it
+has this member id and incarnation. Otherwise, or if there is no prompt response, it returns 0."""
 
 
 class Refusal(Enum):
@@ -64,8 +64,9 @@ class _Member:
 
 
 class PeerProcesses:
-    """The current process of each peer. `is_connected` returns whether there is a stream from or to a member.
-    `on_replaced` gets a member's new run id, and must end the streams of all its other processes."""
+    """Tracks which process is the real member for each peer. `is_connected` returns whether a member has a
+    stream in either direction. `on_replaced` receives a member's new run id, and must close the streams of
+    its other processes."""
 
     def __init__(
         self,
@@ -84,8 +85,8 @@ class PeerProcesses:
     async def refusal(
         self, node_id: NodeId, incarnation: int, run_id: int, configured: Sequence[str]
     ) -> Refusal | None:
-        """Return why process `run_id` is not the member. On None, the caller must `admit` it without
-        yielding."""
+        """Return the reason to refuse process `run_id`, or None if it is the real member. In that case the
+        caller must call `admit` before it next yields to the event loop."""
         if self.is_current(node_id, run_id):
             return None
         addresses = (*configured, *self._members.get(node_id, _Member()).advertised)
@@ -119,7 +120,7 @@ class PeerProcesses:
 
 @dataclass(frozen=True, slots=True)
 class CopyCheck:
-    """Checks whether this process is itself a copy. With the defaults, it never is."""
+    """Checks whether this process is itself a copy. With the default fields, the check always passes."""
 
     configured: Callable[[], Sequence[str]] = tuple
     """Returns this member's addresses in the configuration."""
@@ -128,7 +129,8 @@ class CopyCheck:
     record: Callable[[str], None] = lambda address: None
     """Durably records that the original answers at this address."""
     listed_here: Callable[[], Awaitable[Sequence[str]]] | None = None
-    """Returns this member's addresses in the peers' newest configuration, if they are this process's."""
+    """Returns the addresses that the peers' newest configuration lists for this member, provided that they
+    belong to this process."""
 
     async def run(self, run_id: int, identify: Callable[[str], Awaitable[int]]) -> None:
         """Raise CopyOfMember if a process other than `run_id` answers at this member's address."""

@@ -2,22 +2,22 @@
 
 A link is one direction between this member and a peer. A LinkRule describes its fault:
 
-    none --set_rules--> cut       nothing passes
-      ^                 delayed   everything passes, later, in the order in which it came
+    none --set_rules--> cut       all messages are dropped
+      ^                 delayed   all messages arrive late, in their original order
       |                 lossy     each message is lost with some probability
       '----------------           (delayed and lossy can be combined)
 
 Rules are kept in memory, so a restart clears all faults (ADR 0016).
 
-The wrapper intercepts both sides of the real transport: between the runtime and its `send`, and between it
-and the runtime's handler. So the rules hold for everything that passes between members: messages, forwarded
-proposals and reads, pipes (also open ones), and the notice that a port is closed.
+The wrapper intercepts both the runtime's calls to the real transport and that transport's callbacks. The
+rules therefore apply to all traffic between members: messages, forwarded proposals and reads, pipes (the
+streams for snapshots, including those already open), and reports that a peer's port is closed.
 
     runtime -> FaultyTransport.send -> the transport -> network -> the transport -> _InboundHandler -> runtime
 
-The underlying connections stay up, so healing is immediate. Handshakes on a cut link are reported once it
-heals. Two things always pass: a fatal refusal (this member was removed, or has a different incarnation), and
-Describe calls from a new member that has not joined yet.
+The underlying connections stay open, so a link heals immediately. Handshakes on a cut link are reported once
+it heals. Two things are never blocked: a fatal refusal (this member was removed, or has a different
+incarnation), and Describe calls from a new member that has not joined yet.
 
 A message dropped outbound was definitely not sent, so a Propose or ChangeRequest is reported through
 `on_unsent`. One dropped inbound is lost, as on a network.
@@ -120,8 +120,8 @@ class LinkFaultStats:
 class DelayLine:
     """The delayed items of one link, in order and with one timer.
 
-    An item is a message, or None for the notice that the peer's port is closed, which follows its last
-    message.
+    An item is either a message or None. None stands for the report that the peer's port is closed, which must
+    not overtake the peer's last message.
     """
 
     def __init__(self, deliver: Callable[[list[Message | None]], None]) -> None:
@@ -149,13 +149,11 @@ class DelayLine:
         return True
 
     def flush(self) -> None:
-        """Deliver everything now."""
         waiting = self.clear()
         if waiting:
             self._deliver(waiting)
 
     def clear(self) -> list[Message | None]:
-        """Remove all items, and return them."""
         waiting = [item for _, _, item in self._waiting]
         self._waiting.clear()
         self._waiting_bytes = 0
@@ -205,7 +203,6 @@ class FaultyTransport:
 
     @property
     def rules(self) -> Mapping[Link, LinkRule]:
-        """A copy of the current rules."""
         return dict(self._rules)
 
     def waiting(self, link: Link) -> int:
@@ -466,9 +463,9 @@ LOST: Final = "a frame was lost by an injected fault"
 class FaultyPipe:
     """One end of a pipe over a link with faults. See Pipe.
 
-    A pipe is a connection: it needs both directions of its link, so a cut of either breaks it, as in
-    MemoryNetwork. So does the loss of a frame, because a pipe must not have gaps; its users resume where they
-    left off. With a delay, one frame at a time is in flight in each direction.
+    Like a TCP connection, a pipe breaks if its link is cut in either direction, as in MemoryNetwork. It also
+    breaks if a frame is lost, because it must not have gaps. Its users then resume where they left off. On a
+    delayed link, only one frame at a time is in flight in each direction.
 
     When a fault breaks the pipe, frames that arrived but were not yet received are lost.
 

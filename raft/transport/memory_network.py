@@ -1,12 +1,13 @@
-"""A network inside one process, which behaves like grpc_transport.py and can inject faults.
+"""An in-process network for tests, which behaves like grpc_transport.py and can inject faults.
 
-Messages are handed over as objects, in order, in a later iteration of the event loop. A fault hook sees each
-one and may drop or delay it. Like the real network it never delivers a message twice.
+Messages are delivered in order, without serialization, in a later iteration of the event loop. A fault hook
+may drop or delay each message. As with the real transport, no message is delivered twice.
 
-A pipe is a connection: it needs both directions of a link, and a cut of either breaks it.
+A *pipe* is a bidirectional stream that carries snapshots (`Pipe` in interface.py). Like a TCP connection, it
+breaks if the network between its two members is cut in either direction.
 
-Every member reaches every other one, listed as a peer or not, as on a real network. A receiver refuses only
-members that it knows to be removed.
+As on a real network, any member can reach any other, even one that is not listed as its peer. A receiver
+rejects only senders that it knows to have been removed from the cluster.
 """
 
 from __future__ import annotations
@@ -35,14 +36,14 @@ from raft.transport.pipe import CLOSED, PIPE_END_TIMEOUT_S, PIPES_PER_MEMBER_MAX
 logger = logging.getLogger(__name__)
 
 DROP: Final = -1.0
-"""A fault hook returns this to lose a message."""
+"""The value that a fault hook returns to drop a message."""
 
 FaultHook = Callable[[Message], float]
 """Returns the delay of a message in seconds, 0 for the next iteration of the event loop, or DROP."""
 
 
 class MemoryNetwork:
-    """An in-process test network that connects MemoryTransports and can inject faults."""
+    """Routes messages and pipes between MemoryTransports."""
 
     def __init__(self) -> None:
         self.fault: FaultHook | None = None
@@ -52,8 +53,8 @@ class MemoryNetwork:
         self._cut: set[tuple[NodeId, NodeId]] = set()
 
     def transport(self, node_id: NodeId, incarnation: int = 0) -> MemoryTransport:
-        """Return the transport of one member, which is on the network between start and stop. Unless
-        `incarnation` is 0, on_greeted reports it to other members."""
+        """Create a member's transport, which is reachable from `start` until `stop`. A nonzero `incarnation`
+        (the id of its data directory) is passed to the other members' handshake callback, `on_greeted`."""
         return MemoryTransport(self, node_id, incarnation)
 
     def describe(self, node_id: NodeId) -> ClusterDescription:
@@ -67,15 +68,14 @@ class MemoryNetwork:
         return description
 
     def cut(self, sender: NodeId, to: NodeId) -> None:
-        """Drop everything from `sender` to `to`, but not in the other direction, until `heal`. Pipes between
-        them break."""
+        """Drop all traffic from `sender` to `to` until `heal` is called, and break the pipes between them.
+        Messages in the opposite direction are unaffected."""
         self._cut.add((sender, to))
         for link in self._attached_links(sender):
             if to in link.ends:
                 link.break_("the link is cut")
 
     def isolate(self, node_id: NodeId, others: Sequence[NodeId]) -> None:
-        """Cut `node_id` off from `others`, in both directions."""
         for other in others:
             self.cut(node_id, other)
             self.cut(other, node_id)
@@ -255,7 +255,7 @@ class MemoryTransport:
             handler.on_greeted(sender, incarnation)
 
     def _on_refused_as_removed(self, by: NodeId) -> None:
-        """Report once, in a later loop iteration, that peer `by` refused this member as removed."""
+        """Schedule a fatal error, at most once, because peer `by` says that this member was removed."""
         if not self._is_refused:
             self._is_refused = True
             asyncio.get_running_loop().call_soon(self._report_removal, by)
@@ -280,7 +280,8 @@ class MemoryTransport:
 
 
 type PipeFaultHook = Callable[[NodeId, NodeId, bytes], bool]
-"""pipe_fault(sender, to, frame) is called for each frame. True loses the frame and breaks the pipe."""
+"""Called with the sender, the receiver and each frame. If it returns True, the frame is lost and the pipe
+breaks."""
 
 
 class MemoryPipe:
@@ -321,7 +322,7 @@ class MemoryPipe:
 
 
 class MemoryLink:
-    """A pipe with both of its ends."""
+    """The connection between the two ends of a pipe. `near` is the end that dialled, and `far` the other."""
 
     def __init__(
         self, sender: NodeId, to: NodeId, is_faulty: Callable[[NodeId, NodeId, bytes], bool]
@@ -334,7 +335,7 @@ class MemoryLink:
         self._task: asyncio.Task[None] | None = None
 
     def serve(self, handler: TransportHandler, closed: Callable[[MemoryLink], None]) -> None:
-        """Let `handler` serve the far end. `closed` is called when that has ended."""
+        """Run `handler` on the far end in a new task, and call `closed` when that task finishes."""
         sender, to = self.ends
         name = f"raft pipe from {sender:x} to {to:x}"
         self._task = asyncio.create_task(self._serve(handler), name=name)

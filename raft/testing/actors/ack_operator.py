@@ -70,10 +70,10 @@ class AckOperator:
         node = self._draw_node()
         is_on = self._world.cluster.configurations.newest.ack.policy.is_on
         settings = self._world.profile.acks
-        if node is None or (is_on and settings.for_good):
+        if node is None or (is_on and settings.is_permanent):
             return
         view = node.core.membership.effective
-        if settings.for_good:
+        if settings.is_permanent:
             required = AckRequirement(settings.replicas or len(view.voters) - 1)
             policy = AckPolicy(
                 required,

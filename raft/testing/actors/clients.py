@@ -147,7 +147,6 @@ class Client:
         self.think()
 
     def stop(self) -> None:
-        """Stop making calls."""
         self._stopped = True
 
 

@@ -1,13 +1,13 @@
-"""An operator that changes the membership, transfers leadership, and starts and stops nodes.
+"""A simulated operator who changes the membership, transfers leadership, and starts and stops nodes.
 
 It sends requests to any node, based on that node's view of the membership. The node may be a long-deposed
 leader or a lagging follower. Requests may be invalid, strict or not, and arrive at any time. The core must
 decide whether a change is allowed, and the checkers verify the result.
 
-The operator only ensures that the cluster can recover at the end. It stops a member permanently some time
-after its removal was committed: from then on no quorum needs it, because every later leader has that entry.
-Until then the member keeps running unaware of its removal, and disrupts the others. The operator never
-removes a member whose state other members need to replace a lost state.
+The operator's only precaution is to keep the cluster recoverable. It shuts a member down some time after the
+member's removal is committed. No quorum needs the member from then on, because every later leader has that
+entry. Until it is shut down, the member is unaware of its removal and disrupts the others. The operator never
+removes a member whose state is needed to replace another member's lost state.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from raft.runtime.membership.members import encode_details
 from raft.testing.actors.requests import PendingRequests
 from raft.testing.checkers.configurations import described
 from raft.testing.faults.injector import repeat
-from raft.testing.faults.replaced_disks import cut_off, is_grown
+from raft.testing.faults.replaced_disks import all_joined, cut_off
 from raft.testing.nodes.settings import peer_url
 from raft.testing.world.clock import TICK
 from raft.testing.world.interface import World
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from raft.testing.nodes.node import SimNode
 
 UNKNOWN_ID: NodeId = 999
-"""An id that no member has."""
 
 VOTERS_MAX = 6
 
@@ -79,7 +78,6 @@ class Operator:
             world.clock.call_later(int(ticks * TICK), self._end_member, node_id)
 
     def _count(self, before: Membership, after: Membership) -> None:
-        """Count the committed change from `before` to `after`."""
         world, counts = self._world, self._world.counts
         world.note(0, "the members are {}", described(after))
         counts["changes_committed"] += not before.is_joint
@@ -107,8 +105,8 @@ class Operator:
             self._end(node_id)
 
     def run_only_members(self) -> None:
-        """Shut down non-members in the liveness phase. An overwritten entry may have added them, and they
-        would never be notified. Restart such a node if a timed-out request adds it after all."""
+        """In the liveness phase, shut down the nodes that are not members. The entry that added one may have
+        been overwritten, and it would never find out. Restart it if a timed-out request adds it after all."""
         cluster = self._world.cluster
         members = cluster.configurations.newest.members
         needed = set(members)
@@ -163,7 +161,7 @@ class Operator:
             learners=learners - voters,
             removes=removes - voters - learners,
             auto_leave=random.random() >= settings.explicit,
-            is_strict=random.random() >= settings.lax,
+            is_strict=random.random() >= settings.non_strict,
         )
 
     def _draw_ids(self, view: Membership) -> tuple[frozenset[NodeId], frozenset[NodeId], frozenset[NodeId]]:
@@ -236,13 +234,13 @@ class Operator:
 
 
 class GrowthOperator(Operator):
-    """Adds voters one by one to a single-member cluster. It stops the first member beforehand, so that its
-    disk can be copied, and repeatedly afterwards, often while that member is partitioned."""
+    """Adds voters one at a time to a single-member cluster. It stops the first member once beforehand, so
+    that its disk can be copied. Afterwards it stops that member repeatedly, often during a partition."""
 
     def _change(self) -> None:
         first = self._world.nodes[min(self._world.cluster.initial.voters)]
-        if is_grown(self._world):
-            if first.up and first.replaced_disks.may_change():
+        if all_joined(self._world):
+            if first.up and first.replaced_disks.may_replace():
                 cut_off(self._world, first.node_id, self._random.choice((0, 10, 100)) * self._random.random())
                 first.stop()
         elif first.replaced_disks.has_copy or not self._world.profile.older_disks:

@@ -41,7 +41,7 @@ class AckChecker:
         elif isinstance(answer, AckedResult):
             counts["writes_met" if answer.is_met else "writes_lifted"] += 1
             self._check_acked(entry, ack_request or AckRequest(), answer)
-        elif not self._is_met(entry) and not self._is_lifted(entry):
+        elif not self._is_met(entry) and not self._is_degraded(entry):
             raise self._violation(entry, "is acknowledged, and the policy was neither met nor degraded")
 
     # Ground truth
@@ -86,7 +86,7 @@ class AckChecker:
                 return True
         return False
 
-    def _is_lifted(self, entry: Entry) -> bool:
+    def _is_degraded(self, entry: Entry) -> bool:
         return any(
             policy.is_on and policy.on_timeout is OnTimeout.DEGRADE and state is not AckState.SYNC
             for policy, state in self._policies(entry)
@@ -110,7 +110,7 @@ class AckChecker:
             raise self._violation(
                 entry, f"is reported as met by {answer.acked} of {answer.needed}, and is not"
             )
-        if not answer.is_met and not self._is_lifted(entry):
+        if not answer.is_met and not self._is_degraded(entry):
             raise self._violation(entry, "is acknowledged as not met, but no committed policy allows that")
 
     def _check_unmet(self, entry: Entry, ack_request: AckRequest, answer: PolicyUnmet) -> None:

@@ -10,11 +10,11 @@ Matching, for example, no logs are compared. Instead, `entries` records the entr
 each (index, term). If no log ever holds (index, term) with different content or a different predecessor, any
 two logs that share an entry are identical up to that entry, by induction.
 
-Compacted logs. Entries that a node has dropped are committed and covered by its durable state (two invariants
-ensure this). The copies here therefore still start at index 0, and take the entries that a snapshot replaces
-from the committed log. A node holds an entry if the entry is durable in its log or was legitimately
-compacted. Losing the state (a separate fault, which no log repairs) does not change what the log has
-promised.
+Compaction. Two invariants ensure that the entries which a node drops are committed and included in its
+durable state. The copies here can therefore always start at index 0: entries that a snapshot replaces are
+filled in from the committed log. A node counts as having an entry if it is durable in its log or was
+legitimately compacted. That remains true if the node loses its state, a separate fault that no log can
+repair.
 
 Quorums. The MEMBERSHIP entries of every log are parsed independently (configurations.py), starting from the
 initial configuration. This determines the required quorum for each vote and each commit.
@@ -107,9 +107,9 @@ class NodeRecord:
     leader_in: Term = 0
     """The term in which the node was leader at its last step; 0 if it was not."""
     commit_index: LogIndex = 0
-    """The commit index in the current life."""
+    """The commit index since the node's last restart."""
     applied_index: LogIndex = 0
-    """The applied index in the current life."""
+    """The applied index since the node's last restart."""
     last_index_before: LogIndex = 0
     """The last log index as of the previous step."""
     changes: list[Entry] = field(default_factory=list)
@@ -118,14 +118,14 @@ class NodeRecord:
     """Whether the disk was rolled back, and the newer data is not yet recovered."""
     is_recovering: bool = False
     """Whether the disk lost durable data, and the node has not yet durably recorded a full recovery."""
-    is_end_lost: bool = False
+    is_tail_lost: bool = False
     """Whether the log's tail was lost since the last start. The next start will detect the loss."""
     promised: list[Entry] = field(default_factory=list)
-    """The entries that were durable before the loss. Until it recovers, the node counts as having exactly
-    these entries. Afterwards it must have all of them that are committed."""
+    """The entries that were durable before the loss, and so may have been acknowledged. While the node is
+    recovering, it counts as having exactly these. Afterwards it must have all of them that are committed."""
     promised_match: LogIndex = 0
     """The index up to which `promised` equals the committed log."""
-    believed: tuple[object, ...] = (None, None, None)
+    checked_view: tuple[object, ...] = (None, None, None)
     """The last membership view that was checked, to avoid checking it again."""
 
     @property
@@ -164,8 +164,8 @@ class Cluster:
         self.configurations = ConfigurationHistory(self.initial)
         """The configurations in the committed log."""
         self.outgoing_index: LogIndex = 0
-        """While the newest committed configuration is joint: the index up to which its outgoing half was
-        needed. Entries after the leave need only the other half."""
+        """While the newest committed configuration is joint, the index up to which entries needed a majority
+        of the outgoing voters. Entries after the one that leaves it need only the incoming voters."""
         self.named: set[NodeId] = set(self.initial.voters)
         """Every node that was ever a member in any log."""
         self.members_recovered = 0
@@ -176,7 +176,6 @@ class Cluster:
     # Events reported by nodes
 
     def join(self, node_id: NodeId) -> None:
-        """Add a node with an empty disk."""
         self.nodes[node_id] = NodeRecord(node_id, ConfigurationHistory(self.initial))
 
     def recovered(
@@ -196,10 +195,10 @@ class Cluster:
         is_recovering = lost_batch > 0 or record.has_older_disk
         self._run(recovering_is_remembered, record, is_recovering)
         record.is_recovering = is_recovering
-        if record.is_end_lost:
+        if record.is_tail_lost:
             if not record.has_older_disk:
                 self._run(promises_survive_loss, record, hard_state)
-            record.is_end_lost = False
+            record.is_tail_lost = False
         else:
             self._run(synced_state_survives, self, record, full_log, first_index, hard_state)
         record.log = full_log
@@ -228,9 +227,9 @@ class Cluster:
         record = self.nodes[node_id]
         history = record.configurations
         current = (view, history.newest, history.at(record.commit_index))
-        if any(new is not old for new, old in zip(current, record.believed, strict=True)):
+        if any(new is not old for new, old in zip(current, record.checked_view, strict=True)):
             self._run(newest_configuration_counts, record, view)
-            record.believed = current
+            record.checked_view = current
 
     def acks_reported(self, node_id: NodeId, view: AckView) -> None:
         """Check the replication progress that a core reports at the end of a step."""
@@ -241,7 +240,7 @@ class Cluster:
         record.up, record.leader_in = False, 0
 
     def state_loaded(self, node_id: NodeId, applied_index: LogIndex) -> None:
-        """Record that the state machine starts at `applied_index` in this life."""
+        """Record the `applied_index` of a state machine that was just loaded."""
         record = self.nodes[node_id]
         self._run(flushed_state_survives, record, applied_index)
         record.applied_index = applied_index
@@ -253,11 +252,11 @@ class Cluster:
         self.nodes[node_id].applied_index -= 1
         self.nodes[node_id].is_state_unusable = True
 
-    def state_flushed(self, node_id: NodeId, index: LogIndex, *, is_noted: bool = False) -> None:
-        """Record that the state through `index` is durable, and no earlier state can reappear. `is_noted`
-        means that the next start will detect the state and set a mark in the log."""
+    def state_flushed(self, node_id: NodeId, index: LogIndex, *, is_installing: bool = False) -> None:
+        """Record that the state is durable up to `index`, and no earlier state can reappear. `is_installing`
+        means that installing.json exists, so the next startup will reset the log to match this state."""
         record = self.nodes[node_id]
-        if not is_noted and index != record.state_index:
+        if not is_installing and index != record.state_index:
             self._run(state_is_within_log, record, index)
         record.state_index, record.is_state_lost = index, False
 
@@ -269,7 +268,7 @@ class Cluster:
     def data_lost(self, node_id: NodeId) -> None:
         """Record that a stopped node lost the tail of its log."""
         record = self.nodes[node_id]
-        record.is_recovering = record.is_end_lost = True
+        record.is_recovering = record.is_tail_lost = True
         record.promised, record.promised_match = list(record.durable), record.durable_match
 
     def disk_replaced(self, node_id: NodeId, state_index: LogIndex, *, is_state_lost: bool) -> None:
@@ -308,8 +307,8 @@ class Cluster:
         return self._can_recover(set(), self.leaving | set(members))
 
     def _can_recover(self, lost: set[NodeId], leaving: set[NodeId]) -> bool:
-        """Return whether a remaining member's intact state and log reach the first log index of every member
-        that lost its state."""
+        """Return whether some member that is not `leaving` has an intact state, and a log that reaches the
+        first log index of every member that has lost its state."""
         membership = self.configurations.newest
         lost |= {
             record.node_id
@@ -319,7 +318,7 @@ class Cluster:
         if not lost:
             return True
         needed = max(self.nodes[member].first_index for member in lost) - 1
-        # While a member recovers, each of its starts may find the state ahead of the log again, and drop it.
+        # A recovering member may find its state ahead of its log at any restart, and then discards the state.
         recovering = {record.node_id for record in self.nodes.values() if record.is_recovering}
         staying = membership.members - lost - leaving - recovering
         return any(member in self.nodes and self.nodes[member].durable_match >= needed for member in staying)
@@ -400,7 +399,6 @@ class Cluster:
         self._run(majority_keeps_committed, self)
 
     def message_sent(self, message: Message) -> None:
-        """Check a message that a node sent."""
         if isinstance(message, RequestVoteReply):
             if message.granted:
                 record = self.nodes[message.sender]

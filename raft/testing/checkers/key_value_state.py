@@ -34,7 +34,6 @@ class KeyValueApplication:
         return other
 
     def durable_state(self, node_id: NodeId) -> DurableState:
-        """Return the disk of a node's machine."""
         return self._durable_states.setdefault(node_id, DurableState())
 
     def put_durable_state(self, node_id: NodeId, durable_state: DurableState) -> None:

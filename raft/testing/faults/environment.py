@@ -1,9 +1,8 @@
 """Environment faults beyond crashes, pauses and simple partitions: stalled disks, slow nodes, clock drift,
-and unusual partition shapes.
+and unusual partition topologies, called *shapes* (partitions.py).
 
-They are drawn separately from the rest of a profile (profile.py), and after it, so they do not affect seeds
-without them. Durations are in ticks. A tick is half a virtual second here, so a stall of 0.2 to
-60 ticks takes 0.1 to 30 s.
+These settings are chosen after the rest of the profile (profile.py), so they do not affect seeds without
+these faults. Durations are in ticks of half a virtual second: a stall of 0.2 to 60 ticks takes 0.1 to 30 s.
 """
 
 from __future__ import annotations
@@ -14,7 +13,6 @@ from random import Random
 from raft.testing.faults.partitions import PLANS, SHAPES
 
 STALL_TICKS_MIN, STALL_TICKS_MAX = 0.2, 60.0
-"""The duration range of a stalled write or sync."""
 
 GARBLE = 0.3
 """The value of `EnvironmentFaults.garble` in seeds that have these faults."""
@@ -23,7 +21,7 @@ SPEED_MAX = 2.0
 """Clocks run from 1 / SPEED_MAX to SPEED_MAX times as fast as the others."""
 
 LASTING = ("down", "paused", "cut_off", "deaf", "mute", "few_links", "slow", "stalled")
-"""The faults that may persist on some nodes after a quorum has healed. See lasting.py."""
+"""The kinds of permanent fault that a minority of the nodes may be left with. See lasting.py."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +29,6 @@ class EnvironmentFaults:
     """The environment faults of one seed. Rates are mean intervals in ticks; 0 disables a fault."""
 
     stall_ticks: float = 0.0
-    """Mean interval between disk stalls."""
     stall_ticks_max: float = STALL_TICKS_MAX
     garble: float = 0.0
     """Probability that part of a write is garbled if the power fails during the write."""
@@ -40,14 +37,14 @@ class EnvironmentFaults:
     speeds: float = 1.0
     """If above 1, each node's clock runs at its own speed, from 1 / `speeds` to `speeds`."""
     shape_ticks: float = 0.0
-    """Mean interval between partitions of one of `shapes`."""
+    """Mean interval between partitions whose topology is picked from `shapes`."""
     shapes: tuple[str, ...] = tuple(sorted((*SHAPES, *PLANS)))
     lasting: tuple[str, ...] = ()
-    """The faults that may persist in the liveness phase, if any."""
+    """The kinds of permanent fault that this seed may use in the liveness phase (simulator.py)."""
 
     @property
     def is_quiet(self) -> bool:
-        """Whether none of these faults occurs before the liveness phase."""
+        """Whether stalls, slowdowns, clock drift and unusual partitions are all disabled."""
         return not (self.stall_ticks or self.slow_node_ticks or self.shape_ticks or self.speeds > 1)
 
 

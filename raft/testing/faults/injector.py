@@ -164,7 +164,6 @@ class FaultInjector:
         self._start_plan(name, [(1.0, links)])
 
     def _start_plan(self, name: str, plan: Plan) -> None:
-        """Heal the current partition, and start `plan`."""
         world = self._world
         self._partition += 1
         world.counts["partitions"] += 1
@@ -210,11 +209,9 @@ class FaultInjector:
         return [(a, b) for a in ids for b in ids if (a in holders) != (b in holders)]
 
     def _isolate(self, ids: list[NodeId]) -> list[Link]:
-        """Isolate one node: the leader, or any other."""
         return isolating_links(self._victim().node_id, ids)
 
     def _cut_one_way(self, ids: list[NodeId]) -> list[Link]:
-        """Cut one node's links in one direction."""
         return self._one_way_links(self._victim().node_id, ids)
 
     def _one_way_links(self, node_id: NodeId, ids: list[NodeId]) -> list[Link]:

@@ -1,8 +1,8 @@
-"""Permanent faults, which persist through the liveness phase.
+"""Permanent faults, which are not repaired for the liveness phase at the end of a run (simulator.py).
 
-Raft guarantees progress as long as a majority is up and connected. Repairing everything for the liveness
-phase would be a weaker test, which a cluster that needs every member would pass. In some seeds faults
-therefore stop only for a quorum, as in TigerBeetle's simulator. The other nodes stay in one of these states:
+Raft guarantees progress as long as a majority is up and connected. If every node were repaired, even a
+cluster that needs all of its members would pass. Some seeds therefore repair only a quorum, as TigerBeetle's
+simulator does, and leave each of the other nodes in one of these states:
 
     down, paused        stopped permanently, or hung.
     cut_off             isolated from all other nodes.
@@ -52,7 +52,7 @@ class LastingFaults:
 
 
 def draw_lasting_faults(world: World, random: Random) -> LastingFaults:
-    """Draw which nodes stay broken, and how. A quorum always remains."""
+    """Choose which nodes stay faulty, and in what way. A quorum always remains healthy."""
     lasting = LastingFaults()
     profile, membership = world.profile, world.cluster.configurations.newest
     kinds = profile.environment.lasting

@@ -26,7 +26,6 @@ type Plan = list[tuple[float, list[Link]]]
 
 
 def isolating_links(member: NodeId, ids: Sequence[NodeId]) -> list[Link]:
-    """Return the links that isolate one member."""
     return [link for other in ids if other != member for link in ((member, other), (other, member))]
 
 

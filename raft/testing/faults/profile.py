@@ -1,8 +1,8 @@
-"""The fault profile of one seed, drawn by swarm testing.
+"""The profile of a simulated run: its faults and its workload, chosen at random from the seed.
 
-Groce et al., "Swarm Testing" (ISSTA 2012): a run with every fault at a medium rate hides bugs, because faults
-mask each other. A cluster that is partitioned all the time never commits what a crash could then lose. Each
-seed therefore draws a random subset of the faults, and an intensity for each.
+This is swarm testing (Groce et al., ISSTA 2012). A run with every fault at a medium rate hides bugs, because
+faults mask each other: a cluster that is always partitioned never commits any data for a crash to lose. Each
+seed therefore enables a random subset of the faults, and picks an intensity for each.
 
 Rates are given as the mean interval between two faults, in ticks; 0 disables the fault.
 """
@@ -42,7 +42,7 @@ OVERLOAD_SHARE = 0.1
 """Share of the fixed-membership seeds whose main fault is an overloaded disk or link."""
 
 LASTING_SHARE = 0.6
-"""Share of the seeds in which faults stop for a quorum only (lasting.py)."""
+"""Share of the seeds in which a minority of the nodes is never repaired (lasting.py)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ class NetworkFaults:
     delay_min: Time = 10
     delay_max: Time = 100
     slow: float = 0.0
-    """Probability that a message takes up to `slow_max` instead, and so may arrive in another term."""
+    """Probability that a message is delayed by up to `slow_max` more, and so may arrive in a later term."""
     slow_max: Time = 0
     in_order: bool = True
     """Whether a link preserves message order, like a TCP stream."""
@@ -89,32 +89,30 @@ class SnapshotSettings:
 
     segment_bytes: int = 8 * 1024
     flush_share: float = 0.1
-    """Probability that a machine flushes after it has applied something."""
+    """Probability that a state machine flushes after applying entries."""
     compacts: bool = False
     log_bytes_max: int = 0
     crash_at_step: float = 0.0
     """Probability of a crash after each step of installing a snapshot. It is a tenth of this after a flush, a
     compaction, or a received chunk."""
     lose_state: float = 0.0
-    """Probability that a restarted node finds no state even though its log is compacted."""
+    """Probability that a node with a compacted log has lost its state when it restarts."""
     chunk_bytes: int = 8
     """Chunk size of the simulator's own machine: 8 splits a small state into many chunks, and 100 yields
     one."""
-    piece_delay_max: Time = 0
+    frame_delay_max: Time = 0
     """Maximum extra delay of a chunk on top of the link delay, so that newer data can overtake a snapshot."""
-    break_piece: float = 0.0
-    """Probability that the connection breaks at a chunk."""
+    break_pipe: float = 0.0
+    """Probability, for each frame, that the connection of a snapshot transfer breaks."""
     keep_ticks_max: float = 0.0
     """Maximum time that both sides keep a partial transfer after an interruption."""
     unasked_ticks: float = 0.0
-    """Mean interval between snapshots that a random node sends to another, solicited or not: a core must
-    handle any snapshot from any sender."""
+    """Mean interval between snapshots sent from one random node to another, whether it needs one or not. The
+    core must handle any snapshot from any sender."""
 
 
 @dataclass(frozen=True, slots=True)
 class MembershipSettings:
-    """Settings for the membership operator."""
-
     spares: int = 0
     """The number of nodes that may join besides the initial voters. A removed node never rejoins."""
     change_ticks: float = 0.0
@@ -124,8 +122,8 @@ class MembershipSettings:
     learners_max: int = 1
     explicit: float = 0.0
     """Probability that a joint configuration must be left by an explicit request."""
-    lax: float = 0.0
-    """Probability that a change is requested even if it may lose the quorum."""
+    non_strict: float = 0.0
+    """Probability that a request skips the check that the cluster keeps its quorum."""
     join_ticks_max: float = 0.0
     """Maximum delay between adding a member and starting it."""
     linger_ticks_max: float = 0.0
@@ -144,7 +142,7 @@ class AckFaults:
 
     change_ticks: float = 0.0
     """Mean interval between requests to change the policy or labels."""
-    for_good: bool = False
+    is_permanent: bool = False
     """Whether the first policy is permanent and uses before_apply."""
     replicas: int = 0
     """The number of other members that the permanent policy requires; 0 for all."""
@@ -160,9 +158,9 @@ class Profile:
     codec: bool
     """Whether messages pass through the wire format."""
     batching: float
-    """Probability that a node gathers inputs for a moment before it takes a Ready."""
+    """Probability that a node waits briefly for more input before it takes a Ready."""
     clock_skew: float
-    """A node's ticks are up to this fraction longer than virtual ones. Each node draws its own."""
+    """The maximum fraction by which a node's ticks are too long. Each node picks its own value."""
     write_delay_max: Time
     apply_delay_max: Time
     crash_ticks: float
@@ -173,10 +171,10 @@ class Profile:
     crash_at_moment: float
     """Probability of a crash shortly after a vote, an election or a commit, where most bugs surface."""
     cut_at_moment: float
-    """Probability that a node is cut off shortly after such a moment."""
+    """Probability that a node is partitioned from the others shortly after an election or a commit."""
     down_ticks_max: float
     keep_state: float
-    """Probability that a restarted node finds the state that its machine last flushed."""
+    """Probability that the last flushed state survives a restart."""
     partition_ticks: float
     partition_length_ticks: float
     pause_ticks: float
@@ -208,7 +206,7 @@ class Profile:
     """Mean interval between requests to change a member's priority."""
     stop_ticks: float = 0.0
     """Mean interval between graceful stops of a node."""
-    notices_cuts: float = 0.5
+    detect_cut: float = 0.5
     """Probability that a sender detects that a message cannot reach its destination."""
     follower_commit: bool = True
     orders_proposals: bool = True
@@ -221,11 +219,11 @@ class Profile:
 
 
 def draw_profile(random: Random) -> Profile:
-    """Draw a profile. It always uses `random` in the same way, so that a seed is reproducible on a given
+    """Return a random profile. The same state of `random` always yields the same profile on a given
     commit."""
 
-    def rarely(probability: float, low: float, high: float) -> float:
-        """Draw the rate of a fault that only some seeds have. The rates differ by orders of magnitude."""
+    def draw_optional(probability: float, low: float, high: float) -> float:
+        """Return a log-uniform value from `low` to `high` with the given probability, and otherwise 0."""
         on, size = random.random() < probability, random.random()
         return low * (high / low) ** size if on else 0.0
 
@@ -235,23 +233,23 @@ def draw_profile(random: Random) -> Profile:
         network=_draw_network(random),
         codec=random.random() < 0.5,
         batching=random.choice((0.0, 0.0, 0.3, 0.9)),
-        clock_skew=rarely(0.4, 0.01, 0.3),
+        clock_skew=draw_optional(0.4, 0.01, 0.3),
         write_delay_max=int(TICK * random.choice((0.02, 0.1, 0.5, 2.0))),
         apply_delay_max=int(TICK * random.choice((0.01, 0.05, 0.5, 3.0))),
-        crash_ticks=rarely(0.75, 8, 150),
-        crash_all=rarely(0.5, 0.02, 0.4),
-        crash_in_write=rarely(0.6, 0.1, 0.8),
-        crash_at_moment=rarely(0.5, 0.01, 0.3),
-        cut_at_moment=rarely(0.4, 0.01, 0.3),
+        crash_ticks=draw_optional(0.75, 8, 150),
+        crash_all=draw_optional(0.5, 0.02, 0.4),
+        crash_in_write=draw_optional(0.6, 0.1, 0.8),
+        crash_at_moment=draw_optional(0.5, 0.01, 0.3),
+        cut_at_moment=draw_optional(0.4, 0.01, 0.3),
         down_ticks_max=random.choice((0.2, 2.0, 10.0, 40.0)),
         keep_state=random.choice((0.0, 0.5, 1.0)),
-        partition_ticks=rarely(0.65, 8, 100),
+        partition_ticks=draw_optional(0.65, 8, 100),
         partition_length_ticks=random.choice((4.0, 20.0, 80.0)),
-        pause_ticks=rarely(0.35, 15, 150),
+        pause_ticks=draw_optional(0.35, 15, 150),
         pause_length_ticks=random.choice((2.0, 15.0, 40.0)),
-        slow_disk_ticks=rarely(0.3, 20, 150),
-        disk_error_ticks=rarely(0.25, 15, 150),
-        campaign_ticks=rarely(0.35, 10, 100),
+        slow_disk_ticks=draw_optional(0.3, 20, 150),
+        disk_error_ticks=draw_optional(0.25, 15, 150),
+        campaign_ticks=draw_optional(0.35, 10, 100),
         clients=random.choice((1, 2, 3, 4, 6)),
         keys=random.choice((1, 2, 3)),
         think_ticks_max=random.choice((0.3, 1.0, 3.0, 8.0)),
@@ -307,7 +305,7 @@ def _draw_optional_faults(profile: Profile, random: Random) -> Profile:
         profile,
         follower_commit=random.random() < FOLLOWER_COMMIT_SHARE,
         orders_proposals=random.random() < 0.5,
-        notices_cuts=random.choice((0.0, 0.5, 0.5, 0.5)),
+        detect_cut=random.choice((0.0, 0.5, 0.5, 0.5)),
     )
     if profile.membership.is_fixed and random.random() < OVERLOAD_SHARE:
         profile = random.choice((_with_overloaded_disks, _with_overloaded_links))(
@@ -343,7 +341,7 @@ def _with_overloaded_disks(profile: Profile) -> Profile:
 
 
 def _with_overloaded_links(profile: Profile) -> Profile:
-    """Provoke load shedding: many clients write over thin links."""
+    """Provoke load shedding: many clients write over low-bandwidth links."""
     network = replace(profile.network, bytes_per_tick=100)
     return replace(
         profile, network=network, clients=24, timeout_ticks=60.0, read_share=0.1, padding_bytes_max=400
@@ -359,7 +357,7 @@ def with_thin_links(profile: Profile, random: Random) -> Profile:
 def _with_resumed_snapshots(profile: Profile, random: Random) -> Profile:
     """Provoke resumed snapshots: many chunks, frequent interruptions, and long-lived partial transfers."""
     snapshots = replace(
-        profile.snapshots, chunk_bytes=8, break_piece=random.choice((0.03, 0.1)), keep_ticks_max=40.0
+        profile.snapshots, chunk_bytes=8, break_pipe=random.choice((0.03, 0.1)), keep_ticks_max=40.0
     )
     return replace(profile, snapshots=snapshots)
 
@@ -367,12 +365,13 @@ def _with_resumed_snapshots(profile: Profile, random: Random) -> Profile:
 def draw_acks(random: Random) -> AckFaults:
     return AckFaults(
         change_ticks=random.choice((10.0, 30.0, 100.0)),
-        for_good=random.random() < 0.5,
+        is_permanent=random.random() < 0.5,
     )
 
 
 def with_data_loss(profile: Profile, random: Random) -> Profile:
-    """Let disks lose synced data. The loss surfaces when other nodes are down, cut off, or rejoining."""
+    """Enable the loss of synced data. Its effects show when other nodes are down, partitioned or
+    rejoining."""
     lose_data, crash_ticks = random.choice((0.2, 0.5, 0.9)), random.choice((15.0, 40.0))
     # Losing a log's tail may invalidate the state. If logs were compacted past each in-flight snapshot, a
     # member that also needs the later entries would need new snapshots forever.
@@ -392,13 +391,13 @@ def _draw_older_disks(profile: Profile, random: Random) -> Profile:
 
 
 def with_disk_rollbacks(profile: Profile, random: Random) -> Profile:
-    """Replace disks with older copies. A rollback also surfaces when other nodes are down."""
+    """Enable the replacement of disks with older copies. Its effects also show when other nodes are down."""
     return replace(with_data_loss(profile, random), lose_data=0.0, older_disks=random.choice((0.2, 0.5, 0.9)))
 
 
 def with_growth_from_one(profile: Profile, random: Random) -> Profile:
-    """Grow a cluster from one member, then replace that member's disk with an empty disk or a copy from when
-    it was alone. A node that starts from either disk bootstraps the same cluster again.
+    """Grow a cluster from one member, then give that member an empty disk or a backup from when it was the
+    only member. A node that starts from either disk bootstraps the same cluster again.
 
     The cluster grows quickly, and its clients fail over quickly.
     """
@@ -553,7 +552,7 @@ def with_diverging_logs(profile: Profile, random: Random) -> Profile:
         profile.network, delay_min=10, delay_max=60, drop=0.0, slow=0.4, slow_max=4 * TICK, in_order=True
     )
     snapshots = replace(
-        profile.snapshots, chunk_bytes=100, piece_delay_max=1, break_piece=0.0, unasked_ticks=2.0
+        profile.snapshots, chunk_bytes=100, frame_delay_max=1, break_pipe=0.0, unasked_ticks=2.0
     )
     return replace(
         profile,
@@ -585,15 +584,15 @@ def _with_lost_states(profile: Profile, random: Random) -> Profile:
         lose_state=0.5,
         crash_at_step=random.choice((0.0, 0.1)),
         chunk_bytes=100,
-        piece_delay_max=1,
-        break_piece=0.0,
+        frame_delay_max=1,
+        break_pipe=0.0,
     )
     return replace(profile, crash_ticks=20.0, write_delay_max=2 * TICK, snapshots=snapshots)
 
 
 def with_concurrent_changes(profile: Profile, random: Random) -> Profile:
-    """Provoke the errata on membership changes (known bug 41): with an even number of voters, a leader that
-    has just appended a change is cut off, and the next leader receives a different change."""
+    """Provoke the bug from the dissertation's errata (known bug 41): with an even number of voters, a leader
+    is partitioned just after appending a membership change, and its successor gets a different one."""
     core = replace(profile.core, election_timeout_ticks=6, heartbeat_ticks=1)
     network = replace(
         profile.network,
@@ -604,7 +603,11 @@ def with_concurrent_changes(profile: Profile, random: Random) -> Profile:
         cut_in_flight=True,
     )
     membership = replace(
-        profile.membership, change_ticks=random.choice((2.0, 4.0)), transfer_ticks=0.0, explicit=0.0, lax=1.0
+        profile.membership,
+        change_ticks=random.choice((2.0, 4.0)),
+        transfer_ticks=0.0,
+        explicit=0.0,
+        non_strict=1.0,
     )
     return replace(
         profile,
@@ -628,13 +631,12 @@ def with_concurrent_changes(profile: Profile, random: Random) -> Profile:
 
 
 def _with_successful_changes(profile: Profile, random: Random) -> Profile:
-    """Let membership changes succeed: clients leave time for them, and joining members get their snapshots
-    quickly."""
+    """Make membership changes likely to succeed, with a light client load and fast snapshot transfers."""
     snapshots = replace(
         profile.snapshots,
         chunk_bytes=100,
-        piece_delay_max=min(profile.snapshots.piece_delay_max, TICK),
-        break_piece=min(profile.snapshots.break_piece, 0.05),
+        frame_delay_max=min(profile.snapshots.frame_delay_max, TICK),
+        break_pipe=min(profile.snapshots.break_pipe, 0.05),
     )
     return replace(
         profile,
@@ -652,7 +654,7 @@ def _draw_membership(random: Random) -> MembershipSettings:
         transfer_ticks=random.choice((0.0, 0.0, 10.0, 40.0)),
         learners_max=random.choice((1, 1, 3)),
         explicit=random.choice((0.0, 0.2, 0.8)),
-        lax=random.choice((0.0, 0.5, 1.0)),
+        non_strict=random.choice((0.0, 0.5, 1.0)),
         join_ticks_max=random.choice((1.0, 10.0, 40.0)),
         linger_ticks_max=random.choice((0.0, 20.0, 100.0)),
     )
@@ -667,8 +669,8 @@ def _draw_snapshots(random: Random) -> SnapshotSettings:
         crash_at_step=random.choice((0.0, 0.0, 0.05, 0.2)),
         lose_state=random.choice((0.0, 0.0, 0.1, 0.5)),
         chunk_bytes=random.choice((8, 100)),
-        piece_delay_max=random.choice((1, TICK // 10, TICK, 6 * TICK)),
-        break_piece=random.choice((0.0, 0.0, 0.05, 0.3)),
+        frame_delay_max=random.choice((1, TICK // 10, TICK, 6 * TICK)),
+        break_pipe=random.choice((0.0, 0.0, 0.05, 0.3)),
         keep_ticks_max=random.choice((0.0, 10.0, 40.0)),
         unasked_ticks=random.choice((0.0, 0.0, 3.0, 20.0)),
     )

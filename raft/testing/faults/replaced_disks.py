@@ -1,15 +1,15 @@
-"""Replaced disks: a node that is down gets an older copy of its disk, or an empty one.
+"""Simulates disk replacement: while a node is down, its disk is swapped for an older copy or an empty one.
 
-An older copy is self-consistent, so the node cannot detect the rollback. But all other members have seen a
-later start of the node, and can report it. Otherwise the rollback would be undetectable, and Raft would
-legitimately lose acknowledged data. An empty disk lasts for one run of the process, as when a file system is
-not mounted; then the original disk is restored. Members that first start in between may mistake the empty
-disk for the original.
+An older copy is self-consistent, so the node cannot detect the rollback itself. The fault is therefore
+injected only if all other members have seen a later start of the node and can report it. Without such a
+report, even a correct Raft would lose acknowledged data. An empty disk is used for one run of the process
+only, as if a file system had not been mounted, and then the original disk is restored. Members that start for
+the first time during that run may mistake the empty disk for the original.
 
-As with lost data (lost_data.py), only one member at a time has a replaced disk, and only while the membership
-is fixed. In a cluster that grew from one member (with_growth_from_one in profile.py), the first member is
-affected, and the copies date from when it was alone. With such a copy or an empty disk, it may elect itself
-and start a second history (second_history.py). When that history ends, the original disk is restored.
+As in lost_data.py, only one member is affected at a time, and only while the membership is fixed. If the
+cluster grew from one member (with_growth_from_one in profile.py), that member is the one affected, and the
+copies date from when it was the only member. With such a copy or an empty disk, it may elect itself and write
+a divergent log, called a *second history* (second_history.py). Its original disk is restored afterwards.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raft.storage.memory_disk import MemoryDisk
 from raft.testing.checkers.cluster import NodeRecord
 from raft.testing.checkers.key_value_state import KeyValueApplication
 from raft.testing.faults.partitions import isolating_links
-from raft.testing.faults.second_history import SecondHistory, carry_over
+from raft.testing.faults.second_history import SecondHistory, copy_record
 from raft.testing.nodes.state_machine import DurableState
 from raft.testing.world.clock import TICK
 from raft.transport.interface import IdentityRefused
@@ -37,18 +37,17 @@ if TYPE_CHECKING:
 DISK_COPIES_MAX = 3
 
 EARLY_CUT_TICKS = 100
-"""The time to isolate the members that can recognize an emptied disk, if others have not started yet."""
+"""How long to isolate the members that would recognize a wiped disk, if other members have not started
+yet."""
 
 
-def is_grown(world: World) -> bool:
-    """Return whether all members have joined."""
+def all_joined(world: World) -> bool:
     size = len(world.cluster.initial.voters) + world.profile.membership.spares
     members = world.cluster.configurations.newest
     return len(members.voters) == len(world.nodes) == size and not members.is_joint
 
 
 def cut_off(world: World, node_id: NodeId, ticks: float) -> None:
-    """Isolate a node for a while."""
 
     def heal() -> None:
         # In the liveness phase some links may be cut permanently.
@@ -60,7 +59,7 @@ def cut_off(world: World, node_id: NodeId, ticks: float) -> None:
 
 
 class _DiskImage(NamedTuple):
-    """A data directory (the log and everything beside it) and the state."""
+    """The contents of a node's data directory, together with its state machine's durable state."""
 
     disk: MemoryDisk
     durable_state: DurableState
@@ -69,14 +68,14 @@ class _DiskImage(NamedTuple):
 
 
 class _Original(NamedTuple):
-    """A node's data and record from before its disk was replaced."""
+    """A node's disk, and the checkers' record of the node, from before the disk was replaced."""
 
     data: _DiskImage
     record: NodeRecord
 
 
 class ReplacedDisks:
-    """The copies of one node's disk, and its current replacement."""
+    """Takes backups of one node's disk, replaces the disk, and later restores the original."""
 
     def __init__(self, node: SimNode) -> None:
         self._node = node
@@ -84,9 +83,8 @@ class ReplacedDisks:
         self._copies: list[tuple[int, _DiskImage]] = []
         """The copies, each with the id of the last start that it includes."""
         self._original: _Original | None = None
-        """Set while the disk is replaced."""
         self.is_empty = False
-        """Whether this life started with an empty disk instead of the node's own."""
+        """Whether the current process started with an empty disk instead of the node's own."""
         self._should_restore = False
         """Whether the node gets its own disk back at the next start."""
         self.history: SecondHistory | None = None
@@ -98,7 +96,7 @@ class ReplacedDisks:
     def has_copy(self) -> bool:
         return bool(self._copies)
 
-    def starts(self) -> None:
+    def before_start(self) -> None:
         """Maybe replace the disk of a node that has run before and is about to start."""
         node, world = self._node, self._world
         if self._should_restore or self.is_empty:
@@ -107,7 +105,7 @@ class ReplacedDisks:
         share = world.profile.older_disks
         if not share or world.faults_stopped or node.disk.has_unsynced() or self.history is not None:
             return
-        if node.random.random() >= share or not self.may_change():
+        if node.random.random() >= share or not self.may_replace():
             if not world.profile.membership.only_grows or self._is_alone():
                 self._copies = [*self._copies, (node.last_start, deepcopy(self._disk_image()))][
                     -DISK_COPIES_MAX:
@@ -125,7 +123,7 @@ class ReplacedDisks:
                 self._isolate_started_members()
 
     def _older_copies(self) -> list[_DiskImage]:
-        """Return the copies that predate the node's last start. Newer copies have lost nothing."""
+        """Return the copies that predate the node's last start. Restoring a newer one would lose nothing."""
         return [data for start, data in self._copies if start != self._node.last_start]
 
     def _isolate_started_members(self) -> None:
@@ -137,12 +135,12 @@ class ReplacedDisks:
     def _is_alone(self) -> bool:
         return self._world.cluster.configurations.newest.members == {self._node.node_id}
 
-    def may_change(self) -> bool:
+    def may_replace(self) -> bool:
         """Return whether the cluster could recover if the node's disk were replaced."""
         node, world = self._node, self._world
         membership = world.profile.membership
         is_first = node.node_id in world.cluster.initial.voters
-        is_settled = membership.is_fixed or (membership.only_grows and is_first and is_grown(world))
+        is_settled = membership.is_fixed or (membership.only_grows and is_first and all_joined(world))
         # Members that have not started yet cannot recognize an emptied disk. The others can.
         is_remembered = node.is_remembered(by_all=not membership.is_fixed)
         has_commits = len(world.cluster.committed) > 1
@@ -191,7 +189,8 @@ class ReplacedDisks:
         return history
 
     def check_leadership(self, core: Raft) -> None:
-        """Start a second history if the core became leader because of an older disk."""
+        """Start a second history if the node has elected itself because its older disk lists no other
+        voter."""
         node, cluster = self._node, self._world.cluster
         record = cluster.nodes[node.node_id]
         if self.is_empty and self.history is None and core.last_index and core.role is Role.FOLLOWER:
@@ -199,13 +198,13 @@ class ReplacedDisks:
             node.kill_now(power_cut=False)
         is_alone = core.membership.effective.voters == {node.node_id}
         if self.history is None and record.has_older_disk and core.role is Role.LEADER and is_alone:
-            carry_over(record, self._begin_history(record.commit_index + 1).cluster)
+            copy_record(record, self._begin_history(record.commit_index + 1).cluster)
             cluster.crashed(node.node_id)
 
     def must_restart(self) -> bool:
-        """Return whether the second history ended without any writes. The node would then rejoin the cluster,
-        which the checkers model as a restart with its original disk."""
-        if self.history is not None and not self.is_empty and self.history.is_void:
+        """Return whether the second history has ended without any writes. A real node would then rejoin the
+        cluster. The simulator models this as a restart with the original disk."""
+        if self.history is not None and not self.is_empty and self.history.can_rejoin:
             self._should_restore = True
         return self._should_restore
 

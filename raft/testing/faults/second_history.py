@@ -1,9 +1,9 @@
-"""A divergent ("second") history in a grown cluster: the log that the first member writes alone after
-starting from a disk that lists no other member.
+"""A *second history* is a divergent log. It arises in a cluster that grew from one member, when that member
+starts from a disk that lists no other members, elects itself and accepts writes.
 
-This cannot be prevented as long as the member has no contact with the others. Its responses are therefore
-ignored, and the only requirement is that it stops with an explanation on contact. A second history has its
-own checkers with all invariants, which catch a member that rejoins and silently drops committed entries.
+Nothing can prevent this while the member has no contact with the others, so its responses to clients are not
+checked. It only has to stop with a clear error once it makes contact. A second history has its own set of
+checkers, which catch a member that rejoins the cluster and silently drops committed entries.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
 
 class SecondHistory:
-    """The World of a node that is alone in its history. It shares the network, clock and faults with `world`.
-    `committed` holds the entries that the node had committed when this history started."""
+    """The World for a node that is writing a second history. It shares the network, clock and faults with
+    `world`. `committed` holds the entries that the node had committed before its log diverged."""
 
     def __init__(self, world: World, node_id: NodeId, committed: Sequence[Entry]) -> None:
         assert isinstance(world.application, KeyValueApplication)
@@ -60,8 +60,8 @@ class SecondHistory:
         return any(entry.kind == EntryKind.COMMAND for entry in entries)
 
     @property
-    def is_void(self) -> bool:
-        """Whether the node stopped leading before any write, and so may join the others."""
+    def can_rejoin(self) -> bool:
+        """Whether the node stepped down before committing any write, so that it can safely rejoin."""
         record = next(iter(self.cluster.nodes.values()))
         return self._has_led and not record.leader_in and not self.has_writes
 
@@ -77,7 +77,7 @@ def _fork_cluster(main: Cluster, node_id: NodeId, committed: Sequence[Entry]) ->
     return cluster
 
 
-def carry_over(record: NodeRecord, cluster: Cluster) -> None:
+def copy_record(record: NodeRecord, cluster: Cluster) -> None:
     """Copy a running node's record from another cluster's checkers into `cluster`."""
     cluster.nodes[record.node_id] = replace(
         record,
@@ -89,5 +89,5 @@ def carry_over(record: NodeRecord, cluster: Cluster) -> None:
         is_recovering=False,
         has_older_disk=False,
         promised=[],
-        believed=(None, None, None),
+        checked_view=(None, None, None),
     )

@@ -1,4 +1,4 @@
-"""The clients' calls at a node, during one run of its process."""
+"""Submits the calls of simulated clients to a node, and passes the responses back to the clients."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from raft.testing.nodes.node import SimNode
 
 ACK_REQUESTS_SHARE = 0.4
-"""Share of the writes that request their own acknowledgements while policies are set."""
+"""In runs with ack policies, the share of the writes that carry their own acknowledgement requirement."""
 
 
 def draw_ack_request(world: World, random: Random) -> AckRequest | None:
@@ -48,7 +48,7 @@ class _Call:
 
 
 class ClientCalls:
-    """The pending calls at one node during one life."""
+    """The calls that are pending in one run of a node's process."""
 
     def __init__(self, node: SimNode) -> None:
         self._node = node

@@ -1,9 +1,10 @@
 """Instrumented versions of a node's core, log and state machine, which report to the checkers.
 
 Each class wraps the real implementation, and reports its requests and results to checkers/cluster.py. The
-runtime's behaviour is visible only through the calls that reach these classes, and their timing.
+checkers see the runtime only through the calls that reach these classes, and their timing. The classes also
+inject crashes, between two steps or during a write.
 
-These classes also kill the process between steps or during a write.
+A *mark* is the log record which says that a snapshot has replaced the log (SnapshotMark).
 """
 
 from __future__ import annotations
@@ -36,11 +37,11 @@ if TYPE_CHECKING:
     from raft.testing.nodes.node import SimNode
 
 
-def watched(make: type[RawNode], node: SimNode) -> type[RawNode]:
-    """Return a subclass of `make` that reports to the checkers."""
+def watched(base: type[RawNode], node: SimNode) -> type[RawNode]:
+    """Return a subclass of `base` that reports to the checkers."""
     observer = _ReadyObserver(node)
 
-    class Watched(make):  # type: ignore[misc, valid-type]
+    class Watched(base):  # type: ignore[misc, valid-type]
         def tick(self) -> None:
             node.world.counts["ticks"] += 1
             super().tick()
@@ -76,7 +77,7 @@ def watched(make: type[RawNode], node: SimNode) -> type[RawNode]:
 
 
 class _ReadyObserver:
-    """Reports each Ready of one life's core to the checkers."""
+    """Reports each Ready from a node's core to the checkers."""
 
     def __init__(self, node: SimNode) -> None:
         self._node = node
@@ -211,7 +212,7 @@ class WatchedLog(LogStore):
                 )
 
     def _check_durable(self, append: StorageAppend) -> None:
-        """Check that a published append is durable, or had nothing to write or wait for."""
+        """Check that an append is durable by the time it is published, unless it had nothing to write."""
         cluster, node_id = self.node.world.cluster, self.node.node_id
         pending = cluster.nodes[node_id].pending
         if pending and pending[0].done is append.done:
@@ -231,8 +232,8 @@ class Boxed(NamedTuple):
 
 def watched_machine(node: SimNode) -> StateMachine:
     """Return a proxy for the application's machine, which is opened later along with the log."""
-    make = _WatchedSnapshotMachine if node.world.application.can_snapshot else _WatchedMachine
-    return cast(StateMachine, make(node))  # `apply_sliced` replaces `apply`
+    proxy = _WatchedSnapshotMachine if node.world.application.can_snapshot else _WatchedMachine
+    return cast(StateMachine, proxy(node))  # `apply_sliced` replaces `apply`
 
 
 class _WatchedMachine:
@@ -282,7 +283,7 @@ class _WatchedMachine:
                 yield self._draw_pause()
 
     def _draw_pause(self) -> float | None:
-        """Draw how many seconds the machine's disk lags, or None if it does not."""
+        """Return a random delay of the state machine's disk in seconds, or None for no delay."""
         node = self._node
         delay = node.delay(node.world.profile.apply_delay_max)
         return delay * TICK_S / TICK if node.random.random() < 0.7 else None
@@ -305,8 +306,8 @@ class _WatchedMachine:
         if not is_lost:
             # A graceful stop may flush while a mark is still being written to the log.
             intent = node.directory.installing()
-            is_noted = intent is not None and intent[0] == index
-            node.check(cluster.state_flushed, node.node_id, index, is_noted=is_noted)
+            is_installing = intent is not None and intent[0] == index
+            node.check(cluster.state_flushed, node.node_id, index, is_installing=is_installing)
         node.maybe_kill("flush")
         return index
 
@@ -395,12 +396,12 @@ class _WatchedSink:
         self._node = node
 
     def write(self, data: bytes) -> None:
-        self._node.maybe_fail()
+        self._node.maybe_fail_sink()
         self._node.check(self.inner.write, data)
         self._node.maybe_kill("receive")
 
     def finish(self) -> None:
-        self._node.maybe_fail()
+        self._node.maybe_fail_sink()
         self._node.replaced_disks.on_snapshot()
         self._node.check(self.inner.finish)
         self._node.maybe_kill("finish")
@@ -414,7 +415,7 @@ class _WatchedSink:
         node.check(self.inner.commit)
         node.world.counts["states_mended"] += was_lost
         index = cluster.nodes[node.node_id].offered_index
-        node.check(cluster.state_flushed, node.node_id, index, is_noted=intent is not None)
+        node.check(cluster.state_flushed, node.node_id, index, is_installing=intent is not None)
         node.maybe_kill("commit")
 
     def discard(self) -> None:

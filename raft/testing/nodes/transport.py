@@ -1,13 +1,14 @@
-"""A Transport between simulated processes. Messages use the virtual network, and pipes use separate links.
+"""A Transport between simulated processes. Messages travel over the virtual network. Pipes, the streams that
+carry snapshots, have separate links.
 
-Everything that the contract allows (raft/transport/interface.py) happens: messages are lost, with or without
-a report, and a dead node or a cut link is sometimes detected before anything is sent. Some
-seeds go beyond the contract, and duplicate or reorder messages, which Raft must tolerate.
+It produces every failure that raft/transport/interface.py allows: messages are lost, with or without notice
+to the sender, and a dead node or a cut link is sometimes detected before anything is sent. Some seeds go
+further and duplicate or reorder messages, which Raft must also tolerate.
 
-A pipe connects two processes, and does not survive a restart of either. Its frames travel one by one and in
-order, each with its own delay, and at most INBOX_FRAMES_MAX may wait to be read. A pipe breaks when one end
-dies, when either direction is cut, or at a random frame. Each end notices after a delay, and frames still in
-flight are lost.
+A pipe connects two processes, and does not survive a restart of either. Its frames arrive in order, each
+after its own delay, and at most INBOX_FRAMES_MAX may be unread. A pipe breaks when one end dies, when the
+network is cut in either direction, or at random. Each end notices after a delay, and frames in flight are
+lost.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ REPORTED_LOSS_SHARE = 0.5
 
 
 class Process(Protocol):
-    """One life of a node, as seen by other nodes' transports."""
+    """A node's process, as the transports of other nodes see it."""
 
     node_id: NodeId
     world: World
@@ -59,8 +60,7 @@ class Process(Protocol):
 
 
 class VirtualTransport:
-    """One member's transport during one life. `find` returns another member's transport, if it is
-    on the network."""
+    """The transport of one process. `find` returns another member's transport, if that member is running."""
 
     def __init__(self, process: Process, find: Callable[[NodeId], VirtualTransport | None]) -> None:
         self.process = process
@@ -74,7 +74,8 @@ class VirtualTransport:
         """Messages that were received but not yet handled."""
         self._peer_incarnations: dict[NodeId, int] = {}
         self._peer_starts: dict[NodeId, int] = {}
-        """For each peer, the start id under which it last reported this member's recorded start."""
+        """For each peer, its start id at the time when it last reported which start of this member it
+        knows."""
         self._is_refused = False
 
     @property
@@ -89,7 +90,7 @@ class VirtualTransport:
             to for to in sorted(self._peers) if self._can_reach(to) and not self._refuses_other_disk(to)
         ]
         for to in reached:
-            self._greet(to)
+            self._shake_hands(to)
         return frozenset(reached)
 
     # Messages
@@ -98,7 +99,7 @@ class VirtualTransport:
         process = self.process
         if self.handler is None or process.loop.is_dead:
             return
-        notice_probability = process.world.profile.notices_cuts
+        notice_probability = process.world.profile.detect_cut
         unsent: list[Message] = []
         lost: dict[NodeId, None] = {}
         for message in messages:
@@ -117,7 +118,6 @@ class VirtualTransport:
             process.loop.post(self._report, unsent, list(lost))
 
     def deliver(self, message: Message) -> None:
-        """Receive a message from the network."""
         if message.sender in self.removed:
             self._refuse(message.sender)
             return
@@ -160,10 +160,10 @@ class VirtualTransport:
             return
         self._stats.messages_received += len(arrived)
         for sender in {message.sender: None for message in arrived}:
-            self._greet(sender)
+            self._shake_hands(sender)
         self.handler.on_messages(arrived)
 
-    def _greet(self, sender: NodeId) -> None:
+    def _shake_hands(self, sender: NodeId) -> None:
         other = self.find(sender)
         if other is None or self.handler is None:
             return
@@ -314,7 +314,6 @@ class VirtualPipe:
         return frame
 
     def end(self) -> None:
-        """Close this end gracefully."""
         self.has_ended = True
         self.inbox.discard()
         self._changed.set()
@@ -346,7 +345,7 @@ class VirtualPipe:
 
 
 class VirtualLink:
-    """A pipe with both its ends. `near` is the dialling side."""
+    """The connection between the two ends of a pipe. `near` is the end that dialled."""
 
     def __init__(self, near: VirtualTransport, far: VirtualTransport) -> None:
         self.ids = (near.process.node_id, far.process.node_id)
@@ -362,7 +361,7 @@ class VirtualLink:
     def carry(self, source: VirtualPipe, action: Callable[..., None], *arguments: object) -> None:
         """Run `action` at the end opposite `source`, after the link delay."""
         world = self._world
-        pause = 0 if world.faults_stopped else world.profile.snapshots.piece_delay_max
+        pause = 0 if world.faults_stopped else world.profile.snapshots.frame_delay_max
         delay = world.network.hop_delay() + (self._random.randrange(pause) if pause else 0)
         source.arrives_at = max(world.clock.now + delay, source.arrives_at)
         world.clock.call_later(
@@ -378,7 +377,7 @@ class VirtualLink:
         dialler, other = self.ids
         is_cut = world.network.is_cut(dialler, other) or world.network.is_cut(other, dialler)
         if is_cut or (
-            not world.faults_stopped and self._random.random() < world.profile.snapshots.break_piece
+            not world.faults_stopped and self._random.random() < world.profile.snapshots.break_pipe
         ):
             self.break_("the connection broke")
             return
@@ -413,7 +412,6 @@ class VirtualLink:
             pipe.transport.links.pop(self, None)
 
     def serve(self) -> None:
-        """Serve the pipe at the far end."""
         transport = self.far.transport
         if transport.handler is None:
             self.break_("a member is stopping", transport)
@@ -425,7 +423,7 @@ class VirtualLink:
         transport, far = self.far.transport, self.far
         cause = "it was aborted"
         try:
-            transport._greet(self.ids[0])
+            transport._shake_hands(self.ids[0])
             await handler.serve_pipe(self.ids[0], far)
             far.end()
             async with asyncio.timeout(PIPE_END_TIMEOUT_S):
@@ -456,7 +454,7 @@ class Dial:
         answer: asyncio.Future[VirtualLink] = process.loop.create_future()
         process.world.clock.call_later(process.world.network.hop_delay(), self._on_dial_arrived, answer)
         self._link = await answer
-        self._transport._greet(self._node_id)
+        self._transport._shake_hands(self._node_id)
         return self._link.near
 
     def _on_dial_arrived(self, answer: asyncio.Future[VirtualLink]) -> None:

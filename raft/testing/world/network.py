@@ -54,7 +54,6 @@ class VirtualNetwork:
         self._cut.update(links)
 
     def heal(self) -> None:
-        """Restore every link."""
         self._cut.clear()
 
     def is_cut(self, source: NodeId, target: NodeId) -> bool:

@@ -6,7 +6,7 @@ from dataclasses import replace
 from random import Random
 
 from raft.testing.faults.environment import NO_FAULTS, EnvironmentFaults, draw_speed
-from raft.testing.faults.parts import PARTS, left_out, parts_of
+from raft.testing.faults.parts import PARTS, parts_of, without_parts
 from raft.testing.faults.profile import draw_profile
 from raft.testing.simulator import Result, Simulation
 from raft.testing.world.clock import TICK
@@ -28,7 +28,7 @@ def test_clocks_run_from_half_to_twice_as_fast() -> None:
 
 def test_a_profile_without_its_parts_has_none() -> None:
     for seed in range(50):
-        assert parts_of(left_out(draw_profile(Random(seed)), PARTS)) == []
+        assert parts_of(without_parts(draw_profile(Random(seed)), PARTS)) == []
 
 
 def stalled(seed: int, ticks: int) -> list[int]:
@@ -61,7 +61,7 @@ def test_faults_of_the_profile_reach_the_nodes() -> None:
     environment = EnvironmentFaults(stall_ticks=5.0, slow_node_ticks=5.0, shape_ticks=10.0, speeds=2.0)
 
     def run(seed: int) -> Result:
-        profile = replace(left_out(Simulation(seed).profile, PARTS), environment=environment)
+        profile = replace(without_parts(Simulation(seed).profile, PARTS), environment=environment)
         return Simulation(seed, steps=3000, profile=profile).run()
 
     run_until_counted(run, "disk_stalls", "slow_nodes", "partitions")

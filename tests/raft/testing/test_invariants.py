@@ -466,7 +466,7 @@ def test_a_snapshot_replaces_the_committed_log() -> None:
     cluster = snapshot_cluster()
     append = mark(4, 2, HardState(2))
     cluster.append_requested(3, append, still_leads=0)
-    cluster.state_flushed(3, 4, is_noted=True)
+    cluster.state_flushed(3, 4, is_installing=True)
     cluster.append_durable(3, [append])
     record = cluster.nodes[3]
     assert (record.last_index, record.first_index, record.durable_match) == (4, 5, 4)
@@ -537,7 +537,7 @@ def test_a_mark_that_no_sync_confirmed_may_be_there_or_not() -> None:
     for first_index, log, state in ((1, log_of(1, 1, 1), HardState(1)), (5, [], HardState(2))):
         cluster = snapshot_cluster()
         cluster.append_requested(3, mark(4, 2, HardState(2)), still_leads=0)
-        cluster.state_flushed(3, 4, is_noted=True)
+        cluster.state_flushed(3, 4, is_installing=True)
         cluster.crashed(3)
         cluster.recovered(3, state, log, first_index, 2 if first_index > 1 else 0)
 

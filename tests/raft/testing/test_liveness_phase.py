@@ -11,7 +11,7 @@ from raft.runtime.log_stalls import LogStalled
 from raft.testing.checkers.configurations import ConfigurationHistory
 from raft.testing.faults.environment import LASTING, EnvironmentFaults
 from raft.testing.faults.lasting import LastingFaults, draw_lasting_faults
-from raft.testing.faults.parts import PARTS, left_out
+from raft.testing.faults.parts import PARTS, without_parts
 from raft.testing.faults.profile import CoreSettings, Profile
 from raft.testing.nodes.calls import ClientCalls
 from raft.testing.simulator import Simulation
@@ -19,7 +19,7 @@ from raft.testing.simulator import Simulation
 
 def profile_of(seed: int, *kinds: str, voters: int = 5) -> Profile:
     """Return a profile without faults, except for these that last."""
-    profile = left_out(Simulation(seed).profile, PARTS)
+    profile = without_parts(Simulation(seed).profile, PARTS)
     core = CoreSettings(election_timeout_ticks=10)
     environment = EnvironmentFaults(lasting=kinds)
     return replace(profile, voters=voters, core=core, environment=environment, clients=3, read_share=0.4)

@@ -34,7 +34,7 @@ def quiet_profile(seed: int, **settings: float) -> Profile:
         clients=2,
         think_ticks_max=8.0,
         snapshots=SnapshotSettings(compacts=True, segment_bytes=1024, flush_share=1.0, chunk_bytes=100),
-        membership=MembershipSettings(spares=16, change_ticks=5.0, lax=0.5, **settings),  # type: ignore[arg-type]
+        membership=MembershipSettings(spares=16, change_ticks=5.0, non_strict=0.5, **settings),  # type: ignore[arg-type]
     )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import fields, replace
 
 from raft import NodeConfig
-from raft.testing.faults.parts import PARTS, left_out
+from raft.testing.faults.parts import PARTS, without_parts
 from raft.testing.faults.profile import CoreSettings
 from raft.testing.simulator import Simulation
 from tests.support.seeds import run_until_counted
@@ -16,7 +16,9 @@ LIMITS_AND_TIMING = ("_max", "_min", "_ticks", "_ms", "_s")
 
 def simulation(seed: int = 0, **options: bool) -> Simulation:
     """Return a short run without faults, in which the seed has disabled nothing but `options`."""
-    profile = replace(left_out(Simulation(seed).profile, PARTS), voters=3, clients=3, core=CoreSettings())
+    profile = replace(
+        without_parts(Simulation(seed).profile, PARTS), voters=3, clients=3, core=CoreSettings()
+    )
     options = {"follower_commit": True, "orders_proposals": True} | options
     return Simulation(seed, steps=500, profile=replace(profile, **options))
 

@@ -15,7 +15,7 @@ from raft.core.placement import LeaderReason
 from raft.core.raft import Raft
 from raft.core.types import MembershipChange
 from raft.testing.faults.partitions import Link, links_except
-from raft.testing.faults.parts import PARTS, left_out
+from raft.testing.faults.parts import PARTS, without_parts
 from raft.testing.faults.profile import CoreSettings, NetworkFaults
 from raft.testing.planted_bug import PlantedBug
 from raft.testing.simulator import Simulation
@@ -36,7 +36,7 @@ class Watched:
     def __init__(self, seed: int, voters: int, *, sticky: bool = True, bug: PlantedBug | None = None) -> None:
         core = CoreSettings(election_timeout_ticks=ELECTION_TICKS, pre_vote=sticky, check_quorum=sticky)
         network = NetworkFaults(delay_min=10, delay_max=100)
-        profile = left_out(Simulation(seed).profile, PARTS)
+        profile = without_parts(Simulation(seed).profile, PARTS)
         profile = replace(
             profile,
             voters=voters,

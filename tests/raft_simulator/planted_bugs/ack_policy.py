@@ -17,7 +17,7 @@ from raft.runtime.node import Node
 from raft.semisync.plugin import SemiSync
 from raft.semisync.verdict import Verdict
 from raft.semisync.waits import AckWaits
-from raft.testing.faults.parts import PARTS, left_out
+from raft.testing.faults.parts import PARTS, without_parts
 from raft.testing.faults.profile import AckFaults, MembershipSettings, Profile
 from tests.raft_simulator.planted_bugs.lost_data import disks_lose_much
 from tests.raft_simulator.planted_bugs.membership import members_change_often
@@ -201,7 +201,7 @@ def policies_are_set(profile: Profile, random: Random) -> Profile:
 
 def policies_ask_for_few(profile: Profile, random: Random) -> Profile:
     """The policy asks for less than a majority."""
-    acks = AckFaults(change_ticks=5.0, for_good=True, replicas=1)
+    acks = AckFaults(change_ticks=5.0, is_permanent=True, replicas=1)
     return replace(policies_are_set(profile, random), voters=5, acks=acks)
 
 
@@ -209,7 +209,7 @@ def policies_and_lasting_faults(profile: Profile, random: Random) -> Profile:
     """A member that the policy asks for is missing forever, and leaders come and go."""
     return replace(
         policies_are_set(profile, random),
-        acks=AckFaults(change_ticks=5.0, for_good=True),
+        acks=AckFaults(change_ticks=5.0, is_permanent=True),
         environment=replace(profile.environment, lasting=("down", "cut_off", "paused")),
         timeout_ticks=20.0,
     )
@@ -219,14 +219,14 @@ def policies_and_members_change(profile: Profile, random: Random) -> Profile:
     """Joint configurations last while a policy is on."""
     profile = members_change_often(profile, random)
     membership = replace(profile.membership, change_ticks=6.0, explicit=0.8)
-    acks = AckFaults(change_ticks=2.0, for_good=True)
+    acks = AckFaults(change_ticks=2.0, is_permanent=True)
     return replace(profile, membership=membership, acks=acks, crash_ticks=0.0, cut_at_moment=0.0, clients=4)
 
 
 def policies_and_lost_data(profile: Profile, random: Random) -> Profile:
     return replace(
         disks_lose_much(profile, random),
-        acks=AckFaults(change_ticks=5.0, for_good=True),
+        acks=AckFaults(change_ticks=5.0, is_permanent=True),
         clients=6,
         think_ticks_max=0.3,
         read_share=0.1,
@@ -235,7 +235,7 @@ def policies_and_lost_data(profile: Profile, random: Random) -> Profile:
 
 def policies_are_missed(profile: Profile, random: Random) -> Profile:
     """There is a leader most of the time, many clients write, and some member is cut off."""
-    profile = policies_are_set(left_out(profile, PARTS), random)
+    profile = policies_are_set(without_parts(profile, PARTS), random)
     return replace(
         profile,
         voters=3,

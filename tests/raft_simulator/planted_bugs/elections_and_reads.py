@@ -21,7 +21,7 @@ from raft.runtime.log_stalls import StallDetector
 from raft.runtime.node import Node
 from raft.runtime.reads import Reads
 from raft.testing.faults.environment import EnvironmentFaults
-from raft.testing.faults.parts import PARTS, left_out
+from raft.testing.faults.parts import PARTS, without_parts
 from raft.testing.faults.profile import (
     MembershipSettings,
     Profile,
@@ -123,7 +123,7 @@ class VotesByPriority(Raft):
 def priorities_and_a_dead_member(profile: Profile, random: Random) -> Profile:
     """No faults, except that priorities change, and that a member stays down in the end."""
     environment = EnvironmentFaults(lasting=("down",))
-    return replace(left_out(profile, PARTS), voters=3, priority_ticks=5.0, environment=environment)
+    return replace(without_parts(profile, PARTS), voters=3, priority_ticks=5.0, environment=environment)
 
 
 class StaleRead(Raft):
@@ -256,7 +256,7 @@ class LeadsWithHungDisk(Node):
 
 def terms_rise_apart(profile: Profile, random: Random) -> Profile:
     """Members that are cut off campaign, and return with higher terms."""
-    profile = left_out(profile, PARTS)
+    profile = without_parts(profile, PARTS)
     core = replace(profile.core, pre_vote=False, check_quorum=True, election_timeout_ticks=10)
     return replace(profile, voters=3, core=core, partition_ticks=20.0, partition_length_ticks=80.0)
 
@@ -295,20 +295,20 @@ def replies_are_late(profile: Profile, random: Random) -> Profile:
 
 def somebody_stays_deaf(profile: Profile, random: Random) -> Profile:
     """No faults, except for members that everybody hears and that hear nobody, forever (known bug 25 c)."""
-    profile = left_out(profile, PARTS)
+    profile = without_parts(profile, PARTS)
     core = replace(profile.core, pre_vote=True, check_quorum=True)
     environment = EnvironmentFaults(lasting=("deaf",))
-    return replace(profile, voters=5, core=core, environment=environment, clock_skew=0.5, notices_cuts=0.0)
+    return replace(profile, voters=5, core=core, environment=environment, clock_skew=0.5, detect_cut=0.0)
 
 
 def a_disk_hangs(profile: Profile, random: Random) -> Profile:
     """No faults, except for disks that hang forever."""
-    profile = left_out(profile, PARTS)
+    profile = without_parts(profile, PARTS)
     core = replace(profile.core, pre_vote=True, check_quorum=True)
     return replace(profile, voters=3, core=core, environment=EnvironmentFaults(lasting=("stalled",)))
 
 
 def leaders_change_often(profile: Profile, random: Random) -> Profile:
     """No faults, except that leaders are struck right after they are elected or have committed."""
-    profile = with_short_lived_leaders(left_out(profile, PARTS), random)
+    profile = with_short_lived_leaders(without_parts(profile, PARTS), random)
     return replace(profile, voters=3, clients=6, keys=1, read_share=0.5, timeout_ticks=6.0)

@@ -17,7 +17,7 @@ from raft.runtime.driver import Driver
 from raft.runtime.log_writer import LogWriter
 from raft.runtime.node import Node
 from raft.runtime.snapshots.compaction import LogCompaction
-from raft.testing.faults.parts import PARTS, left_out
+from raft.testing.faults.parts import PARTS, without_parts
 from raft.testing.faults.profile import Profile, with_diverging_logs
 from raft.testing.nodes.state_machine import KeyValueSource
 from raft.testing.world.clock import TICK
@@ -187,6 +187,6 @@ class SnapshotOfNewest(Node):
 
 def snapshots_overtake_messages(profile: Profile, random: Random) -> Profile:
     """Messages are slow and snapshots fast, so that a snapshot often ends in the middle of a log."""
-    profile = with_diverging_logs(left_out(profile, PARTS), random)
+    profile = with_diverging_logs(without_parts(profile, PARTS), random)
     network = replace(profile.network, delay_max=20, slow=0.8, slow_max=3 * TICK)
     return replace(profile, voters=3, network=network, cut_at_moment=0.05, timeout_ticks=1.5)

@@ -15,7 +15,7 @@ from raft.core.messages import PreVote, RequestVote
 from raft.core.raft import Raft
 from raft.core.reconfiguration import Reconfiguration
 from raft.core.types import Entry, HardState, LogIndex, Membership, MembershipChange, NodeId, StoredLog
-from raft.testing.faults.parts import PARTS, left_out
+from raft.testing.faults.parts import PARTS, without_parts
 from raft.testing.faults.profile import MembershipSettings, Profile, with_concurrent_changes
 from raft.testing.world.clock import TICK
 
@@ -145,11 +145,11 @@ def members_change_often(profile: Profile, random: Random) -> Profile:
         change_ticks=2.0,
         learners_max=3,
         explicit=0.5,
-        lax=1.0,
+        non_strict=1.0,
         join_ticks_max=1.0,
         linger_ticks_max=20.0,
     )
-    profile = left_out(profile, PARTS)
+    profile = without_parts(profile, PARTS)
     return replace(
         profile,
         voters=3,

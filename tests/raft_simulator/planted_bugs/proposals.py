@@ -10,7 +10,7 @@ from raft.core.types import Term
 from raft.runtime.driver import Driver
 from raft.runtime.node import Node
 from raft.runtime.proposals.table import Proposals
-from raft.testing.faults.parts import PARTS, left_out
+from raft.testing.faults.parts import PARTS, without_parts
 from raft.testing.faults.profile import (
     MembershipSettings,
     Profile,
@@ -66,7 +66,7 @@ class ShedsWhatIsInFlight(Node):
 
 def links_are_overloaded(profile: Profile, random: Random) -> Profile:
     """No faults, except that many patient clients write over thin links."""
-    profile = with_thin_links(left_out(profile, PARTS), random)
+    profile = with_thin_links(without_parts(profile, PARTS), random)
     return replace(profile, voters=3, clients=12, think_ticks_max=0.3, timeout_ticks=60.0)
 
 
