@@ -29,8 +29,8 @@ QUANTUM_SECONDS = 0.001
 
 LONG_READ_SECONDS = 0.02
 """A read that has run for longer than this is a long read. Long reads sleep between their quanta, so that
-together they use half of the loop's time. Other requests need ten or more iterations of the loop, and a
-quantum in each iteration would delay them by as many quanta. They do not sleep while the member is idle."""
+together they use half of the loop's time. Otherwise a request, which needs ten or more loop iterations, would
+wait for one quantum in each of them. Long reads do not sleep while the member is idle."""
 
 ITERATION_SECONDS = 0.008
 """The approximate time budget of all reads in one iteration of the loop. A single read barrier can release a

@@ -214,7 +214,7 @@ class State(ABC):
                 known = known if self._db.files.sizes else None
                 stored = (known and known.stub(record)) or self._db.raw.get(record, verify_checksums=True)
             if stored is not None and stored >= STUB_MIN:
-                stored = self._db.whole(record, stored)
+                stored = self._db.resolve_stub(record, stored)
         except plyvel.Error as error:
             raise self._failed(error, self._database) from error
         if self._range_tombstones and stored is not None:
@@ -419,7 +419,7 @@ class State(ABC):
                     start = load_batch(known, view, start, stop)
                 yield
         if known is self._database.known_keys:
-            known.finish_learning()
+            known.finish_loading()
 
     # -- the whole state: backups, and snapshots for other members ----------------------------------------
 

@@ -21,8 +21,8 @@ from raft import Command
 
 type Records = dict[bytes, bytes | None]
 
-routines: Routines | None = load("kvstore.accelerated._apply", version=15)
-key_index = load("kvstore.accelerated._known_keys", version=4)
+routines: Routines | None = load("kvstore.accelerated._apply", version=16)
+key_index = load("kvstore.accelerated._known_keys", version=5)
 bulk_reader = load("kvstore.accelerated._gather", version=2)
 sweep = load("kvstore.accelerated._sweep", version=1)
 

@@ -14,7 +14,7 @@ from libc.string cimport memcmp, memcpy, memset
 
 from kvstore.storage.damage import ValueDamaged
 
-VERSION = 15  # bump when a function's signature or behaviour changes (kvstore.accelerated)
+VERSION = 16  # bump when a function's signature or behaviour changes (kvstore.accelerated)
 
 cdef enum:
     REVISION_BYTES = 16
@@ -120,15 +120,15 @@ cdef bytes _leased(int64_t lease, bytes key):
 # The state --------------------------------------------------------------------------------------------------
 
 cdef class Group:
-    """A group of requests that read a state and change its Overlay. Unless staged, changes reach the overlay
-    immediately; `leave` finalizes them."""
+    """The context in which a group of requests reads the state and changes its Overlay. Changes go straight
+    to the overlay unless `stage` was called. `commit` finalizes them."""
 
     cdef object overlay
     cdef object db
     cdef object known_keys  # if None, lookups must use the overlay
     cdef bint has_index
     cdef dict pending
-    cdef dict below  # the overlay's changes, while `pending` holds staged ones
+    cdef dict base  # the overlay's changes, while `pending` holds staged ones
     cdef list _changed_keys
     cdef dict previous
     cdef uint64_t revision  # before the current request
@@ -141,13 +141,13 @@ cdef class Group:
         return 0
 
     cdef int stage(self) except -1:
-        """Keep further changes out of the overlay until `leave`, so that they can be abandoned."""
-        self.below, self.pending = self.pending, {}
+        """Keep further changes out of the overlay until `commit`, so that they can be abandoned."""
+        self.base, self.pending = self.pending, {}
         return 0
 
     cdef inline PyObject* _changed(self, bytes record) noexcept:
         cdef PyObject* found = PyDict_GetItem(self.pending, record)
-        return found if found is not NULL or self.below is None else PyDict_GetItem(self.below, record)
+        return found if found is not NULL or self.base is None else PyDict_GetItem(self.base, record)
 
     cdef list changed_keys(self):
         """Return the `c` records that have pending changes, possibly with duplicates."""
@@ -155,7 +155,7 @@ cdef class Group:
         cdef dict changes
         if self._changed_keys is None:
             self._changed_keys = [
-                record for changes in (self.below or {}, self.pending) for record in changes
+                record for changes in (self.base or {}, self.pending) for record in changes
                 if PyBytes_AS_STRING(record)[0] == 99]  # c
         return self._changed_keys
 
@@ -218,9 +218,9 @@ cdef class Group:
         self.revision = self.revision_now()
         self.sub = self.read_bytes = 0
 
-    cdef int leave(self) except -1:
-        if self.below is not None:
-            self.below.update(self.pending)
+    cdef int commit(self) except -1:
+        if self.base is not None:
+            self.base.update(self.pending)
         if self.previous:
             self.overlay.previous.update(self.previous)
         self.overlay.base_revision = self.revision
@@ -253,7 +253,7 @@ cdef bytes _change_key(Group group, Op* op):
     if old_lease or op.lease:
         key = latest[1:]
         if old_lease and old_lease != op.lease and (
-            group.known_keys is not None or group.overlay.may_leave_lease(old_lease, key)
+            group.known_keys is not None or group.overlay.can_detach_from_lease(old_lease, key)
         ):
             group.pending[_leased(old_lease, key)] = None
         if op.lease:
@@ -417,7 +417,7 @@ def write(overlay, bytes command not None, bint wants_response):
     group.stage()
     result = _write(group, _text(command), wants_response)
     if result is not None:
-        group.leave()
+        group.commit()
     return result
 
 
@@ -436,7 +436,7 @@ def writes(overlay, bytes command not None, bint wants_responses):
         if result is None:
             return None
         results.append(result if type(result) is not bytes else (field.text.data[0], result))
-    group.leave()
+    group.commit()
     return results
 
 
@@ -457,7 +457,7 @@ def puts(overlay, bytes command not None):
         _read_request(PUT, field.text, &op)
         _change_key(group, &op)
         group.end_request()
-    group.leave()
+    group.commit()
     return first_revision
 
 
@@ -482,7 +482,7 @@ def txns(overlay, bytes command not None, type outcome):
         _read_txn(field.text, &txn)
         outcomes.append(_new_tuple(outcome, (group.revision, _run_plain_txn(group, &txn))))
         group.end_request()
-    group.leave()
+    group.commit()
     return outcomes
 
 

@@ -17,7 +17,7 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 from libc.stdlib cimport free, realloc
 from libc.string cimport memcmp, memcpy, memmove
 
-VERSION = 4  # bump when a method's signature or behaviour changes (kvstore.accelerated)
+VERSION = 5  # bump when a method's signature or behaviour changes (kvstore.accelerated)
 
 cdef enum:
     HEAD_BYTES_MAX = 32  # kvstore.mvcc.keys.HEADER_BYTES
@@ -127,7 +127,7 @@ cdef class KnownKeys:
         cdef Place place
         self._cache(record, stored)
         if stored is not None:
-            self.learn(record, stored)
+            self.add(record, stored)
             return True
         place = self._find(record)
         if place.is_found:
@@ -221,10 +221,10 @@ cdef class KnownKeys:
 
     # Changing the index -------------------------------------------------------------------------------------
 
-    cpdef learn(self, bytes record, bytes stored):
+    cpdef add(self, bytes record, bytes stored):
         self._set(<bytes?>record, stored, min(len(stored), <Py_ssize_t>HEAD_BYTES_MAX))
 
-    def learn_stub(self, bytes record not None, bytes stub not None):
+    def add_stub(self, bytes record not None, bytes stub not None):
         if len(stub) != STUB_BYTES:
             raise ValueError(f"a stub of {len(stub)} bytes")
         self._set(record, stub, STUB_BYTES)
@@ -251,7 +251,7 @@ cdef class KnownKeys:
             self.on_overflow()
         return 0
 
-    def finish_learning(self):
+    def finish_loading(self):
         self.is_complete = not self.has_overflowed
 
     cdef Place _insert(self, Place place, Py_ssize_t size) except *:

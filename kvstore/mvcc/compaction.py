@@ -48,8 +48,8 @@ from kvstore.mvcc.stubs import file_bytes
 SLICE_EVENTS_MAX = 512
 """Maximum events per slice. The record limit is usually reached first, unless the events create keys."""
 SLICE_RECORDS_MAX = 256
-"""Records removed in a slice, two for a new version and four for a tombstone. Each pair takes at most one
-seek: 2 ms in all on a slow machine."""
+"""Maximum records removed per slice: two for each overwrite, and four for each delete. Every two records take
+at most one seek, which adds up to 2 ms on a slow machine."""
 SLICE_BYTES_MAX = 256 * 1024
 """Maximum event bytes read per slice. At least one event is read, bounded by the request size limit."""
 LAST_SLICE_FACTOR = 8
@@ -69,8 +69,8 @@ class SweptSlice(NamedTuple):
     removed: list[bytes]
     """The keys of the removed records."""
     value_bytes: int = 0
-    """Approximate size of the removed values, assuming each is as large as its successor. The removed records
-    that hold values are either all events or all latest versions."""
+    """Approximate size of the removed values, assuming each is as large as its successor. Within one slice,
+    these values belong either all to events or all to latest versions."""
     written_bytes: int = 0
     """The size of the key tombstones written. Log replay does not rewrite them, so they do not count towards
     the flush threshold."""
@@ -183,9 +183,9 @@ class _Superseded:
         self.is_intact = swept < self._compact_start
         """Whether all events of the compact revision are known to be retained."""
         self.deletes: list[bytes] = []
-        """The deletes of the compact revision, as `kept_deletes.keep` takes them."""
+        """The deletes at the compact revision, in the format that `kept_deletes.keep` expects."""
         self.loses_put = False
-        """Whether a put of the compact revision is removed. Nested txns can put a key, and delete it."""
+        """Whether a put of the compact revision is removed. A nested txn can put and then delete a key."""
 
     def read(self, events: Iterator[tuple[bytes, bytes]]) -> bool:
         """Collect the records superseded by `events`. Return True if the slice fills up first."""
@@ -258,7 +258,7 @@ def find_superseded(
 def _seek_predecessor(index: Any, prefix: bytes, revision: bytes) -> bytes:
     """Return the packed revision of the version before `revision`, of the key with this index prefix."""
     record = prefix + revision
-    # Both records exist, side by side, so no seek here ever steps over removed ones.
+    # Both records exist and are adjacent, so the iterator never has to skip deleted records.
     index.seek(record)
     assert index.valid() and index.key() == record, "an event is not in the index"
     index.prev()

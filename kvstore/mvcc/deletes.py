@@ -31,12 +31,9 @@ revision. The latest versions cannot be used for this, since they keep changing.
 only up to the first unwritten key tombstone, which preserves the version of each key that was live then.
 
 Tombstones take up to twice the space of the keys, and a compaction that covers the delete removes them again,
-with the versions before them. So
-
-    once a compaction covers the delete     step 3 writes none, and only removes these versions
-    while the disk is full                  step 3 waits for such a compaction, or for space
-
-Either way, the state is the same as if each slice of tombstones had been written and removed at once.
+along with the versions that they deleted. So if a compaction already covers a deferred delete, step 3 writes
+no tombstones and only removes those versions. While the disk is full, step 3 waits for such a compaction or
+for free space. The resulting state is the same as if each tombstone had been written and removed at once.
 """
 
 from __future__ import annotations
@@ -173,7 +170,7 @@ def delete_keys(state: Overlay, keys: Iterable[bytes]) -> None:
     for key in keys:
         stored = state.head(LATEST + key)
         if stored is not None and (lease_id := unpack_header(stored)[3]):
-            state.leave_lease(lease_id, key)
+            state.detach_from_lease(lease_id, key)
         position = pack_revision(revision, state.sub)
         state.change(LATEST + key, None, position, tombstone_event(key), index_prefix(key) + position)
 
@@ -300,7 +297,7 @@ def tombstones_bytes(view: View, key: bytes, range_end: bytes) -> Sliced[int]:
 def write_tombstones(db: Any, deleted: RangeTombstone, earlier: Sequence[RangeTombstone]) -> Sliced[int]:
     """Write all key tombstones of a delete that is not deferred, ahead of its revision; return their bytes.
 
-    `earlier`: the range tombstones that precede it.
+    `earlier` lists the range tombstones that precede `deleted`.
     """
     earlier = overlapping(earlier, deleted.start, deleted.stop)
     sub = deleted.sub
@@ -334,9 +331,9 @@ def write_deferred_slice(
 ) -> tuple[RangeTombstone, SweptSlice]:
     """Write the next few key tombstones of a deferred delete, and its progress, in one atomic batch.
 
-    `is_compacted`: a compaction covers the delete, and history is swept up to the first missing tombstone.
-    The next sweep would remove each tombstone again, with the version before it. So only remove that version.
-    `is_kept`: the delete is at the compact revision, so keep its events (kvstore.mvcc.kept_deletes).
+    Pass `is_compacted` if a compaction covers the delete and the sweep has reached its first unwritten
+    tombstone. The deleted versions are then removed without writing tombstones. Pass `is_kept` if the delete
+    is at the compact revision, whose events must be preserved (kvstore.mvcc.kept_deletes).
 
     Returns the updated range tombstone and the slice's result, whose sweep cursor is valid only if
     `is_compacted`. The tombstones of older deletes must all be written. Call this from the applying thread.
@@ -381,7 +378,7 @@ def write_deferred_slice(
             unwritten_from = b""
     assert not unwritten_from or deleted.unwritten_from < unwritten_from, "the slice made no progress"
     updated = deleted._replace(count=deleted.count + count, unwritten_from=unwritten_from)
-    batch.put(*updated.meta())
+    batch.put(*updated.to_record())
     if is_kept:
         kept_deletes.keep(
             db, batch, deleted.revision, deleted.written_through, updated.written_through, deletes
@@ -448,7 +445,7 @@ def remove_deleted_slice(
 ) -> tuple[RangeTombstone | None, list[bytes], int]:
     """Remove the next few records that `deleted` covers, and finally the range tombstone itself.
 
-    `later`: the range tombstones that follow it. Returns the remainder of `deleted`, the keys of the removed
+    `later` lists the newer range tombstones. Returns the remainder of `deleted`, the keys of the removed
     records, and the size of their values.
     """
     if deleted.lease_id:
@@ -518,7 +515,7 @@ def _remove_leased_slice(
 def _write_removal(batch: Any, deleted: RangeTombstone, remaining: RangeTombstone | None) -> None:
     """Write a removal batch, updating the range tombstone to `remaining` or deleting it."""
     if remaining is not None:
-        batch.put(*remaining.meta())
+        batch.put(*remaining.to_record())
     else:
-        batch.delete(deleted.meta()[0])
+        batch.delete(deleted.to_record()[0])
     batch.write()

@@ -1,12 +1,11 @@
 """Historical reads: the keys that existed at a revision, and ordered scans of the history records.
 
 The key tombstones of a deferred delete are written after it has taken effect (kvstore.mvcc.deletes). Until
-then, only the range tombstone represents them. This module hides that from its callers:
+then, only the range tombstone represents them. This module hides that: `alive_at` and `lookup` ignore a
+version that the range tombstone deletes, and `index_records` and `event_records` yield the key tombstones as
+if they were already written. To do so, the latter two must scan the affected keys.
 
-    at a revision             `alive_at` and `lookup` ignore a version that the range tombstone deletes
-    the records themselves    `index_records` and `event_records` yield the tombstones as if already written
-
-The last two functions must scan the keys whose tombstones are unwritten.
+kvstore.mvcc.keys describes the records: `c` (current versions), `r` (events) and `k` (events by key).
 
 Every revision after the first has an event, except those that a restore has skipped. Such a *gap* represents
 the writes that the old cluster made after the backup, so reads inside it and watches across it are rejected.
@@ -119,8 +118,8 @@ def versions_between(start: bytes, stop: bytes) -> tuple[bytes, bytes]:
 
 
 def alive_at(view: View, start: bytes, stop: bytes, revision: int) -> Iterator[bytes | None]:
-    """Yield, for each key alive at `revision`, the `k` record of its version then; None at yield points.
-    `start`, `stop`: a range of `c` records."""
+    """Yield the `k` record of each key's version as of `revision`, skipping keys that did not exist then.
+    `start` and `stop` are bounds of `c` records. None marks a yield point."""
     unwritten = view.unwritten(start, stop)
     for version in versions_at(view, *versions_between(start, stop), revision):
         if version is None:
@@ -152,7 +151,7 @@ def version_at(view: View, key: bytes, revision: int) -> bytes | None:
 
 
 def lookup(view: View, key: bytes, revision: int) -> bytes | None:
-    """Return header and value of one key as of `revision` (0: now), or None."""
+    """Return the header and value of a key as of `revision` (0 for the current one), or None."""
     if not revision:
         return view.get(LATEST + key)
     version = version_at(view, key, revision)

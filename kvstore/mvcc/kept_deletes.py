@@ -1,19 +1,19 @@
 """Preserves the delete events at the compact revision for watches, until the next compaction.
 
-Clients typically read, then watch from the revision of the response. On a quiet store that may be the compact
-revision, so its events must survive the sweep (kvstore.mvcc.compaction), as they do in etcd. Its puts survive
-anyway. Its tombstones cannot stay in the history, which is hashed and must be equal on all members. The sweep
-therefore moves them to these records, which omit the deleted values:
+Clients typically read, then watch from the revision of the response. On an idle store that may be the compact
+revision, so its events must survive the sweep (kvstore.mvcc.compaction), as they do in etcd. The sweep keeps
+its puts anyway. Its tombstones cannot stay in the history, which is hashed and must be equal on all members.
+The sweep therefore moves them to the following records, which omit the deleted values:
 
     prefix | main | sub | key    a delete
     prefix | sweep cursor        the marker: every event of the compact revision up to here is retained
 
-The records are stored in the index of leased keys, under the unused lease id 0. These records are not hashed.
-A state of format 2 keeps no deletes.
+The records live in the index of leased keys, under the unused lease id 0, and are excluded from the hash.
+Storage format 2 does not preserve deletes.
 
 The marker is written in the same batch as the sweep cursor, so the two agree after a crash, and snapshots and
 backups carry both. In a state that was swept without keeping the deletes, the marker is missing or behind. A
-watch from the compact revision then ends as compacted, rather than miss a delete (etcd #18089).
+watch from the compact revision then fails as compacted instead of missing a delete (etcd #18089).
 """
 
 from __future__ import annotations

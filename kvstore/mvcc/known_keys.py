@@ -56,7 +56,7 @@ def known_keys(*, is_empty: bool) -> KnownKeys | None:
     limit_bytes = index_limit_bytes()
     known: KnownKeys = accelerated.key_index.KnownKeys(limit_bytes, partial(_log_overflow, limit_bytes))
     if is_empty:
-        known.finish_learning()
+        known.finish_loading()
     return known
 
 
@@ -69,8 +69,8 @@ def load_batch(known: KnownKeys, view: SnapshotView, start: bytes, stop: bytes) 
     what LevelDB holds right now."""
     work_bytes = 0
     for record, stored in view.keeping_stubs().items(start, stop):
-        learn = known.learn_stub if is_stub(record, stored) else known.learn
-        learn(record, stored)
+        add = known.add_stub if is_stub(record, stored) else known.add
+        add(record, stored)
         work_bytes += len(stored) + RECORD_COST_BYTES
         if work_bytes >= SLICE_BYTES:
             return record + b"\x00"

@@ -238,7 +238,6 @@ def _renew(state: Overlay, lease_id: int) -> int:
 
 
 def _restart_ttl(state: Overlay, lease_id: int, ttl_s: int) -> None:
-    """Restart the TTL of a lease."""
     state.set_lease(lease_meta(lease_id), Lease.started(ttl_s, clock_ms(state)).packed())
 
 
@@ -247,7 +246,7 @@ def _delete_lease(state: Overlay, lease_id: int) -> Sliced[None]:
     keys: list[bytes] = []
     for visited, key in enumerate(_indexed_keys(state, lease_id), 1):
         if not has_lease(state, key, lease_id):
-            state.leave_lease(lease_id, key)
+            state.detach_from_lease(lease_id, key)
         elif len(keys) < deletes.LARGE_DELETE_KEYS:
             keys.append(key)
         else:

@@ -1,12 +1,12 @@
-"""Keeps the cost of a paginated list linear, although each page includes the count of all remaining keys.
+"""Caches that keep a paginated list linear in cost, although each page reports the count of remaining keys.
 
-A client reads all pages at one revision, perhaps each from another member, while others write. A member has
-two ways to serve a page, and remembers enough for each that the next page does not start over:
+A client reads all pages at one revision, possibly from different members, while other clients keep writing.
+A member serves a page in one of two ways, and caches enough that the next page need not start from scratch:
 
-    from the latest keys    The index counts them, and a `KeyDiff` corrects that by the keys that were
-                            created or deleted since the revision. Each event is read once for the whole list.
-    from history            Without the index, or if the events would cost more than the range's history. Only
-                            the keys between the nearest earlier page and this one are counted.
+    from current versions   The key index counts the current keys, and a `KeyDiff` adjusts the count for keys
+                            created or deleted since the revision. Each event is read only once per list.
+    from history            Used if there is no index, or if reading the events would cost more. It counts
+                            only the keys between the nearest earlier page and this one.
 
 The cached entries describe fixed revisions, so no write invalidates them.
 """
@@ -33,7 +33,7 @@ BOUND_BYTES_MAX: Final = 4096
 """Ranges with longer bounds are rare, and are not cached."""
 
 EVENT_UNIT_BYTES: Final = 2048
-"""An event costs one unit, like a history record, plus one per this many bytes."""
+"""Reading a history record or an event costs one work unit. An event costs another per this many bytes."""
 SLICE_UNITS: Final = 256
 
 
@@ -44,15 +44,15 @@ class KeyDiff(NamedTuple):
     old_revision: int
     new_revision: int
     units_left: int
-    """Remaining budget for reading events. Beyond it, reading history is cheaper."""
+    """The remaining budget for reading events. Once it is spent, reading from history is cheaper."""
     created: Sequence[bytes] = ()
     deleted: Sequence[bytes] = ()
     """`created` and `deleted` are sorted."""
     size_bytes: int = 0
 
     def advanced(self, view: SnapshotView) -> Sliced[KeyDiff | None]:
-        """Return the diff up to the revision of `view`; None if that costs too much time or memory. The view
-        must have no range tombstone over the span, since its events may be unwritten."""
+        """Extend the diff to the revision of `view`, or return None if that takes too much time or memory. No
+        range tombstone may overlap the span, because its delete events may not be written yet."""
         if view.revision - self.new_revision > self.units_left:
             return None
         created, deleted, size_bytes = [*self.created], [*self.deleted], self.size_bytes
@@ -81,8 +81,8 @@ class KeyDiff(NamedTuple):
         return created - deleted
 
     def old_items(self, view: SnapshotView, first: bytes, needed: int) -> Iterator[Record | None]:
-        """Yield (key, stored) from `first` on as of the old revision; None at yield points. `view` is at the
-        new one. History is read only for the keys that have changed."""
+        """Yield each key >= `first` with its header and value as of `old_revision`, and None at yield points.
+        `view` must be at `new_revision`. History is read only for keys that have changed."""
         revision = self.old_revision
         deleted = [*reversed(self.deleted[bisect_left(self.deleted, first) :])]
 
@@ -103,7 +103,7 @@ class KeyDiff(NamedTuple):
 
 
 def _add_to_diff(key: bytes, keys: list[bytes], opposite: list[bytes]) -> int:
-    """Add a key to one side of a diff, or cancel it against the other. Return the change of size in bytes."""
+    """Remove `key` from `opposite` if it is there, or else add it to `keys`. Return the change in bytes."""
     index = bisect_left(opposite, key)
     if index < len(opposite) and opposite[index] == key:
         del opposite[index]
@@ -125,23 +125,23 @@ class PageCache:
     ) -> Sliced[KeyDiff | None]:
         """Return a diff from `revision` to `view` that covers `span`, as `KeyDiff.advanced` does.
 
-        `units`: the budget for a new diff. `has_more`: whether further pages are likely.
+        `units` is the budget for a new diff. `has_more` says whether more pages are likely to be requested.
         """
-        name, empty = (revision, span.end), KeyDiff(span, revision, revision, units)
-        diff = self._diffs.get(name, empty)
+        cache_key, empty = (revision, span.end), KeyDiff(span, revision, revision, units)
+        diff = self._diffs.get(cache_key, empty)
         if diff is None:
             return None
         if span.key < diff.span.key or view.revision < diff.new_revision:
             diff = empty
-        elif view.may_hide(*diff.span.latest()):  # a large delete among the earlier pages
+        elif view.has_range_tombstone(*diff.span.latest()):  # a large delete covers an earlier page
             diff = diff._replace(span=span)
         diff = yield from diff.advanced(view)
-        if (has_more or name in self._diffs) and _has_short_bounds(span):
-            _cache_put(self._diffs, name, diff, DIFFS_MAX)
+        if (has_more or cache_key in self._diffs) and _has_short_bounds(span):
+            _cache_put(self._diffs, cache_key, diff, DIFFS_MAX)
         return diff
 
     def nearest_count(self, revision: int, span: Span) -> tuple[bytes, int] | None:
-        """Return the first key and the count of the smallest known range that ends with `span`."""
+        """Return the first key and the count of the smallest cached range that has `span` as its suffix."""
         if (count := self._counts.get((revision, span))) is not None:
             return span.key, count
         earlier = (
@@ -160,9 +160,9 @@ def _has_short_bounds(span: Span) -> bool:
     return max(len(span.key), len(span.end or b"")) <= BOUND_BYTES_MAX
 
 
-def _cache_put[Key, Value](cache: dict[Key, Value], name: Key, value: Value, count_max: int) -> None:
+def _cache_put[Key, Value](cache: dict[Key, Value], cache_key: Key, value: Value, count_max: int) -> None:
     """Insert a cache entry, evicting the least recently inserted one if the cache is full."""
-    cache.pop(name, None)
-    cache[name] = value
+    cache.pop(cache_key, None)
+    cache[cache_key] = value
     if len(cache) > count_max:
         del cache[next(iter(cache))]

@@ -1,15 +1,15 @@
-"""Finds, for many events at once, the version that each one has replaced: its *predecessor*.
+"""Bulk lookup of each event's *predecessor*: the version of the key that the event replaced.
 
-The sweep (kvstore.mvcc.compaction) visits events in the order of their revisions, but the index is in the
-order of keys. So it seeks in the index for each event, which costs as much as stepping over dozens of
-records. If a large share of the history is to be swept, it first scans the whole index once, where each
-version follows its predecessor, and keeps the pairs in memory.
+The sweep (kvstore.mvcc.compaction) visits events in revision order, but the history index is sorted by key.
+Each event therefore needs a seek in the index, which costs as much as iterating over dozens of records. So
+before sweeping a large part of the history, the sweep scans the whole index once. There, each version comes
+right after its predecessor, and the scan keeps these (version, predecessor) pairs in memory.
 
-The pairs are only a cache: the scan writes nothing, and the sweep seeks whatever it does not find here. A
-pair normally stays valid until the sweep reaches its event, because a put is removed only when the event that
-follows it is swept. A pair goes stale if its predecessor is a tombstone, which removes itself, or if a
-deferred delete later writes a tombstone between the two versions. In both cases the event re-creates the key,
-and the sweep never looks up the predecessor of a key's first version.
+The pairs are only a cache: the scan writes nothing, and the sweep falls back to a seek on a miss. A pair
+normally stays valid until the sweep reaches its event, because a put is removed only when the event that
+follows it is swept. A pair goes stale if its predecessor is a tombstone, which the sweep removes earlier, or
+if a deferred delete later writes a tombstone between the two versions. In both cases the event re-creates the
+key, and the sweep never looks up the predecessor of a key's first version.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from kvstore.mvcc.keys import EVENT, EVENT_END, INDEX, INDEX_END, REVISION_BYTES
 SCAN_SHARE_MIN = 1 / 8
 """Minimum share of the history to sweep for an index scan to be cheaper than seeks."""
 SCAN_SLICE_BYTES = 128 * 1024
-"""How much of the index a slice scans, with `_RECORD_COST_BYTES` for each record: about a millisecond."""
+"""Index bytes scanned per slice, counting `_RECORD_COST_BYTES` extra per record. About a millisecond."""
 PAIRS_BYTES_MAX = 32 * 1024 * 1024
 """Enough for a million pairs. Pairs for later revisions are left to the next scan."""
 GROUP_BYTES_MAX = 1024 * 1024
@@ -40,14 +40,14 @@ _LAST_OF_GROUP: Final = pack_revision(255, SUB_MAX)[_GROUP_NAME_BYTES:]
 
 
 def history_share(db: Any, after: bytes, through: bytes) -> float:
-    """Return the share of the events in LevelDB's tables that lies between two packed revisions, by size."""
+    """Estimate the fraction of the history on disk, in bytes, that lies between two packed revisions."""
     size_bytes: int = db.approximate_size(EVENT + after, EVENT + through)
-    whole_bytes: int = db.approximate_size(EVENT, EVENT_END)
-    return size_bytes / max(whole_bytes, 1)
+    total_bytes: int = db.approximate_size(EVENT, EVENT_END)
+    return size_bytes / max(total_bytes, 1)
 
 
 class Predecessors:
-    """The predecessors of the next events of one state. All revisions here are packed."""
+    """A cache of predecessors for the events that the sweep visits next. All revisions are in packed form."""
 
     def __init__(self) -> None:
         self._through = b""
@@ -58,15 +58,15 @@ class Predecessors:
         """Packed pairs. A dict would take five times the memory."""
         self._size_bytes = 0
         self._unpacked: dict[bytes, bytes] = {}
-        """The group that the sweep has reached."""
+        """The pairs of the group that the sweep is currently processing."""
 
     @property
     def is_scanning(self) -> bool:
         return bool(self._scan_from)
 
     def begin_scan(self, db: Any, swept: bytes, through: bytes) -> bool:
-        """Begin a scan for the sweep from `swept` to `through`, unless the last one covers the next events,
-        or seeks are cheaper. Return whether it has begun."""
+        """Start an index scan for the events from `swept` to `through`, and return True. Return False if the
+        previous scan still covers the next events, or if seeking is cheaper."""
         if swept < self._through:
             return False
         self.clear()
@@ -124,8 +124,8 @@ def find_pairs(
     left_bytes: int,
     group_bytes_max: int,
 ) -> tuple[int, bytes]:
-    """Add to `groups` the pairs among the next `left_bytes` of the index, for the events after `swept` and up
-    to `through`. Return their size, and the record at which to continue, which is empty at the end."""
+    """Scan about `left_bytes` of the index, and add the pairs for revisions in (swept, through] to `groups`.
+    Return the number of bytes added, and the record to resume at (empty if the scan is complete)."""
     last = last_prefix = b""
     added_bytes = 0
     for record in records:

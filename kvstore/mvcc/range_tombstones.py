@@ -1,8 +1,8 @@
 """A range tombstone is a single record that deletes all keys in a range, or only those with a given lease.
 
-It marks the `c` records of the range with an older revision as deleted, although they are still in LevelDB.
-Every read of latest versions checks all range tombstones. kvstore.mvcc.deletes explains when one is created
-and removed.
+The deleted keys still have their `c` records (current versions; see kvstore.mvcc.keys) in LevelDB, so every
+read of current versions checks all range tombstones. The history also needs a *key tombstone*, or delete
+event, for each key. A *deferred* delete writes these in the background (kvstore.mvcc.deletes).
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ RANGE_TOMBSTONES_MAX = 64
 
 _LENGTH = Struct(">I")
 _DEFERRED = 2**31
-"""Flag in the length of `start`: the delete is deferred, and its progress follows."""
+"""Set in the encoded length of `start` if the delete is deferred. A `_PROGRESS` field then follows."""
 _HAS_LEASE = 2**30
-"""Flag in the same field: only the keys of one lease are deleted, and the lease id comes first."""
+"""Set in the same field if only the keys of one lease are deleted. The lease id then precedes `_PROGRESS`."""
 _PROGRESS = Struct(">QI")
-"""How many key tombstones are written, and the length of `unwritten_from`, which follows."""
+"""The number of key tombstones written so far, and the length of `unwritten_from`, which comes next."""
 
 
 class RangeTombstone(NamedTuple):
@@ -41,13 +41,13 @@ class RangeTombstone(NamedTuple):
     sub: int
     """Sub-revision of the first key tombstone. With `revision` it identifies the range tombstone."""
     count: int = 0  # type: ignore[assignment]  # tuple.count is shadowed on purpose
-    """Number of key tombstones; for a deferred delete, the number written so far. For other deletes, `count`
-    and `excluded` are known only until the key tombstones are written."""
+    """The number of key tombstones. A deferred delete counts only those written so far. Other deletes do not
+    persist `count` and `excluded`, which are needed only to write the key tombstones."""
     excluded: frozenset[bytes] = frozenset()
     """Records in the range that the same command wrote earlier, and therefore deleted individually."""
     is_deferred: bool = False
-    """Whether its key tombstones are written in the background. Such a delete is the only change of its
-    revision, so any live key that it covers was written later."""
+    """Whether the key tombstones are written in the background. A deferred delete is the only change in its
+    revision, so any live key in its range was written at a later revision."""
     unwritten_from: bytes = b""
     """For a deferred delete: the `c` record of the first key whose tombstone may be unwritten; empty if all
     are written."""
@@ -60,12 +60,12 @@ class RangeTombstone(NamedTuple):
 
     @property
     def written_through(self) -> bytes:
-        """The revision, packed, just before the next key tombstone."""
+        """The packed revision that immediately precedes the next key tombstone to be written."""
         next_revision = pack_revision(self.revision, self.sub + self.count)
         return (int.from_bytes(next_revision) - 1).to_bytes(REVISION_BYTES)
 
-    def meta(self) -> tuple[bytes, bytes]:
-        """Return the metadata record, which is stored until the deleted records are removed."""
+    def to_record(self) -> tuple[bytes, bytes]:
+        """Serialize to a LevelDB key and value, which are stored until the deleted records are removed."""
         name = META_RANGE_TOMBSTONE + pack_revision(self.revision, self.sub)
         size = len(self.start)
         if not self.is_deferred:
@@ -79,7 +79,7 @@ class RangeTombstone(NamedTuple):
 
 
 def unpack_range_tombstone(record: bytes, value: bytes) -> RangeTombstone:
-    """The inverse of `meta`, for the fields that are persisted. Raises struct.error for invalid data."""
+    """Deserialize the output of `to_record`. Raises struct.error for invalid data."""
     revision, sub = unpack_revision(record, len(META_RANGE_TOMBSTONE))
     (size,) = _LENGTH.unpack_from(value)
     offset = _LENGTH.size
@@ -120,10 +120,10 @@ def is_deleted(tombstones: Sequence[RangeTombstone], record: bytes, stored: byte
 def is_deleted_since(
     unwritten: Sequence[RangeTombstone], record: bytes, main: int, revision: int, stored: Callable[[], bytes]
 ) -> bool:
-    """Return whether an unwritten key tombstone follows the newest version of a key at or below `revision`.
+    """Return whether one of the `unwritten` deletes removed a version of a key at or before `revision`.
 
-    `record` is the key's `c` record, `main` is the version's revision, and `stored` returns its header and
-    value.
+    `record` is the key's `c` record. The version, written at revision `main`, must be the key's newest one as
+    of `revision`. `stored` returns its header and value.
     """
     return any(
         main < t.revision <= revision

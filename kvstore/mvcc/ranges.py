@@ -56,7 +56,8 @@ times in memory while it is sent. Not configurable: a txn that exceeds it must f
 SORT_RUN = 2048
 
 PAGE_UNITS_MAX = 1024
-"""A range with few keys may have a long history, so its diff may cost a full page, up to this limit."""
+"""A `KeyDiff` may always cost as many work units as the page has keys, up to this limit, because even a range
+with few keys may have a long history (kvstore.mvcc.pages)."""
 
 ITEM_BYTES = 64
 """The overhead that is charged per item, in addition to its bytes."""
@@ -105,9 +106,9 @@ def range_over(
 ) -> Sliced[RangeResult]:
     """Execute `request` on `view`. Raises ApiError.
 
-    `share`: a read's share of the memory budget for responses. A read may be refused when that budget is
-    exhausted, but a command that is being applied may not. `hidden`: keys to treat as if they did not exist.
-    `page_bytes`: if not 0, the request is a page, which ends before it exceeds this size.
+    `share` is a read's reservation in the memory budget for responses. A read may be refused when that budget
+    is exhausted, but a command that is being applied may not. Keys in `hidden` are treated as nonexistent. If
+    `page_bytes` is not 0, the request is a page, and its result is truncated to that size.
     """
     check_revision(view, request.revision)
     span = request_span(request.key, request.range_end)
@@ -183,7 +184,7 @@ def _revision_filter(request: RangeRequest) -> Callable[[bytes], bool] | None:
     return predicate
 
 
-# -- finding ------------------------------------------------------------------------------------------
+# -- scanning -----------------------------------------------------------------------------------------
 
 
 class _Part(NamedTuple):
@@ -354,7 +355,7 @@ def _load_values(view: View, items: list[Item], revision: int) -> Iterator[Item]
         yield key, stored
 
 
-# -- answering ----------------------------------------------------------------------------------------
+# -- responses ----------------------------------------------------------------------------------------
 
 
 def fill_response(response: RangeResponse, result: RangeResult, budget: Budget | None = None) -> Sliced[None]:

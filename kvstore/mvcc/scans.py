@@ -1,10 +1,10 @@
 """Scans: iterators that yield lists of records in key order.
 
 Each list is one slice of work (kvstore.slices). It has at most `SLICE_RECORDS` records, and ends once it
-reaches `SLICE_BYTES`. The layers above a view thus pay Python call overhead per list, not per record.
+reaches `SLICE_BYTES`. Callers thus pay the overhead of a Python call once per list, not once per record.
 
-An empty list marks skipped records. It is a yield point for consumers that otherwise pause only after a
-certain amount of output.
+An empty list means that the scan skipped some records. It gives consumers a chance to yield to the event
+loop, since they otherwise pause only after a certain amount of output.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ type Scan = Iterator[list[Record]]
 SLICE_RECORDS = 512
 
 ALL: Final = sys.maxsize
-"""The default for `needed`: how many records the consumer expects to take. A list ends at that count to avoid
-reading unneeded values, but the scan can still be continued."""
+"""The default for `needed`, which is the number of records that the consumer expects to use. The current list
+ends at that count, to avoid reading unneeded values, but the consumer may still continue the scan."""
 
 
 def in_slices(items: Iterable[Record | None], needed: int = ALL) -> Scan:
@@ -67,7 +67,7 @@ def flatten_scan(scan: Scan) -> Iterator[Record | None]:
 
 
 def filtered(records: list[Record], kept: list[Record]) -> list[list[Record]]:
-    """Return the lists that a scan yields when `records` are filtered down to `kept`."""
+    """Return the lists to yield for `kept`, a subset of `records`. An empty list signals skipped records."""
     return [kept, []] if 0 < len(kept) < len(records) else [kept]
 
 

@@ -1,17 +1,17 @@
 """Client sessions, which make retried writes take effect exactly once (Raft dissertation, section 6.3).
 
-A session has one write in flight at a time, so the state keeps only its latest: the sequence number, a
-fingerprint of the user and the request, and the response. Each write in the log carries a *tag* with the
-first two, and is compared with that record when it is applied:
+A session has only one write in flight at a time, so the state stores only its latest write: the sequence
+number, a fingerprint of the user and the request, and the response. Each write in the log carries a *tag*
+with its session id, sequence number and fingerprint. Applying the write compares the tag with the record:
 
-    a higher sequence number            it is executed, and replaces the record
-    the same number and fingerprint     it is a retry, and gets the stored response
-    anything else                       it has no effect: its client has moved on
+    a higher sequence number            the write is executed, and replaces the record
+    the same number and fingerprint     the write is a retry, and gets the stored response
+    anything else                       the write is stale, and has no effect
 
-A session begins with its first write. The least recently used ones are evicted, and must never be recreated,
-or a late retry would be executed twice. So a session's id starts with its *birth index*, a log index from
-before its first write. The state remembers the highest birth index that it has evicted, the *floor*, and an
-unknown session is expired unless it was born later. No clock is involved.
+A session begins with its first write. The least recently used sessions are evicted, and must never be
+recreated, or a late retry would be executed twice. So a session id starts with a *birth index*: a log index
+from before the session's first write. The state stores the highest birth index of any evicted session, called
+the *floor*. An unknown session counts as expired unless its birth index is above it. No clock is involved.
 
 The records are written in the same batch as the writes, and are sent in snapshots. Backups leave them out.
 """
@@ -46,8 +46,7 @@ TAG_BYTES: Final = 32
 """Tag layout: birth index and random number (together the session id), sequence number, fingerprint. Each is
 8 bytes, big endian."""
 HEAD_BYTES: Final = 24
-"""A record: the sequence number, the fingerprint, and a counter that orders all records. The response
-follows."""
+"""The size of a record's sequence number, fingerprint and LRU counter, which precede the stored response."""
 
 STORED_TRAILER: Final = "quorumlog-stored"
 """Marks an error as the write's stored response, rather than the failure of one attempt."""
@@ -79,8 +78,8 @@ def split_tags(tags: bytes) -> list[bytes]:
 def is_valid_record(record: bytes, value: bytes) -> bool:
     if record == META_SESSION_FLOOR:
         return len(value) == META_NUMBER.size
-    is_whole = len(record) == len(META_SESSION) + ID_BYTES and len(value) > HEAD_BYTES
-    return is_whole and record.startswith(META_SESSION) and value[HEAD_BYTES] <= _TXN
+    has_valid_size = len(record) == len(META_SESSION) + ID_BYTES and len(value) > HEAD_BYTES
+    return has_valid_size and record.startswith(META_SESSION) and value[HEAD_BYTES] <= _TXN
 
 
 class Sessions:
@@ -116,7 +115,7 @@ class Sessions:
         return len(tags) == 1 or len({tag[:ID_BYTES] for tag in tags}) == len(tags)
 
     def stored_response(self, tag: bytes) -> Result:
-        """Return the result of a write that is not new."""
+        """Return the stored result for a retried write, or SESSION_EXPIRED for a stale one."""
         stored = self._records.get(META_SESSION + tag[:ID_BYTES])
         if stored is None or stored[:16] != tag[ID_BYTES:]:
             return SESSION_EXPIRED.error()

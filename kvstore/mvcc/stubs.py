@@ -1,6 +1,7 @@
-"""Stubs: the LevelDB entry of a `c` or `r` record whose value is in a value file (ADR 0039).
+"""Stubs, which LevelDB stores in place of records whose large values are kept in value files (ADR 0039).
 
-    the record up to the end of its header, with the highest bit of its first byte set | pointer
+Only current versions (`c` records) and events (`r` records) hold values; see kvstore.mvcc.keys. A stub is the
+record up to the end of its header, with the highest bit of the first byte set, followed by a pointer.
 
 That bit is never set in a full record: `c` begins with a revision, and `r` with its flags. The key, mod
 revision, version and lease keep their offsets, so code that needs only these fields can treat stubs and full
@@ -27,8 +28,7 @@ FAMILIES: Final = (EVENT, LATEST)
 """The records that hold values."""
 
 STUB_MIN: Final = b"\x80"
-"""Within these families, stubs sort after this, and whole records before it. Hot paths compare with it to
-save a call."""
+"""Stubs sort after this value, and full records before it. Hot paths compare with it to avoid a call."""
 
 
 def is_stub(record: bytes, value: bytes) -> bool:
@@ -41,7 +41,7 @@ def make_stub(head: bytes, pointer: bytes) -> bytes:
 
 
 def head_of(record: bytes, value: bytes) -> bytes:
-    """Return a stub's record up to the end of its header, and any other record unchanged."""
+    """Strip the pointer and the marker bit from a stub. Return any other value unchanged."""
     if value < STUB_MIN or not record.startswith(FAMILIES):
         return value
     return (value[0] & 0x7F).to_bytes() + value[1:-POINTER_BYTES]
@@ -61,7 +61,7 @@ def file_bytes(record: bytes, value: bytes) -> int:
     return pointer_of(value)[2] if is_stub(record, value) else 0
 
 
-def whole_bytes(record: bytes, value: bytes) -> int:
+def full_bytes(record: bytes, value: bytes) -> int:
     """Return a record's size including its value."""
     if len(value) < POINTER_BYTES or not is_stub(record, value):
         return len(value)

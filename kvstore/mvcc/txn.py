@@ -81,7 +81,7 @@ def put(state: Overlay, request: PutRequest) -> PutResponse | None:
         create, _, version, old_lease = unpack_header(old)
         version += 1
         if old_lease and old_lease != lease:
-            state.leave_lease(old_lease, key)
+            state.detach_from_lease(old_lease, key)
     if lease:
         state.set(leased_meta(lease, key), b"")
     stored = pack_header(create, revision, version, lease) + value

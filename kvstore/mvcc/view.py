@@ -1,24 +1,22 @@
 """Consistent views of the store, through which reads and commands access its records.
 
-There are two kinds. A `SnapshotView` is a point-in-time view: writes continue concurrently, and a long scan
-may pause between any two slices. An `Overlay` is what commands see: the state in LevelDB, and on top of it
-the changes that will go into LevelDB's next batch.
+LevelDB holds a `c` record for the current version of each key, an `r` record for each event, and `k` records
+that index the events by key (kvstore.mvcc.keys). A variable named `record` is such a LevelDB key, whereas a
+`Record` is a (key, value) pair. The *head* of a value is its beginning, up to the end of the MVCC header.
+
+A `SnapshotView` is a point-in-time view: writes continue concurrently, and a long scan may pause between any
+two slices. Commands use an `Overlay`, which combines LevelDB with the changes for its next write batch.
 
 No view takes a LevelDB snapshot, and no other code may, because LevelDB 1.22 then loses deletions. (The fix,
 its commit 13e3c4e, is in no release.) A LevelDB compaction that runs while a snapshot is open keeps two
-versions of a key, perhaps in two adjacent tables. A later one may take only the newer version, a deletion,
-and drop it, which resurrects the key.
+versions of a key, perhaps in two adjacent tables. A later compaction may pick up only the newer version, a
+deletion, and drop it, which resurrects the key. Views use iterators instead. An iterator does not affect
+compactions: it pins the current tables and memtable until it is closed.
 
-Views use iterators instead. An iterator is also a point-in-time view, but does not affect compactions: it
-pins the tables and the memtable of that moment until it is closed.
-
-Where they can, both kinds look up existing records in the index (kvstore.mvcc.known_keys), so that they do
-not step over deleted and overwritten ones.
-
-Both kinds return whole records, even where LevelDB has a stub (kvstore.mvcc.stubs). Work that needs no values
-uses `head` or `without_values`, which read no value file.
-
-Both kinds read with `verify_checksums`: without it a flipped bit in a table is returned as valid data.
+Where possible, views find records through the in-memory index (kvstore.mvcc.known_keys), to avoid iterating
+over deleted and overwritten ones. If LevelDB holds only a pointer to a value file (kvstore.mvcc.stubs), they
+read the value from that file; `head` and `without_values` skip this read. All reads use `verify_checksums`,
+since LevelDB would otherwise return corrupt data as valid.
 """
 
 from __future__ import annotations
@@ -55,30 +53,30 @@ from kvstore.mvcc.range_tombstones import (
     overlapping_unwritten,
 )
 from kvstore.mvcc.scans import ALL, SLICE_RECORDS, Record, Scan, filtered, in_slices
-from kvstore.mvcc.stubs import STUB_MIN, head_of, whole_bytes
+from kvstore.mvcc.stubs import STUB_MIN, full_bytes, head_of
 from kvstore.slices import SLICE_BYTES
 
 SKIPPED_PER_SLICE_MAX = 256
-"""Deleted records that a scan skips before a yield point."""
+"""The maximum number of deleted records that a scan skips before it yields to the event loop."""
 
 SEEK_BATCH_MIN = 16
 SEEK_BATCH_MAX = 1024
-"""How many records a scan takes from the index at a time, and reads one by one."""
+"""Bounds on the number of keys that a scan fetches from the index at once, and then seeks individually."""
 SLOW_STEP_S = 100e-6
 """An iterator step that takes this long has skipped hundreds of deleted or overwritten records."""
 READ_AHEAD_MAX = 64
-"""Once a scan has passed the `needed` records, its lists start small and grow to this length."""
+"""The maximum batch size for a scan that continues beyond the `needed` records its caller asked for."""
 
 type Expand = Callable[[bytes, bytes], bytes]
 """Converts a record that may be a stub to the form that a view returns."""
 
 
 class View(Protocol):
-    """Raw records of one state. For their keys see kvstore.mvcc.keys."""
+    """Read access to the raw records of one state."""
 
     @property
     def revision(self) -> int:
-        """The revision of this state; inside a txn that has written, the txn's own."""
+        """The current revision. Once a txn has written something, this is the revision of that txn."""
         ...
 
     @property
@@ -91,7 +89,7 @@ class View(Protocol):
         ...
 
     def without_values(self) -> View:
-        """Return a variant that reads like `head`. Valid until this view changes or is closed."""
+        """Return a view that may omit values, as `head` does. Valid until this one changes or closes."""
         ...
 
     def scan(self, start: bytes, stop: bytes) -> Scan:
@@ -106,17 +104,17 @@ class View(Protocol):
         """Return the number of live `c` records in [start, stop); None if that would take a scan."""
         ...
 
-    def may_hide(self, start: bytes, stop: bytes) -> bool:
-        """True if [start, stop) may hold deleted `c` records, which `items` and `keys` still yield."""
+    def has_range_tombstone(self, start: bytes, stop: bytes) -> bool:
+        """Whether a range tombstone overlaps [start, stop). `items` and `keys` ignore range tombstones."""
         ...
 
     def unwritten(self, start: bytes, stop: bytes) -> Sequence[RangeTombstone]:
-        """Return the range tombstones over `c` records in [start, stop) whose key tombstones are not all
-        written, in revision order. `items`, `keys` and `last` omit the unwritten key tombstones."""
+        """Return the range tombstones in [start, stop) whose per-key tombstones are still being written, in
+        revision order. `items`, `keys` and `last` omit the tombstones that are not written yet."""
         ...
 
     def items(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Like `scan`, one by one. A value file is read only when its record is reached."""
+        """Like `scan`, but yield individual records, and read value files lazily."""
         ...
 
     def keys(self, start: bytes, stop: bytes) -> Iterator[bytes]:
@@ -143,7 +141,7 @@ class KnownKeys(Protocol):
         ...
 
     def stub(self, record: bytes) -> bytes | None:
-        """Return the stub that LevelDB has for a `c` record; None if there is none, or it is not loaded."""
+        """Return the stub of a `c` record, or None if it has no stub or has not been loaded yet."""
         ...
 
     def count(self, start: bytes, stop: bytes) -> int: ...
@@ -157,34 +155,32 @@ class KnownKeys(Protocol):
         ...
 
     def record_write(self, record: bytes, stored: bytes | None) -> bool:
-        """Record a change. `stored`: None if the record is deleted. Return False if the write is known to be
-        a no-op."""
+        """Record a put, or a delete if `stored` is None. Return False if the write is a known no-op."""
         ...
 
-    def learn(self, record: bytes, stored: bytes) -> None:
+    def add(self, record: bytes, stored: bytes) -> None:
         """Add a record loaded from LevelDB."""
         ...
 
-    def learn_stub(self, record: bytes, stub: bytes) -> None:
-        """Add a `c` record for which LevelDB has `stub`, or note that its value has moved."""
+    def add_stub(self, record: bytes, stub: bytes) -> None:
+        """Add a `c` record that is stored as a stub, or update the stub after its value has moved."""
         ...
 
-    def finish_learning(self) -> None: ...
+    def finish_loading(self) -> None: ...
 
 
 class SnapshotView:
-    """A point-in-time view of LevelDB, with the corresponding revision. Create and use it on the loop's
-    thread."""
+    """A point-in-time view of LevelDB at one revision. Create and use it on the event loop's thread."""
 
     __slots__ = (
         "_expand",
-        "_known_changes",
+        "_index_changes",
         "_known_keys",
         "_pin",
-        "_points",
         "_reads_files",
         "_released",
-        "_scans",
+        "_scanner",
+        "_seeker",
         "compact_revision",
         "is_swept",
         "range_tombstones",
@@ -202,14 +198,14 @@ class SnapshotView:
         known_keys: KnownKeys | None = None,
         released: Callable[[], None] | None = None,
     ) -> None:
-        """Pin the current state of `db`. `released` is called when it is closed."""
+        """Pin the current state of `db`. `released` is called when the view is closed."""
         self._known_keys = known_keys
-        self._known_changes = 0 if known_keys is None else known_keys.changes
+        self._index_changes = 0 if known_keys is None else known_keys.changes
         # A long scan must not evict hot blocks from the cache.
-        self._scans = db.raw.iterator(verify_checksums=True, fill_cache=False)
-        self._points = db.raw.raw_iterator(verify_checksums=True)
+        self._scanner = db.raw.iterator(verify_checksums=True, fill_cache=False)
+        self._seeker = db.raw.raw_iterator(verify_checksums=True)
         self._pin = db.files.pin
-        self._expand: Expand = db.whole
+        self._expand: Expand = db.resolve_stub
         self._reads_files: bool = db.has_value_files
         self.range_tombstones = range_tombstones
         self._released = released
@@ -222,10 +218,10 @@ class SnapshotView:
         self._known_keys = None
 
     def _index(self, record: bytes) -> KnownKeys | None:
-        """Return the index, if it covers `record` and still has the same records as this view. Their heads
-        may be newer."""
+        """Return the index if it covers `record`, and no keys were added or removed since this view was
+        created. The heads in the index may still be newer than the view."""
         known = self._known_keys
-        if known is None or not known.is_complete or known.changes != self._known_changes:
+        if known is None or not known.is_complete or known.changes != self._index_changes:
             return None
         return known if record.startswith(INDEXED_PREFIXES) else None
 
@@ -238,8 +234,7 @@ class SnapshotView:
         return view
 
     def keeping_stubs(self) -> SnapshotView:
-        """Return this view without its index, and with stubs in place of their records. It is valid until
-        this one is closed."""
+        """Return a view that ignores the index and leaves stubs unresolved. Valid until this one closes."""
         view = copy(self)
         view._expand = _keep_stub
         view._pin = view._released = view._known_keys = None
@@ -258,17 +253,17 @@ class SnapshotView:
         return None if value is None else head_of(record, value)
 
     def record_size(self, record: bytes) -> int:
-        """Return the size of a whole record, without reading a value file; 0 if there is none."""
-        return whole_bytes(record, self._get_raw(record) or b"")
+        """Return the full size of a record, or 0 if it does not exist. Does not read value files."""
+        return full_bytes(record, self._get_raw(record) or b"")
 
     def _get_raw(self, record: bytes) -> bytes | None:
         if (index := self._index(record)) is not None and index.head(record) is None:
             return None
-        points = self._points
-        points.seek(record)
-        if not points.valid() or points.key() != record:
+        seeker = self._seeker
+        seeker.seek(record)
+        if not seeker.valid() or seeker.key() != record:
             return None
-        value: bytes = points.value()
+        value: bytes = seeker.value()
         if (
             self.range_tombstones
             and record.startswith(LATEST)
@@ -278,7 +273,7 @@ class SnapshotView:
         return value
 
     def latest(self, start: bytes, stop: bytes, needed: int = ALL) -> Scan:
-        if not self.may_hide(start, stop):
+        if not self.has_range_tombstone(start, stop):
             return self.scan(start, stop, needed)
         return self._scan_live(self._items(start, stop), start, stop, needed)
 
@@ -292,9 +287,9 @@ class SnapshotView:
 
     def count(self, start: bytes, stop: bytes) -> int | None:
         index = self._index(start)
-        return None if index is None or self.may_hide(start, stop) else index.count(start, stop)
+        return None if index is None or self.has_range_tombstone(start, stop) else index.count(start, stop)
 
-    def may_hide(self, start: bytes, stop: bytes) -> bool:
+    def has_range_tombstone(self, start: bytes, stop: bytes) -> bool:
         return bool(overlapping(self.range_tombstones, start, stop))
 
     def unwritten(self, start: bytes, stop: bytes) -> Sequence[RangeTombstone]:
@@ -339,7 +334,7 @@ class SnapshotView:
                 # plyvel 1.5.1 checks LevelDB's status only after reading another record. Corruption in the
                 # very last block looks like an early end, which would silently truncate a copy or hash of the
                 # state. This seek repeats the last step and raises the error.
-                self._points.seek(start)
+                self._seeker.seek(start)
                 return
             reached, visited = records[-1][0], visited + len(records)
             if reached >= stop:
@@ -351,9 +346,9 @@ class SnapshotView:
             start = reached + b"\x00"
 
     def _iterate_from(self, start: bytes, count_max: int) -> Iterator[Record]:
-        """Iterate from `start`. Valid until the next call, which re-seeks, so scans may interleave."""
-        self._scans.seek(start)
-        return islice(self._scans, count_max)
+        """Return an iterator that is valid until the next call. Each call seeks, so scans may interleave."""
+        self._scanner.seek(start)
+        return islice(self._scanner, count_max)
 
     def _items_backwards(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
         while _is_indexed(start, stop) and (index := self._index(start)) is not None:
@@ -363,22 +358,21 @@ class SnapshotView:
             if len(records) < SEEK_BATCH_MIN:
                 return
             stop = records[-1]
-        yield from _iterate_backwards(self._points, start, stop)
+        yield from _iterate_backwards(self._seeker, start, stop)
 
     def _seek(self, record: bytes) -> bytes:
         """Return the value of a record that is in the index."""
-        points = self._points
-        points.seek(record)
-        if not points.valid() or points.key() != record:
+        seeker = self._seeker
+        seeker.seek(record)
+        if not seeker.valid() or seeker.key() != record:
             raise AssertionError("the index has a record that LevelDB lacks")
-        return points.value()  # type: ignore[no-any-return]
+        return seeker.value()  # type: ignore[no-any-return]
 
-    def everything(self, after: bytes = b"") -> Scan:
-        """Scan the records of this state that follow `after`: everything a copy needs to continue with the
-        same log.
+    def scan_all(self, after: bytes = b"") -> Scan:
+        """Scan all records after the key `after`, to create a replica that can continue with the same log.
 
-        Tombstones that a large delete in progress has written ahead are left out (kvstore.mvcc.deletes): the
-        copy applies that whole delete from the log.
+        An unfinished large delete may have written tombstones above the current revision
+        (kvstore.mvcc.deletes). They are omitted, because the replica applies that delete from the log.
         """
         bound = pack_revision(self.revision + 1, 0)
         families = (EVENT, INDEX)
@@ -398,8 +392,8 @@ class SnapshotView:
     def close(self) -> None:
         """Release the tables and value files that this view pins. Idempotent."""
         self._pin = None
-        self._scans.close()
-        self._points.close()
+        self._scanner.close()
+        self._seeker.close()
         released, self._released = self._released, None
         if released is not None:
             released()
@@ -408,9 +402,9 @@ class SnapshotView:
 class Overlay:
     """The state in LevelDB plus the pending changes of the commands that were applied since its last batch.
 
-    `pending` maps each changed record to its new value, or to None if it was deleted. Later changes of a
-    record replace earlier ones, and in the end `pending` is the write batch. `rollback` undoes a txn that
-    fails midway, so that no other command sees its partial effects.
+    `pending` maps each changed record to its new value, or to None if it was deleted. It holds only the
+    latest change of each record, and eventually becomes the write batch. `rollback` undoes a txn that fails
+    midway, so that no other command sees its partial effects.
     """
 
     __slots__ = (
@@ -455,7 +449,7 @@ class Overlay:
         self.new_range_tombstones: list[RangeTombstone] = []
         self._new_range_tombstones_before = 0
         self.base_revision = revision
-        """The revision before the command that is being applied, which writes at the next one."""
+        """The revision before the current command. That command writes at `base_revision + 1`."""
         self.sub = 0
         """Number of changes made by the current command, which is also its next sub-revision."""
         self.compact_revision = compact_revision
@@ -464,11 +458,11 @@ class Overlay:
         self.pending_bytes = 0
         """Total size of the values set so far: an upper bound on the values in `pending`."""
         self.previous: dict[bytes, bytes] | None = None
-        """Previous versions for some of the changes, keyed by `r` record. None unless a watch wants them."""
+        """Previous versions of some changed keys, by `r` record. None unless a watch requested `prev_kv`."""
         self.committed_records = self.committed_bytes = 0
-        """`len(pending)` and `pending_bytes` before the current group."""
+        """`len(pending)` and `pending_bytes` before the current group of commands was applied."""
         self.lease_records: set[bytes] = set()
-        """The pending records that `kvstore.mvcc.leases` mirrors."""
+        """The pending lease records, which must also be applied to the in-memory `leases.LeaseTable`."""
         self.has_published = False
         """Whether a member's published attributes are among the pending records."""
         self._order: list[bytes] = []
@@ -505,8 +499,8 @@ class Overlay:
         return None if value is None else head_of(record, value)
 
     def record_size(self, record: bytes) -> int:
-        """Return the size of a whole record that is not pending, without reading a value file."""
-        return whole_bytes(record, self.db.raw.get(record, b"", verify_checksums=True))
+        """Return the full size of a record that has no pending change. Does not read value files."""
+        return full_bytes(record, self.db.raw.get(record, b"", verify_checksums=True))
 
     def get(self, record: bytes) -> bytes | None:
         if record in self.pending:
@@ -528,20 +522,20 @@ class Overlay:
         return in_slices(self.live_items(start, stop), needed)
 
     def live_items(self, start: bytes, stop: bytes) -> Iterator[Record | None]:
-        """Like `latest`, one by one, with None at yield points."""
+        """Like `latest`, but yield individual records, and None wherever the caller should pause."""
         range_tombstones = overlapping(self.range_tombstones, start, stop)
         items = self.items(start, stop)
         return _without_deleted(items, range_tombstones, self.pending) if range_tombstones else items
 
     def count(self, start: bytes, stop: bytes) -> int | None:
         index = self._index(start, stop)
-        if index is None or self.may_hide(start, stop):
+        if index is None or self.has_range_tombstone(start, stop):
             return None
-        changed = self._pending_keys(start, stop)
+        changed = self.pending_in(start, stop)
         added = sum((self.pending[r] is not None) - (index.head(r) is not None) for r in changed)
         return index.count(start, stop) + added
 
-    def may_hide(self, start: bytes, stop: bytes) -> bool:
+    def has_range_tombstone(self, start: bytes, stop: bytes) -> bool:
         return bool(overlapping(self.range_tombstones, start, stop))
 
     def unwritten(self, start: bytes, stop: bytes) -> Sequence[RangeTombstone]:
@@ -549,7 +543,7 @@ class Overlay:
 
     def items(self, start: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
         stored = self._scan_stored(start, stop)
-        changed = self._pending_keys(start, stop)
+        changed = self.pending_in(start, stop)
         return self._merge(stored, changed) if changed else stored
 
     def _index(self, start: bytes, stop: bytes) -> KnownKeys | None:
@@ -571,7 +565,7 @@ class Overlay:
             if len(records) < SEEK_BATCH_MAX:
                 return
             start = records[-1] + b"\x00"
-            if index.count(start, stop) > SEEK_BATCH_MAX:  # stepping is faster
+            if index.count(start, stop) > SEEK_BATCH_MAX:  # iterating is faster than that many lookups
                 break
         if self._has_values:
             yield from self.db.iterator(start=start, stop=stop, verify_checksums=True)
@@ -583,7 +577,7 @@ class Overlay:
         return (record for record, _ in self.items(start, stop))
 
     def last(self, start: bytes, stop: bytes) -> tuple[bytes, bytes] | None:
-        changed = self._pending_keys(start, stop)
+        changed = self.pending_in(start, stop)
         with self.db.raw.raw_iterator(verify_checksums=True) as iterator:
             for record, value in _iterate_backwards(iterator, start, stop):
                 while changed and changed[-1] > record:
@@ -592,7 +586,7 @@ class Overlay:
                     if pending is not None:
                         return newest, pending
                 if record not in self.pending:
-                    return record, self.db.whole(record, value)
+                    return record, self.db.resolve_stub(record, value)
                 pending = self.pending[record]
                 if pending is not None:
                     return record, pending
@@ -620,9 +614,8 @@ class Overlay:
             if pending is not None:
                 yield record, pending
 
-    def _pending_keys(self, start: bytes, stop: bytes) -> list[bytes]:
-        """Return the pending records in [start, stop), sorted: a copy, so that writes do not disturb a
-        scan."""
+    def pending_in(self, start: bytes, stop: bytes) -> list[bytes]:
+        """Return a new sorted list of the pending records in [start, stop), including deletes."""
         if len(self._order) < len(self.pending):
             self._order += islice(self.pending, len(self._order), None)  # new keys are at the end of a dict
             self._order.sort()  # fast, since the list is mostly sorted
@@ -643,26 +636,22 @@ class Overlay:
         self.lease_records.add(record)
         self.set(record, value)
 
-    def leave_lease(self, lease_id: int, key: bytes) -> None:
+    def detach_from_lease(self, lease_id: int, key: bytes) -> None:
         """Remove `key` from this lease's index. If the deferred revocation of an earlier lease with this id
-        still needs the entry, leave it for that work to remove."""
-        if self.may_leave_lease(lease_id, key):
+        still needs the entry, keep it: the revocation removes it later."""
+        if self.can_detach_from_lease(lease_id, key):
             self.set(leased_meta(lease_id, key), None)
 
-    def may_leave_lease(self, lease_id: int, key: bytes) -> bool:
+    def can_detach_from_lease(self, lease_id: int, key: bytes) -> bool:
         return not is_lease_index_needed(self.range_tombstones, lease_id, LATEST + key)
 
     def change(self, latest: bytes, stored: bytes | None, at: bytes, event: bytes, index: bytes) -> None:
-        """Write a change of one key at the next sub-revision: its `c` record, its event at the packed
-        revision `at`, and the event's `index` record."""
+        """Put or delete one key at the next sub-revision. This writes its `c` record `latest`, its `event` at
+        the packed revision `at`, and its `k` record `index`."""
         self.set(latest, stored)
         self.set(EVENT + at, event)
         self.set(index, INDEX_PUT if stored is not None else INDEX_TOMBSTONE)
         self.sub += 1
-
-    def pending_in(self, start: bytes, stop: bytes) -> list[bytes]:
-        """Return the pending records in [start, stop), including deletes."""
-        return self._pending_keys(start, stop)
 
     def delete_range(self, tombstone: RangeTombstone) -> None:
         """Add a range tombstone, which hides the LevelDB records in its range."""
@@ -670,7 +659,7 @@ class Overlay:
         self.range_tombstones = (*self.range_tombstones, tombstone)
 
     def begin(self) -> None:
-        """Make the command's changes from here on undoable, until `end_command`."""
+        """Start journaling changes, so that `rollback` can undo them. `end_command` stops the journal."""
         self._journal = []
         self._new_range_tombstones_before = len(self.new_range_tombstones)
 
@@ -683,7 +672,7 @@ class Overlay:
 
     @contextmanager
     def atomically(self) -> Iterator[None]:
-        """Undo the puts and deletes of single keys in the block, across revisions, if it raises."""
+        """If the block raises, undo its single-key puts and deletes, even if they span several revisions."""
         pending, revision = self.pending.copy(), self.base_revision
         try:
             yield

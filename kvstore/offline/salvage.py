@@ -1,14 +1,13 @@
 """Recovers the intact data from a stopped member's damaged state, in three steps (ADR 0045).
 
-    replay   the log onto a copy of the state, up to the first write that depends on damaged data
-    copy     the current version of each key into a new state, with the leases, users and roles
-    save     that state, which is compacted at its revision: a history with holes would mislead watches
+    1. Replay the log onto a copy of the state, up to the first write that depends on damaged data.
+    2. Copy the current version of each key into a new state, along with the leases, users and roles.
+    3. Save that state, compacted at its revision, because a history with gaps would mislead watches.
 
-A value in a file is lost if its checksum is wrong. A corrupt block of LevelDB hides a range of records, and
-nothing in that range is trusted: an older table may have outdated versions. Keys whose `c` records are hidden
-are taken from the history instead. If that is hidden too, their range is reported as lost.
-
-The data directory is only read.
+A value in a value file is lost if its checksum is wrong. A corrupt LevelDB block makes a range of records
+unreadable, and nothing in that range is trusted, because an older table may hold outdated versions. If a
+key's current version (its `c` record) is unreadable, it is recovered from the history. If the history is
+unreadable too, the key range is reported as lost. The data directory is never modified.
 """
 
 from __future__ import annotations
@@ -230,7 +229,7 @@ def _live_keys(db: Engine, facts: StateFacts, losses: Losses) -> Iterator[tuple[
             yield from _recover_from_history(db, facts, item, losses)
         elif not is_deleted(facts.range_tombstones, *item):
             try:
-                yield item[0][len(LATEST) :], db.whole(*item)
+                yield item[0][len(LATEST) :], db.resolve_stub(*item)
             except ValueDamaged as error:
                 losses.keys.append(LostKey(error.value.key, error.value.revision))
 
@@ -243,16 +242,16 @@ class _UnreadableRange(NamedTuple):
 
 
 def _recover_from_history(
-    db: Engine, facts: StateFacts, hidden: _UnreadableRange, losses: Losses
+    db: Engine, facts: StateFacts, unreadable: _UnreadableRange, losses: Losses
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Like `_live_keys`, for keys whose `c` records are hidden."""
-    start = hidden.start
+    """Like `_live_keys`, for keys whose `c` records are unreadable."""
+    start = unreadable.start
     view = SnapshotView(
         db, facts.revision, facts.compact_revision, is_swept=False, range_tombstones=facts.range_tombstones
     )
     with closing(view):
         try:
-            for version in filter(None, alive_at(view.without_values(), *hidden, facts.revision)):
+            for version in filter(None, alive_at(view.without_values(), *unreadable, facts.revision)):
                 key, event = index_key(version[:-REVISION_BYTES]), None
                 with suppress(plyvel.CorruptionError):
                     event = db.get(event_of_index(version))
@@ -262,7 +261,7 @@ def _recover_from_history(
                     yield key, stored_of_event(event, key)
                 start = LATEST + key + b"\x00"
         except plyvel.CorruptionError:
-            losses.ranges.append(LostRange(start[len(LATEST) :], hidden.stop[len(LATEST) :]))
+            losses.ranges.append(LostRange(start[len(LATEST) :], unreadable.stop[len(LATEST) :]))
 
 
 def _scan_readable(db: Engine, start: bytes, stop: bytes) -> Iterator[Record | _UnreadableRange]:

@@ -55,7 +55,7 @@ from kvstore.mvcc.keys import (
     is_cluster_specific,
 )
 from kvstore.mvcc.scans import Record, Scan, between
-from kvstore.mvcc.stubs import STUB_MIN, whole_bytes
+from kvstore.mvcc.stubs import STUB_MIN, full_bytes
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES
 from kvstore.snapshots.records import pack_records, unpack_records
 from kvstore.snapshots.shared_values import unshare_values
@@ -191,7 +191,7 @@ def _batches(scan: Scan) -> Iterator[list[Record]]:
         if not records:
             yield []
         costs = [
-            len(key) + (len(value) if value < STUB_MIN else whole_bytes(key, value)) + RECORD_COST_BYTES
+            len(key) + (len(value) if value < STUB_MIN else full_bytes(key, value)) + RECORD_COST_BYTES
             for key, value in records
         ]
         while cost + sum(costs) >= CHUNK_BYTES:

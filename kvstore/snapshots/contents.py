@@ -40,10 +40,11 @@ def backup_records(view: SnapshotView, cluster_id: int = 0, ack_policy: str | No
     """Scan the records of a state that belong in a backup.
 
     These are the keys and their history. Records about this member, its cluster, its log, or its pending work
-    are left out. A large delete that has taken effect (kvstore.mvcc.deletes) appears as finished: its deleted
-    records and its range tombstone are left out, and its unwritten key tombstones are added. Tombstones that
-    a delete in progress has written ahead of its revision are left out, since the new cluster's log does not
-    contain that delete. The `ack_policy` of the cluster is added, if it is known.
+    are left out. The cluster's `ack_policy` is added, if it is known.
+
+    A large delete that has taken effect (kvstore.mvcc.deletes) is saved as if its cleanup had finished: with
+    all its key tombstones, and without the deleted records or the range tombstone. The tombstones of a delete
+    that has not taken effect yet are omitted, since the new cluster's log will not contain that delete.
     """
     yield from view.scan(b"", LATEST)
     yield from view.latest(LATEST, LATEST_END)
@@ -58,7 +59,7 @@ def backup_records(view: SnapshotView, cluster_id: int = 0, ack_policy: str | No
 
 
 def _metadata(view: SnapshotView) -> Iterator[Record | None]:
-    """Yield the `m` records of a backup, and None for each that is left out."""
+    """Yield the metadata records of a backup, and None in place of each omitted record."""
     for record, value in view.items(INDEX_END, EVENT):
         is_excluded = (
             is_cluster_specific(record)

@@ -110,7 +110,7 @@ class RecordChecks:
         self.count += len(records)
 
     def check_shared(self, records: Sequence[tuple[bytes, bytes]]) -> None:
-        """Check latest versions that came with their events, in any order. Raises ValueError."""
+        """Check the latest versions rebuilt by `unshare_values`, in any order. Raises ValueError."""
         for key, value in records:
             _latest_revision(key, value)
             self._key_hash_balance += hash(index_prefix(key[len(LATEST) :]))
@@ -161,8 +161,8 @@ class RecordChecks:
         return not self._key_hash_balance
 
     def end_backup(self, revision: int, compact_revision: int) -> None:
-        """Like `end`, for a backup, which has its format and position in its header, and no delete in
-        progress."""
+        """Like `end`, but for a backup. Its format and position are in its header, and it never contains an
+        unfinished delete."""
         self._has_format, self._position = True, (0, 0, revision, compact_revision)
         self.end()
         if not self.keys_match_history:
@@ -222,8 +222,9 @@ def _checked_range_tombstone(key: bytes, value: bytes) -> RangeTombstone:
     if len(key) == len(META_RANGE_TOMBSTONE) + REVISION_BYTES:
         with suppress(struct_error):
             tombstone = unpack_range_tombstone(key, value)
+            round_trips = tombstone.to_record() == (key, value)
             # Format 1 may contain empty range tombstones.
-            if LATEST < tombstone.start <= tombstone.stop <= LATEST_END and tombstone.meta() == (key, value):
+            if round_trips and LATEST < tombstone.start <= tombstone.stop <= LATEST_END:
                 if not tombstone.is_unwritten or tombstone.start <= tombstone.unwritten_from < tombstone.stop:
                     if not (tombstone.is_deferred and tombstone.sub):
                         return tombstone

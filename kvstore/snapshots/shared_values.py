@@ -2,8 +2,8 @@
 
 A live key has its value in two records: its latest version (`c`), and the event of its last put (`r`). For a
 large value the sender omits the `c` record, and marks the event as EVENT_LATEST. The receiver rebuilds both
-from that event. So neither side keeps any state, a transfer can resume anywhere, and values are read in the
-order in which they were written.
+from that event. As a result, neither side needs to remember earlier records, a transfer can resume at any
+record, and values are read in the order in which they were written.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ FILTER_SLOTS: Final = 1024 * 1024
 
 
 class _Superseded:
-    """A Bloom filter of the events that are not the last of their key. It is filled from the `k` records,
-    which precede all events in a scan, and saves a seek for each other event."""
+    """A Bloom filter of superseded events, built from the history index, which a scan reaches before the
+    events. An event that is not in the filter is the latest of its key, which saves a seek to find out."""
 
     def __init__(self) -> None:
         self._slots = bytearray(FILTER_SLOTS)
@@ -69,10 +69,10 @@ class _Superseded:
 
 
 def share_values(view: SnapshotView, scan: Scan, *, is_complete: bool = True) -> Scan:
-    """Yield the records of a `scan` of `view` as they are sent. Stubs remain stubs.
+    """Deduplicate the large values in a `scan` of `view`, for sending. Stubs are not resolved.
 
-    If the scan `is_complete`, raises ApiError at its end unless the marked events correspond exactly to the
-    omitted versions. So a corrupt state never yields a copy that silently lacks a key.
+    If the scan `is_complete`, check at its end that the marked events match the omitted `c` records exactly,
+    and raise ApiError if not. This keeps a corrupt state from producing a copy that silently lacks a key.
     """
 
     def is_last_event(name: bytes, event: bytes) -> bool:
@@ -110,7 +110,7 @@ def share_values(view: SnapshotView, scan: Scan, *, is_complete: bool = True) ->
 
 
 def _large_head(view: SnapshotView, name: bytes, value: bytes) -> Record | None:
-    """If a record or stub has a large value that no range tombstone covers, return its `c` record's head."""
+    """Return the `c` record key and header of a version; None if it is small or under a range tombstone."""
     if name[:1] == LATEST:
         offset, head = 0, (name, head_of(name, value)[:HEADER_BYTES])
     elif name[:1] == EVENT:
@@ -127,8 +127,8 @@ def _large_head(view: SnapshotView, name: bytes, value: bytes) -> Record | None:
 
 
 def unshare_values(records: list[Record]) -> list[Record]:
-    """Turn the marked events among `records`, which are in order, into ordinary ones. Return the `c` records
-    that they represent. Raises ValueError."""
+    """Undo `share_values`: unmark the events in the sorted `records` in place, and return the `c` records
+    rebuilt from them. Raises ValueError."""
     latest: list[Record] = []
     if not records or records[-1][0] < EVENT:
         return latest

@@ -1,14 +1,14 @@
 """Receives a snapshot from another member: builds it next to the current state, checks it, and switches.
 
-    write     passes each chunk to a builder, which fills a new slot (kvstore.storage.slots). The first chunk
-              selects the builder: `CheckpointBuilder` for files, or `RecordBuilder` for records
-    finish    lets the builder verify the state, and syncs it. The new state must contain the latest changes
-              of the current one. If it does not, the cluster has lost writes that this member has applied
-    commit    activates the slot, so that a restart opens the new state
-    take      hands the database over to the store
+1. `write` passes each chunk to a builder, which fills a new state directory, or *slot*. The first chunk
+   selects the builder: `CheckpointBuilder` for files, or `RecordBuilder` for records.
+2. `finish` verifies the new state and syncs it. It must contain the latest changes of the current state.
+   Otherwise the cluster has lost writes that this member has applied.
+3. `commit` activates the slot, so that a restart opens the new state.
+4. `take` hands the database over to the store.
 
 kvstore.storage.slots describes crash recovery for each step. All steps but `take` run sequentially in a
-runtime thread. If the store is closed meanwhile, it waits for the call in progress.
+runtime thread. Closing the store waits for the step in progress.
 """
 
 from __future__ import annotations
@@ -53,9 +53,9 @@ COMPARED_MAX: Final = 64
 class RecordBuilder:
     """Builds a state from the records of another member (source.py).
 
-    Records arrive in key order, except for the latest versions of large values (shared_values.py), of which
-    LevelDB gets only pointers. So its tables need little compaction, and a small memtable is enough. At the
-    end the state is flushed, closed, and reopened as at startup, and its records are counted.
+    Records arrive in key order, so LevelDB needs little compaction and a small memtable is enough. The
+    exception is the latest versions of large values (shared_values.py), for which LevelDB stores only
+    pointers. At the end, the state is flushed, closed and reopened as at startup, and its records counted.
     """
 
     def __init__(self, slot: str) -> None:
@@ -121,7 +121,7 @@ class NewestPuts(NamedTuple):
     applied_index: int = 0
     """A state with a lower index is older and may lack them."""
     events: Sequence[tuple[bytes, bytes]] = ()
-    """The puts' `r` records."""
+    """The puts' event records (kvstore.mvcc.keys)."""
 
 
 def newest_puts(level_db: Any) -> NewestPuts:
@@ -149,10 +149,10 @@ class StateSink:
     ) -> None:
         """Create a new slot in the state directory `path`.
 
-        `base`: the backup that the state must have been restored from. `newest`: the result of `newest_puts`
-        for the current state. `diverged` is called if the received state lacks one of those puts, and
-        `commit_failed` if it is unknown which state a restart would find. `space_problem` returns None if the
-        disk has more space than the member itself needs, and `spare_bytes` how much more. Raises OSError.
+        `base` is the backup that the state must have been restored from. `diverged` is called if the received
+        state lacks one of the current state's `newest` puts. `commit_failed` is called if it is unknown which
+        state a restart would open. `space_problem` returns an error message if the disk has no space to
+        spare, or else None. `spare_bytes` returns how much it can spare. Raises OSError.
         """
         self._path = path
         self._base = base

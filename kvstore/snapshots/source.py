@@ -4,17 +4,16 @@ Members first try to send the state's files (checkpoint.py), and fall back to re
 little space or a file is damaged. Reading the records also reveals that damage to the sender, which then
 repairs it.
 
-The records come from a view (`kvstore.mvcc.view`), and the store may have work in progress at that moment:
+The records come from a view (`kvstore.mvcc.view`), which may capture unfinished background work:
 
-    compacted history is half removed       The progress (`m|swept`) is written with each removal. So the
-                                            receiver gets both, and continues from there.
-    tombstones of a large delete are        They are left out: they are above the revision, and the receiver
-    written ahead of its revision           applies the whole command from the log (kvstore.mvcc.deletes).
-    a large delete still has records to     Range tombstones are ordinary records and include the
-    remove or tombstones to write           progress. So the receiver resumes both.
+* If compacted history is partly removed, the receiver continues from the sweep cursor (`META_SWEPT`), which
+  is written atomically with each removal.
+* If a large delete has not taken effect yet, its tombstones are above the revision and are omitted. The
+  receiver applies the whole command from the log (kvstore.mvcc.deletes).
+* If a large delete is still being cleaned up, its range tombstone holds the progress, and is sent as well.
 
-The end of a chunk depends only on the records since the previous chunk. So an interrupted transfer can resume
-after any chunk with exactly the chunks that would have followed. Nothing comes from the store's memory.
+Where a chunk ends depends only on the records since the previous chunk, never on in-memory state. So an
+interrupted transfer can resume after any chunk, and produces exactly the same remaining chunks.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from zlib_ng.zlib_ng import crc32
 from kvstore import accelerated
 from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES, META_POSITION, POSITION
 from kvstore.mvcc.scans import Record, flatten_scan
-from kvstore.mvcc.stubs import STUB_MIN, whole_bytes
+from kvstore.mvcc.stubs import STUB_MIN, full_bytes
 from kvstore.mvcc.view import SnapshotView
 from kvstore.slices import RECORD_COST_BYTES
 from kvstore.snapshots import chunks
@@ -108,7 +107,7 @@ class StateSource:
         cost = 0
         chunk_position, offset = split_position(position)
         start, digest = decode_position(chunk_position)
-        scan = self._view.keeping_stubs().everything(start)
+        scan = self._view.keeping_stubs().scan_all(start)
         if self._format == FORMAT_WITH_VALUE_FILES:
             scan = share_values(self._view, scan, is_complete=not start)
         try:
@@ -121,15 +120,15 @@ class StateSource:
                     if matches_digest(key, digest):
                         digest = b""
                     continue
-                item_bytes = len(key) + (len(value) if value < STUB_MIN else whole_bytes(key, value))
+                item_bytes = len(key) + (len(value) if value < STUB_MIN else full_bytes(key, value))
                 item_cost = item_bytes + RECORD_COST_BYTES
-                is_in_parts = offset > 0 or item_bytes > chunks.WHOLE_BYTES_MAX
-                if records and (is_in_parts or cost + item_cost > SNAPSHOT_CHUNK_BYTES):
+                must_split = offset > 0 or item_bytes > chunks.WHOLE_BYTES_MAX
+                if records and (must_split or cost + item_cost > SNAPSHOT_CHUNK_BYTES):
                     data = self._pack(chunk_position, records)
                     position = chunk_position = position_after(records[-1][0])
                     records, cost = [], 0
                     yield SnapshotChunk(data, position)
-                if is_in_parts:
+                if must_split:
                     value = self._view.expand(key, value)
                     for data, position in pack_parts(chunk_position, key, value, offset, self._format):
                         yield SnapshotChunk(data, position)

@@ -36,9 +36,9 @@ STEP_S = 0.02
 """Interval for re-measuring the pressure, so that a delay ends as soon as its cause does."""
 
 SEPARATED_WEIGHT = 1 / 4
-"""Weight towards the flush threshold of records whose values go to a value file. Those values use no memtable
-space and replay quickly. Flushes are costly, since reads soon make LevelDB compact the new table with all
-others."""
+"""Records whose values go to a value file count towards the flush threshold at this fraction of their size,
+since those values use no memtable space and replay quickly. Flushes are best avoided: reads soon cause
+LevelDB to compact the new table with all others."""
 
 FLUSH_FREE_SHARE = 64
 """A flush creates a table, and LevelDB compacts a dozen of them at once, also at startup. It rewrites all of
@@ -59,8 +59,8 @@ def merge_pressure(level0_tables: int) -> float:
 
 
 def merge_progress(path: str) -> int:
-    """Return a number that changes while LevelDB's thread works: the size of the files that only it writes,
-    in the state directory `path`. All slots count, because a snapshot that is arriving shares that thread."""
+    """Return the size of the tables and manifests in `path`, as a progress indicator for LevelDB's background
+    thread. All slots count, because an incoming snapshot uses the same thread."""
     total = 0
     with suppress(OSError):  # a file was just removed, or there is no free descriptor
         for file in Path(path).glob("*/*"):
@@ -75,7 +75,7 @@ class Backpressure:
     def __init__(self, pressure: Callable[[], float]) -> None:
         self._pressure = pressure
         self.settled_bytes = 0
-        """Written bytes whose delay has already been served."""
+        """The written bytes for which applying has already been delayed."""
 
     def delays(self, written_bytes: int) -> Iterator[float]:
         """Yield the seconds to wait before the next group, given the total of bytes written so far."""

@@ -1,22 +1,21 @@
-"""The garbage collector of the value files: it frees the space of values that a sweep has removed.
+"""Garbage-collects the value files, which hold large values outside LevelDB (see kvstore.mvcc.stubs).
 
-    measure   seal the active file, and scan the stubs for the live bytes of each file
-    move      append the live values of sparse or small files again, and rewrite their stubs
-    retire    mark the old files, which no current record references any longer
-    flush     make the new stubs durable, so that no durable record points to the old files either
-    remove    delete each old file once the readers that began before its retirement have finished
+1. Measure: seal the active file, and scan the stubs (LevelDB's pointers) to sum the live bytes of each file.
+2. Move: copy the live values of sparse or small files to a new file, and rewrite their stubs.
+3. Retire: mark the old files as no longer referenced by any current record.
+4. Flush: make the new stubs durable, so that no durable record points to the old files either.
+5. Remove: delete each old file once the readers that began before its retirement have finished.
 
 Files without live values are removed first, since that needs no extra space. The others are rewritten in
-rounds, sparsest first. A file that is too large to copy is moved and truncated from its end, a piece in each
-round.
+rounds, sparsest first. If a file is too large to copy at once, each round moves the values after some offset,
+called the *cut*, and truncates the file there.
 
-With plenty of space, only files that are half garbage are rewritten. The *room* is the space left below the
-quota and the disk's limit. Once the garbage exceeds the room, denser files are rewritten too, until the
-garbage is down to half of the room.
+Normally, only files that are at least half garbage are rewritten. If the garbage exceeds `room_bytes`, the
+space left below the quota and the disk's limit, denser files are rewritten too, until it is half that size.
 
-Scans run in slices on the loop, between batches, and each slice reads the current state. They miss nothing,
-because no write makes another record point into a sealed file. Nothing about a collection is stored: each
-start runs one, which finds whatever a crash has left.
+Scans run in slices on the loop, between batches, and each slice reads the current state. They miss no live
+value, because a write never creates a new pointer into a sealed file. Progress is not persisted: a collection
+runs at every startup, and finds any garbage that a crash has left behind.
 
 A damaged value is reported and is not moved. Its file is kept until the value is repaired or removed.
 """
@@ -68,12 +67,12 @@ SMALL_FILES_MAX = 8
 ROUND_BYTES_MAX = 256 * 1024 * 1024
 ROUND_STATE_SHARE = 1 / 16
 ROUND_FREE_SHARE = 1 / 8
-"""Moved values exist twice until their round ends, which must not use up the quota or the disk's reserve. So
-a round takes no further file beyond this size, this share of all files, or this share of the free space."""
+"""Moved values exist twice until their round ends, which must not exhaust the quota or the disk's reserve. So
+a round stops adding files at this size, this fraction of all files, or this fraction of the free space."""
 PIECE_BYTES_MIN = 1024 * 1024
 PIECE_STATE_SHARE = 1 / 32
-"""Each round scans all records. So however little space is left, a piece of a file is at least this size and
-this share of all files, if the disk allows it."""
+"""The minimum amount moved from a large file per round, in bytes and as a fraction of all files, provided
+that it fits on the disk. Smaller pieces would be wasteful, since each round scans all records."""
 UNSYNCED_BYTES_MAX = 16 * 1024 * 1024
 """Sync after moving this many bytes, to avoid outrunning the disk that is shared with the Raft log."""
 
@@ -106,8 +105,8 @@ class Collector:
         flush: Callable[[], None],
         is_swept: Callable[[], bool],
     ) -> None:
-        """Collect the garbage of `engine`. `flush` is called in one of `threads`. `is_swept`: whether the
-        sweeper has nothing left to do. Until then, values that are about to be removed may look live."""
+        """`flush` is called in one of `threads`. `is_swept` returns whether the sweeper has finished removing
+        compacted history. Until it has, values that are about to be removed may still look live."""
         self._engine = engine
         self._files = engine.files
         self._threads = threads
@@ -123,7 +122,7 @@ class Collector:
         self._swept_bytes = 0
         """The size of the values that were swept since the last collection began."""
         self._floor_bytes = 0
-        """Garbage that even a thorough run of the last collection would have left."""
+        """The garbage that the last collection could not have freed, even if it had been thorough."""
         self._is_requested = engine.has_value_files
         self._is_thorough = False
         self._waiting_since_s: float | None = None
@@ -208,8 +207,8 @@ class Collector:
         return sizes, live
 
     def _next_round(self, chosen: list[int], live: LiveValues) -> dict[int, int]:
-        """Plan a round: the leading `chosen` files that there is space to rewrite, each with its cut offset.
-        Values past the cut are moved."""
+        """Plan a round. Take as many of the `chosen` files as there is space to rewrite, and map each to the
+        offset after which its values are moved."""
         free_bytes, state_bytes = disk_usage(self._engine.name).free, self._files.size_bytes
         piece_bytes = max(self.room_bytes / 2, state_bytes * PIECE_STATE_SHARE, PIECE_BYTES_MIN)
         piece_bytes = int(min(piece_bytes, free_bytes / 4))
@@ -240,7 +239,6 @@ class Collector:
         return True
 
     async def _retire(self, cuts: Mapping[int, int]) -> None:
-        """Retire each file from an offset on."""
         if cuts:
             freed_bytes = sum(self._files.sizes[number] - cut for number, cut in cuts.items())
             self.garbage_bytes = max(self.garbage_bytes - freed_bytes, 0)
@@ -280,8 +278,8 @@ def make_room_for_replay(engine: Engine, should_stop: Callable[[], bool]) -> Non
 def files_to_rewrite(
     sizes: Mapping[int, int], live: Mapping[int, int], garbage_bytes_max: float
 ) -> list[int]:
-    """Return the files that are sparse, or small and too many, the sparsest first. Denser ones are added
-    until at most `garbage_bytes_max` is left."""
+    """Choose the files to rewrite, sparsest first: all sparse files, small files if there are too many, and
+    then denser files until at most `garbage_bytes_max` of garbage remains."""
     small = {number for number, size in sizes.items() if size < SMALL_FILE_BYTES}
     garbage_bytes = sum(size - live[number] for number, size in sizes.items())
     chosen = []
@@ -308,9 +306,8 @@ def live_values(engine: Engine, damage: Damage) -> Sliced[LiveValues]:
                 if length > largest[number]:
                     largest[number] = length
             yield
-        live |= (
-            family_bytes  # the maximum: a `c` record shares its event's value, unless it awaits its removal
-        )
+        # Take the maximum: a `c` record shares its event's value, unless it is waiting to be removed.
+        live |= family_bytes
     return LiveValues(live, largest)
 
 
@@ -346,7 +343,7 @@ def _rewrite(engine: Engine, records: list[bytes], cuts: dict[int, int], damage:
         if stub < STUB_MIN or not _ends_past_cut(stub, cuts):
             continue
         try:
-            whole = large[record] = engine.whole(record, stub)
+            full = large[record] = engine.resolve_stub(record, stub)
         except ValueDamaged as error:
             damage.add(error)
             del cuts[pointer_of(stub)[0]]
@@ -355,12 +352,12 @@ def _rewrite(engine: Engine, records: list[bytes], cuts: dict[int, int], damage:
             latest = LATEST + key_of_event(stub)
             other = engine.raw.get(latest, b"", verify_checksums=True)
             if other >= STUB_MIN and other.endswith(stub[-POINTER_BYTES:]):
-                large[latest] = whole[header_offset(record, whole) :]
+                large[latest] = full[header_offset(record, full) :]
     return engine.write(engine.raw.write_batch(), large, may_inline=False)
 
 
 def events_end(engine: Engine) -> bytes:
-    """Return a bound above all puts so far, so that a scan does not chase the writers."""
+    """Return an upper bound on the events written so far, so that a scan ends despite concurrent writes."""
     position = engine.get(META_POSITION)
     if position is None:
         return EVENT_END
@@ -371,7 +368,7 @@ def events_end(engine: Engine) -> bytes:
 def _scan_stubs(
     engine: Engine, family: bytes, cuts: Mapping[int, int]
 ) -> Iterator[list[tuple[bytes, bytes]]]:
-    """Yield the stubs of a family, a slice at a time. Values past the `cuts` count towards a slice."""
+    """Yield the stubs under the prefix `family` in slices, whose size includes the values past `cuts`."""
     start, stop = family, LATEST_END if family == LATEST else events_end(engine)
     while start < stop:
         chunk, work_bytes = [], 0

@@ -199,7 +199,7 @@ def version_records(db: Any, value: ValueId) -> Iterator[tuple[bytes, bytes]]:
 def read_value(db: Any, value: ValueId) -> bytes | None:
     """Return header and value of a version; None if the state lacks it. Raises plyvel.Error."""
     for record, raw in version_records(db, value):
-        stored: bytes = db.whole(record, raw)[header_offset(record, raw) :]
+        stored: bytes = db.resolve_stub(record, raw)[header_offset(record, raw) :]
         if value.matches(stored):
             return stored
     return None
@@ -209,7 +209,7 @@ def is_damaged(db: Any, value: ValueId) -> bool:
     """Whether the state has a record of this version that cannot be read. Raises plyvel.Error."""
     try:
         for record, raw in version_records(db, value):
-            db.whole(record, raw)
+            db.resolve_stub(record, raw)
     except ValueDamaged:
         return True
     return False

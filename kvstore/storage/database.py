@@ -88,7 +88,7 @@ class Database:
             self.facts = read_facts(level_db, slot)
             self.known_keys = known_keys(is_empty=self.facts.is_empty)
             if self.known_keys is not None:
-                level_db.on_stub = self.known_keys.learn_stub
+                level_db.on_stub = self.known_keys.add_stub
             _read_leases(level_db, self.leases)
             self.sessions = Sessions(
                 level_db.iterator(prefix=META_SESSION, verify_checksums=True),

@@ -1,18 +1,17 @@
 """Tracks deletion markers that LevelDB has not compacted away yet.
 
 LevelDB deletes a record by writing a deletion marker, and a scan skips a long run of markers in one blocking
-call: a third of a second for a million. A LevelDB compaction drops markers only if
+call: a third of a second for a million. A LevelDB compaction drops a marker only if both of these hold:
 
-    no deeper level has records in the same range        the records that they shadow might be there
-    a higher level has something in this range           a compaction goes from one level to the next, so
-                                                         the deepest tables are never compacted on their own
+* No deeper level has records in the same range, since the marker might be shadowing one of them.
+* A higher level has data in that range. A compaction merges one level into the next, so the tables of the
+  deepest level are never compacted on their own.
 
-The second condition is easy to miss. Events are written in ascending order, so nothing is ever written again
-where they were removed. Markers that reach the deepest level would stay there forever, since even
-`compact_range` leaves them alone. After ten million overwrites they would make up half of the state, and a
-seek to the first event would take a second. So before `compact_range` is called, `touch` rewrites the first
-and the last record of the range unchanged. The table with these two overlaps the whole range, and is
-compacted down through every level.
+The second condition is easy to miss. Events are written in ascending order, so a range of removed events is
+never written to again. Markers that reach the deepest level would stay there forever, since even
+`compact_range` skips them. After ten million overwrites they would make up half of the state, and a seek to
+the first event would take a second. So before `compact_range` is called, `touch` rewrites the first and last
+records of the range unchanged. The resulting table spans the range, and is compacted through every level.
 """
 
 from __future__ import annotations
@@ -24,11 +23,11 @@ from kvstore.mvcc.keys import EVENT, LATEST
 from kvstore.mvcc.stubs import FAMILIES
 
 BACKLOG_RECORDS_MAX = 20_000
-"""Consecutive markers among the latest versions. A scan skips this many in 6 ms."""
+"""The limit on consecutive markers among the latest versions. A scan takes 6 ms to skip this many."""
 HISTORY_BACKLOG_RECORDS_MAX = 50_000
-"""The same limit for the index and the events, 15 ms: few requests scan these, and such requests are slow
-anyway. A compaction rewrites every table that it touches, on each level, and a table holds some tens of
-thousands of these records. With a lower limit the same tables would be rewritten repeatedly."""
+"""The limit for the history (15 ms), which is higher because only rare, slow requests scan it. A compaction
+rewrites every table that it touches on each level, and a table holds tens of thousands of these records. With
+a lower limit, the same tables would be rewritten repeatedly."""
 BACKLOG_BYTES_MAX = 4 * 1024 * 1024
 """Markers contain the key, and take space until they are compacted, even on a full disk. Only long keys reach
 this limit first."""
@@ -36,12 +35,12 @@ OVERFULL_FACTOR = 4
 """While LevelDB compacts, the sweeper may remove up to this multiple of the limits from the history. Under
 sustained writes LevelDB's thread is busy, and a sweeper that waited for it each time would never catch up."""
 REMAINDER_FILL_MIN = 1 / 8
-"""After a sweep that filled a range, the remainder is compacted too if it has reached this share of the
-limits."""
+"""If a sweep reached the limits at least once, its last, partial range is also compacted, provided that it
+has reached this fraction of the limits."""
 
 
 class RemovedRange:
-    """The key range and the totals of the records of one family that were deleted and await compaction."""
+    """The bounds, count and size of deleted records of one type (*family*) that await compaction."""
 
     __slots__ = ("count", "high", "is_remainder", "low", "marker_bytes", "size_bytes")
 
@@ -82,7 +81,7 @@ class DeletionBacklog:
         self._level_db = level_db
         self._open: dict[bytes, RemovedRange] = {}
         self._filled: set[bytes] = set()
-        """Families in which the current sweep has filled a range."""
+        """The families that have reached a limit during the current sweep."""
         self.last_event = EVENT
         """The key of the newest event that was deleted."""
 

@@ -1,7 +1,8 @@
-"""LevelDB and its value files behind one interface, which follows plyvel's and serves both layouts.
+"""A plyvel-like interface over LevelDB and its value files, which works with both storage formats.
 
-Reads return whole records, wherever their values are. Every write passes through here, so that no pointer
-becomes durable before its value (ADR 0039).
+For a large value, LevelDB holds only a *stub* that points into a value file (kvstore.mvcc.stubs). Reads
+resolve stubs transparently. All writes go through this module, which ensures that a stub never becomes
+durable before its value (ADR 0039).
 """
 
 from __future__ import annotations
@@ -34,8 +35,8 @@ class Engine:
     and one at a time may flush. Methods raise plyvel.Error."""
 
     def __init__(self, raw: Any, files: ValueFiles, memtable_bytes_max: int) -> None:
-        """Take ownership of `raw` and `files`. `memtable_bytes_max`: the size above which the LevelDB `raw`
-        flushes on its own."""
+        """Take ownership of `raw` and `files`. `raw` is the LevelDB, which flushes automatically once its
+        memtable exceeds `memtable_bytes_max`."""
         self.raw = raw
         """The underlying LevelDB, whose records may be stubs. Use it only for reading."""
         self.files = files
@@ -80,7 +81,7 @@ class Engine:
 
     # -- reading ------------------------------------------------------------------------------------------
 
-    def whole(self, record: bytes, value: bytes) -> bytes:
+    def resolve_stub(self, record: bytes, value: bytes) -> bytes:
         """Return a record including its value, given its raw LevelDB entry."""
         if value < STUB_MIN:
             return value
@@ -97,13 +98,14 @@ class Engine:
         value: bytes | None = self.raw.get(record, verify_checksums=verify_checksums)
         if value is None:
             return default
-        return value if value < STUB_MIN else self.whole(record, value)
+        return value if value < STUB_MIN else self.resolve_stub(record, value)
 
     def iterator(self, **options: Any) -> Any:
         """Iterate over a point-in-time view of the records. `options` are passed to plyvel."""
         with self._write_lock:
             pin, raw_iterator = self.files.pin, self.raw.iterator(**options)
-        return _WholeRecords(self, raw_iterator, pin) if options.get("include_value", True) else raw_iterator
+        has_values = options.get("include_value", True)
+        return _ResolvingIterator(self, raw_iterator, pin) if has_values else raw_iterator
 
     # -- writing ------------------------------------------------------------------------------------------
 
@@ -148,8 +150,8 @@ class Engine:
         return not is_closed
 
     def load(self, batch: SeparatingBatch) -> None:
-        """Write `batch` to a state that is not active yet. A crash discards such a state, so its tables may
-        be ahead of its files. An event also shares the value of a `c` record from an earlier batch."""
+        """Bulk-load `batch` into a state that is not active yet. A crash discards such a state, so values
+        need not be synced before their stubs. Events reuse the values of `c` records from earlier batches."""
         large = batch.large
         for record, value in list(large.items()):
             if record.startswith(EVENT) and (latest := LATEST + key_of_event(value)) not in large:
@@ -205,7 +207,7 @@ class Engine:
                 self._closed_log = None
 
     def wants_pause(self) -> bool:
-        """Whether a writer should wait a moment, because large values are arriving and would stay inline."""
+        """Whether writers should pause briefly, because a flush would force their large values inline."""
         if self._closed_log is None or monotonic() >= self._pause_end_s:
             return False
         with self._write_lock:
@@ -214,7 +216,7 @@ class Engine:
     def _is_memtable_closed(self) -> bool:
         """Whether a flush has begun its last sync, and LevelDB has not switched memtables yet.
 
-        `compact_range` returns only after any compaction in progress, but a new WAL shows the switch at once.
+        A new WAL reveals the switch at once, whereas `compact_range` also waits for any running compaction.
         """
         if self._closed_log and not self._may_have_auto_flushed:
             with suppress(OSError):  # on error, the memtable counts as closed until the flush ends
@@ -257,7 +259,7 @@ class SeparatingBatch:
         self.delete = self.raw.delete
         self.large: dict[bytes, bytes] = {}
         self.separated_bytes = 0
-        """After `write`: the whole size of the records that have become stubs."""
+        """The original size of the records that `write` has replaced with stubs."""
 
     def put(self, record: bytes, value: bytes) -> None:
         excess = len(value) - stubs.LARGE_BYTES_MIN
@@ -271,17 +273,17 @@ class SeparatingBatch:
             self.separated_bytes = sum(map(len, self.large.values()))
 
 
-class _WholeRecords:
+class _ResolvingIterator:
     """Wraps a plyvel iterator: reads the values of stubs, and pins their files until it is closed."""
 
     def __init__(self, engine: Engine, raw_iterator: Any, pin: Pin) -> None:
-        self._whole = engine.whole
+        self._resolve_stub = engine.resolve_stub
         self._iterator = raw_iterator
         self._pin: Pin | None = pin
 
     def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
         for item in self._iterator:
-            yield item if item[1] < STUB_MIN else (item[0], self._whole(*item))
+            yield item if item[1] < STUB_MIN else (item[0], self._resolve_stub(*item))
 
     def __enter__(self) -> Self:
         return self

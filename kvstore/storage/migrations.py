@@ -1,20 +1,19 @@
-r"""A startup migration that restores the lost deletions in a state without the MENDED marker file.
+r"""A startup migration that repairs lost deletions. It runs on any state without the MENDED marker file.
 
 Such a state may have been read through LevelDB snapshots (`kvstore.mvcc.view` explains why that is unsafe),
 and two large deletes of one txn may share a record in it. So deleted records may have reappeared, or may
-reappear in a later LevelDB compaction:
+reappear in a later LevelDB compaction. A single pass finds them, since they contradict the other records:
 
-    c   of a key that was deleted                   its history ends in a delete, or is missing
-    k   of a version that was compacted away        its `r` record is missing
-    r   likewise                                    its `k` record is missing
+    a current version (`c`) of a deleted key      the key's history ends in a delete, or is missing
+    an index entry (`k`) of a compacted version   its event is missing
+    an event (`r`) of a compacted version         its index entry is missing
 
-The families then contradict each other, and a single pass detects that. A key may still reappear if it is
-the last key of one table and the first of the next. Rewriting such a record unchanged shadows both of its
-versions.
+A key can still reappear later if it is the last key of one table and the first of the next. The migration
+rewrites such a record unchanged, which shadows both of its versions.
 
-No `k` or `r` record was ever deleted above the compacted part. If one of the two is missing there, it was
-lost, and is rebuilt from the other. The value of a put is also in `c`, if it is the latest version. An older
-value cannot be recovered: then the state is corrupt.
+Above the compacted history, no index entry or event is ever deleted. If one is missing there, it was lost,
+and is rebuilt from its counterpart. The value of a put can be recovered only if it is the key's current
+version. If an older value is lost, the state is corrupt.
 
 The pass takes a while for a large state and may be interrupted at any point: the next start restarts it. A
 marker file in LevelDB's directory records that it is done, with the name of the manifest, which changes each
@@ -174,7 +173,7 @@ def _apply_changes(level_db: Any, changes: Iterator[_Change]) -> int:
 
 
 def _reconcile_history(view: SnapshotView, swept: bytes, slot: str, reached: OnProgress) -> Iterator[_Change]:
-    """Yield the changes that put each version in both history families, or in neither."""
+    """Yield the changes needed so that each version has both an event and an index entry, or neither."""
     for record, flag in view.items(INDEX, INDEX_END):
         reached(record)
         event = event_of_index(record)
@@ -238,7 +237,7 @@ class Progress:
     """Logs the progress of a pass over some families of records, and stops it on demand."""
 
     def __init__(self, level_db: Any, families: Sequence[bytes], should_stop: Callable[[], bool]) -> None:
-        """Track a pass over `families`, their prefixes in processing order. `should_stop` is polled often."""
+        """`families` lists the record prefixes in processing order. `should_stop` is polled often."""
         self._level_db = level_db
         self._families = families
         self._should_stop = should_stop
@@ -259,9 +258,9 @@ class Progress:
             )
 
     def _percent(self, record: bytes) -> int:
-        """Return how much of its family lies before `record`, by size on disk."""
+        """Return the percentage of the records with this prefix that precede `record`, by size on disk."""
         family = record[:1]
         end = bytes([family[0] + 1])
-        whole_bytes: int = self._level_db.approximate_size(family, end)
+        total_bytes: int = self._level_db.approximate_size(family, end)
         passed_bytes: int = self._level_db.approximate_size(family, record)
-        return 100 * passed_bytes // max(whole_bytes, 1)
+        return 100 * passed_bytes // max(total_bytes, 1)

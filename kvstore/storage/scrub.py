@@ -1,8 +1,8 @@
 """The scrub slowly reads the whole state to find corruption that no request has hit (ADR 0045).
 
-A pass scans all of LevelDB with checksums, and verifies the value of each event that is a stub. A `c` record
-shares the value of its event. Each slice runs in a thread, on the then-current state, so a pass pins nothing
-and never makes the event loop wait for the disk. Nothing about a pass is stored.
+A pass scans all of LevelDB with checksums, and verifies every value that an event points to in a value file.
+That covers the current versions too, which share their events' values. Each slice runs in a thread on the
+latest state, so a pass pins nothing and never blocks the event loop on the disk. Progress is not persisted.
 """
 
 from __future__ import annotations

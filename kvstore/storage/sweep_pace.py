@@ -2,11 +2,11 @@
 
 The sweeper works in *turns* of one or more slices, and pauses after each.
 
-    the member is idle   it does not pause, but yields to the loop after each slice
-    clients are served   a turn is one slice, and the pause is twice as long
-    the loop is busy     turns begin late, so they are lengthened in proportion to the delay. This keeps
-                         writers from superseding versions faster than the sweeper removes them
-    space is short       writes depend on the sweep, so it pauses only for `PAUSE_S_MIN`
+* While the member is idle, the sweeper does not pause, but yields to the event loop after each slice.
+* While clients are being served, a turn is one slice, and the pause is twice as long as the turn.
+* On a busy event loop, turns start late, so they are lengthened in proportion to the delay. This keeps
+  writers from superseding versions faster than the sweeper removes them.
+* While disk space is short, writes depend on the sweep, so the sweeper pauses only for `PAUSE_S_MIN`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ DELAY_SHARE = 1 / 4
 """A turn lasts this fraction of its scheduling delay, which gives the sweeper a fifth of a saturated loop."""
 TURN_S_MAX = 0.004
 TURN_SLICES_MAX = 16
-"""Limits on a turn's duration and slice count."""
 
 
 class SweepPace:

@@ -1,10 +1,8 @@
-"""The background work of a store: it writes the tombstones of deferred deletes, removes what is deleted or
-compacted, and reclaims the space.
+"""Runs a store's background work: writing the tombstones of deferred deletes, removing deleted keys and
+compacted history (the *sweep*), and reclaiming their disk space.
 
-    a command raises the compact revision, or deletes a large range
-        -> slices on the loop -> nothing left -> LevelDB compaction in a thread
-
-Slices run on the event loop, interleaved with other work, since they must not run concurrently with `apply`.
+Work begins when a command raises the compact revision or deletes a large range. The sweep is split into short
+*slices*, which run on the event loop because they must not run concurrently with `apply`.
 kvstore.storage.sweep_pace controls their frequency.
 
 LevelDB frees the space of deleted records only when it happens to compact their tables. After a large removal
@@ -12,10 +10,10 @@ the sweeper requests that (`leveldb.compact_range`), in a thread and piece by pi
 compaction LevelDB compacts nothing else, and if too many level-0 tables pile up meanwhile, it stalls writes.
 
 Until it is compacted, a deleted record remains as a deletion marker, and long runs of markers slow down scans
-(kvstore.storage.deletion_backlog). So after a certain number of records of one family, the sweeper has
-LevelDB compact their range, and waits if it gets too far ahead of that. Wide ranges with few markers are
-skipped. Together they may still form a long run, so they are compacted before the sweep scans the index
-(kvstore.mvcc.predecessors).
+(kvstore.storage.deletion_backlog). So once enough records of one type are removed, the sweeper has LevelDB
+compact their range, and pauses if that compaction falls behind. Wide ranges with few markers are skipped.
+Several such ranges may still add up to a long run, so they are compacted before the sweep scans the history
+index (kvstore.mvcc.predecessors).
 
 The sweeper also runs the garbage collector of the value files (kvstore.storage.collector), and the scrub
 (kvstore.storage.scrub). Between flushes, it syncs the value files (`write_back`).
@@ -58,7 +56,7 @@ RECLAIM_SHARE = 8
 RECLAIM_SHARE_SHORT = 64
 """Replaces `RECLAIM_SHARE` and `RECLAIM_BYTES_MIN` once the garbage exceeds the remaining capacity."""
 COPIES = 2
-"""Copies of a removed version on disk: its event, and the `c` record from when it was the latest version."""
+"""A removed version is on disk twice: in its event, and in the record that held it as the current version."""
 EVENT_BYTES_PER_LATEST = 2
 """Maximum size ratio of a version's event to its latest record, which is shorter and compresses better."""
 
@@ -82,8 +80,8 @@ PIECE_BYTES = 16 * 1024 * 1024
 """Bytes rewritten by one compact_range call: a few tables, in a few tenths of a second."""
 PIECE_FREE_SHARE = 8
 SMALL_PIECE_BYTES = 1024 * 1024
-"""A compaction writes before it removes, and also rewrites adjacent tables. So a piece is limited to
-1/PIECE_FREE_SHARE of the free space, with this size as the lower bound."""
+"""A compaction writes its output before it deletes its input, and also rewrites adjacent tables. So a piece
+is limited to 1/PIECE_FREE_SHARE of the free space, with this size as the lower bound."""
 
 SPLIT_BYTES = 64
 """How many leading key bytes are used to bisect a range. Keys with a longer common prefix stay in one
@@ -96,7 +94,7 @@ class _Range(NamedTuple):
     start: bytes
     stop: bytes
     has_markers: bool = True
-    """Whether even the tables that nothing overlaps must be rewritten (`deletion_backlog.touch`)."""
+    """Whether to force a rewrite of tables that no other table overlaps (`deletion_backlog.touch`)."""
 
 
 class Sweeper:
@@ -116,9 +114,9 @@ class Sweeper:
         sync: Callable[[], None],
         failed: Callable[[Exception], object],
     ) -> None:
-        """Create a sweeper that has not started yet. `state` returns the sweep cursor and the compact
-        revision. `is_done`: whether nothing is left to do. `activity` changes while clients are served.
-        `sync` makes all writes durable, from any thread. `failed` is called with any error."""
+        """`state` returns the sweep cursor and the compact revision. `is_done` returns whether the sweep has
+        finished. `activity` returns a counter that changes while clients are being served. `sync` makes all
+        writes durable, and may be called from any thread. `failed` is called with any error."""
         self._db = db
         self._state = state
         self._range_tombstones = range_tombstones
@@ -152,7 +150,7 @@ class Sweeper:
         self._has_swept_deletes = False
         """Whether deletes were swept since space was last reclaimed."""
         self._has_index_markers = False
-        """Whether full ranges of the index were left uncompacted since it was last scanned."""
+        """Whether an index range with many markers was left uncompacted since the last index scan."""
         self._is_index_merge_due = False
         self._is_merging = False
         self._is_suspended = False
@@ -164,7 +162,7 @@ class Sweeper:
 
     def start(self, scrub_pause_s: float = 0.0) -> None:
         """Start on the running loop, and resume any work that an earlier run left unfinished.
-        `scrub_pause_s`: the shortest pause between two passes of the scrub; 0 for no scrub."""
+        `scrub_pause_s` is the minimum pause between two scrubs; 0 disables scrubbing."""
         self._loop = asyncio.get_running_loop()
         if scrub_pause_s:
             self._scrub_task = self._loop.create_task(self.scrub.run(scrub_pause_s))
@@ -272,15 +270,15 @@ class Sweeper:
         return max(history_bytes - EVENT_BYTES_PER_LATEST * latest_bytes, 0)
 
     def _unswept_share(self) -> float:
-        """Return the share of the history still to be swept, which approximates the share removed."""
+        """Return the fraction of the history that is still to be swept. Roughly that much will be removed."""
         swept, compact_revision = self._state()
         if swept >= swept_end(compact_revision):
             return 0.0
         return history_share(self._db, swept, swept_end(compact_revision))
 
     def report_space(self, *, is_short: bool, room_bytes: float) -> None:
-        """Keep the garbage below `room_bytes`, the state's remaining capacity, which counts as 0 while space
-        `is_short`. Call this periodically."""
+        """Report the state's remaining capacity, `room_bytes`, so that garbage is kept below it. While disk
+        space `is_short`, the capacity counts as 0. Call this periodically."""
         became_short = is_short and not self._is_space_short
         self._is_space_short = is_short
         self._room_bytes = self._collector.room_bytes = 0 if is_short else max(room_bytes, 0)
@@ -346,7 +344,7 @@ class Sweeper:
 
     def reclaim_soon(self, *, is_thorough: bool = False) -> None:
         """Start reclaiming the space of LevelDB's tables in the background. Unless `is_thorough`, skip tables
-        in which no sweep since startup can have left garbage."""
+        that cannot contain garbage from a sweep since startup."""
         if self._loop is None or self._is_reclaiming or self._stopped.is_set():
             return
         self._is_reclaiming = True
@@ -379,7 +377,7 @@ class Sweeper:
         return pieces(self._approximate_size, start, stop, min(PIECE_BYTES, fitting_bytes))
 
     def _reclaim_next(self) -> None:
-        """Compact the next piece in a thread, then pause for as long as that took if clients are served."""
+        """Compact the next piece in a thread. If clients are active, then pause for as long as it took."""
         assert self._loop is not None
         if self._stopped.is_set() or not self._pieces:
             self._pieces.clear()
@@ -404,7 +402,7 @@ class Sweeper:
             self._loop.call_later(0 if is_idle else done.result(), self._reclaim_next)
 
     def _check_result(self, done: asyncio.Future[Any]) -> bool:
-        """Whether work in a thread succeeded and this sweeper still runs. Reports any error to `failed`."""
+        """Return True if background work succeeded and the sweeper is still running. Report any error."""
         if done.cancelled() or self._stopped.is_set():
             return False
         if (error := done.exception()) is not None:
@@ -414,7 +412,6 @@ class Sweeper:
         return True
 
     def slice_now(self) -> None:
-        """Run one slice immediately."""
         self._record_slice(self._sweep_slice())
 
     def _run_turn(self) -> None:
@@ -449,7 +446,7 @@ class Sweeper:
                 return
 
     def _is_blocked(self) -> bool:
-        """Return whether the next slice must wait for the work of `_begin_merge`."""
+        """Return whether the next slice must wait for a LevelDB compaction or a flush."""
         if self._is_index_merge_due or self._unsynced_bytes >= UNSYNCED_BYTES_MAX:
             return True
         return self._backlog.has_full if self._is_space_short else self._backlog.has_overfull
@@ -500,7 +497,7 @@ class Sweeper:
         return self._removed_bytes > table_bytes // RECLAIM_SHARE_SHORT
 
     def _on_merge_done(self, done: asyncio.Future[int | None]) -> None:
-        """Resume after a LevelDB compaction. `done` has the bytes that were freed, if any."""
+        """Resume after a LevelDB compaction or a flush. The result of `done` is the number of bytes freed."""
         self._is_merging = self._is_suspended = False
         if not self._check_result(done):
             return
@@ -522,7 +519,7 @@ class Sweeper:
         for removed in full:
             if self._stopped.is_set():
                 break
-            # The size limit is independent of the fill, because flushes wait for this compaction.
+            # Flushes wait for this compaction, so do not raise its size limit for an overfull range.
             bytes_max = BACKLOG_SHARE * removed.size_bytes / removed.fill + PIECE_BYTES // 8
             if self._approximate_size(removed.low, removed.high) <= bytes_max:
                 compact_range(self._db, removed.low, removed.high + b"\x00")

@@ -1,8 +1,8 @@
 """Measures and estimates the disk usage of a state, with and without its garbage.
 
-*Garbage* is what the background work frees without any command: compacted history that is not swept yet, and
-what sweeps have left in LevelDB's tables and in the value files. The collector knows the value files' garbage
-exactly. Tables are compressed, so their garbage is known only once they have been rewritten.
+*Garbage* is data that background work will free without a further command: compacted history that has not
+been removed yet, and removed records that still occupy tables or value files. The garbage in value files is
+known exactly. Tables are compressed, so their garbage is known only once they have been rewritten.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ RECORD_OVERHEAD_BYTES: Final = 16
 
 SAMPLE_INTERVAL: Final = 16
 SAMPLE_BYTES_MAX: Final = 64 * 1024
-"""To estimate table size, up to this much of one in `SAMPLE_INTERVAL` large records is compressed."""
+"""The compression ratio is sampled from one in `SAMPLE_INTERVAL` large records, using at most this much."""
 
 
 class Usage(NamedTuple):
@@ -33,7 +33,7 @@ class Usage(NamedTuple):
     pending_bytes: int = 0
     """A high estimate of the additional space that the next flush, sweep and LevelDB compaction may free."""
     can_free_space: bool = False
-    """Whether garbage is being collected, or would be on a full disk."""
+    """Whether garbage is being collected, or would be collected if the disk were full."""
     table_bytes: int = 0
     """The part of `size_bytes` that is in tables."""
     unscanned_bytes: int = 0
@@ -85,8 +85,8 @@ class Estimate(NamedTuple):
 
 
 def estimate_upgrade(view: SnapshotView, size_bytes: int) -> Sliced[Estimate]:
-    """Estimate for a state that has `size_bytes` in use. This errs on the high side, since zlib compresses
-    better than LevelDB."""
+    """Estimate the size in format 5 of a state that now uses `size_bytes`. The result errs on the high side,
+    since zlib compresses better than LevelDB."""
     footprint = Footprint(FORMAT_WITH_VALUE_FILES)
     large_count = large_bytes = sampled_bytes = compressed_bytes = work_bytes = 0
     for record, value in view.items(b"", b"\xff"):

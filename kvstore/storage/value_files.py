@@ -42,10 +42,9 @@ FILE_BYTES = 32 * 1024 * 1024
 """A file is sealed at this size. Space is reclaimed in whole files, unless the disk is nearly full."""
 
 READ_FILES_MAX = 64
-"""Descriptors that stay open for reading. Opening a file again costs about as much as reading a value."""
+"""The size of the cache of read descriptors. Reopening a file costs about as much as reading a value."""
 WRITTEN_FILES_MAX = 32
-"""Descriptors that stay open until their files are synced. Only a bulk load writes so many between
-flushes."""
+"""The maximum number of written files kept open until the next sync. Only a bulk load reaches it."""
 
 WRITEBACK_BYTES = 4 * 1024 * 1024
 """Values are synced in the background in portions of this size. Otherwise the kernel or a flush would write
@@ -60,15 +59,15 @@ def file_name(number: int) -> str:
 
 
 class Pin:
-    """Keeps some files on the disk for as long as it is referenced."""
+    """Prevents the removal of a set of value files for as long as a reference to this object exists."""
 
     def __init__(self, numbers: set[int]) -> None:
         self.numbers = numbers
 
 
 class ValueFiles:
-    """The value files of one state. One thread appends, seals and retires. Any thread may read, sync and
-    remove."""
+    """The value files of one state. A file is *sealed* once nothing more will be appended, and *retired* once
+    no current record points to it. One thread appends, seals and retires; any may read, sync and remove."""
 
     def __init__(self, slot: str) -> None:
         """Find the files in `slot`. Raises OSError."""
@@ -236,7 +235,7 @@ class ValueFiles:
                     file.write(b"%d\n" % self._newest)
 
     def seal(self) -> None:
-        """Append further values to a new file."""
+        """Seal the current file, so that further values go to a new one."""
         self._is_sealed = True
 
     def avoid(self, number: int) -> None:
@@ -283,7 +282,7 @@ class ValueFiles:
         return error
 
     def retire(self, cuts: Mapping[int, int]) -> None:
-        """Record that no current record points past these offsets in sealed files. 0 retires a whole file."""
+        """Retire each sealed file in `cuts` from the given offset on. Offset 0 retires the whole file."""
         for number, cut in cuts.items():
             if cut:
                 self.sizes[number] = cut
@@ -315,8 +314,8 @@ class ValueFiles:
         return stats.st_nlink > 1 or S_ISLNK(stats.st_mode)
 
     def trim(self, ends: Mapping[int, int]) -> None:
-        """Cut each file to its size in `ends`, and remove all others. Only for a state that was just opened,
-        and so equals the durable one. Raises OSError."""
+        """Truncate each file to its size in `ends`, and remove all other files. Call this only right after
+        opening the state, while it has no unflushed changes. Raises OSError."""
         cuts = {
             number: ends.get(number, 0)
             for number, size in self.sizes.items()

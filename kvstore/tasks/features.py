@@ -1,11 +1,11 @@
 """Enables the features that all members support: additional command kinds, and the newest storage format.
 
-Every member runs this task, and any may take a step. Each step is idempotent, and none is ever undone.
+Every member runs this task, and any of them may enable a feature. Doing so is idempotent and irreversible.
 
 Format 5 does not compress large values, so a state may grow when a snapshot or a restore rewrites it
 (kvstore.storage.usage). Quotas and disks differ, so each member checks its own limits. The member that
-proposes the format asks the others directly: a published result would outlive a restart with other limits
-(ADR 0040).
+proposes the upgrade queries the others directly, because a published result would be stale after a member
+restarts with different limits (ADR 0040).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ KINDS: Final = (
     CommandKind.WRITES,
     CommandKind.CHECKED,
 )
-"""Kinds that members use whenever they are allowed. Other kinds are enabled on first use."""
+"""Optional command kinds, which members use automatically once enabled. Others are enabled on first use."""
 
 POLL_S: Final = 1.0
 ESTIMATE_INTERVAL_S: Final = 3600.0
@@ -45,8 +45,7 @@ ESTIMATE_INTERVAL_S: Final = 3600.0
 SHRUNK_SHARE: Final = 0.9
 """A state that did not fit is re-estimated early once it has shrunk to this fraction of its size."""
 GROWN_SHARE: Final = RECOVERED_SHARE / 2
-"""A state that did fit is estimated again once this fraction of its estimate has been written. That is within
-the safety margin."""
+"""A state that fit is re-estimated after writes of this fraction of its size, within the safety margin."""
 
 
 class Features:
@@ -71,7 +70,7 @@ class Features:
     async def advance(self) -> bool:
         """Enable the features that can be enabled now. Return whether all are. Raises Stopping."""
         try:
-            # A new cluster gets its format first, before clients write. An estimate may take minutes.
+            # Upgrade a new cluster first, before clients write. Otherwise do so last: it may take minutes.
             if self._store.revision <= 1:
                 await self._raise_format()
             for kind in KINDS:
@@ -157,7 +156,7 @@ class Features:
 
 
 def obstacle(estimate: Estimate, quota_bytes: int, room_bytes: float) -> str | None:
-    """Return why a member has no space for the newest format, and what to do; None if it has enough.
+    """Explain why a member lacks space for the newest format, and how to fix it; None if it has enough.
     `room_bytes` is the free space on its disk above the reserve."""
     remedies = []
     # Use the same margin that a member needs below its quota to accept writes again.

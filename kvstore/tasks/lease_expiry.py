@@ -3,21 +3,20 @@
 kvstore.mvcc.leases defines the rules. This module uses real time to decide how far the leader may advance the
 lease clock.
 
-Leases that expire together
-    They are revoked in rounds, each of which begins when the last one is applied. That leaves room for other
-    writes. The lease clock advances meanwhile, and each round includes the most recently expired leases
-    (`LeaseTable.expired`). With distant members, a round mostly waits for the network, so the rounds grow
-    larger (`next_window`).
+Mass expiry
+    Expired leases are revoked in rounds, and each round waits until the previous one is applied, which leaves
+    room for other writes. The lease clock keeps advancing, and each round includes the most recently expired
+    leases (`LeaseTable.expired`). If network latency dominates a round, later rounds grow (`next_window`).
 
 Locks after an outage
     The lease clock stops during an outage, since a client that does not track its lease's TTL keeps working.
-    Clients that hold locks do track it (`kvstore.lock_leases`). They count from when they sent the last
-    renewal that was acknowledged, and ignore responses that arrive after the TTL.
+    Clients that hold locks do track it (`kvstore.lock_leases`). They measure the TTL from when they sent the
+    last acknowledged renewal, and ignore responses that arrive after it has elapsed.
 
-    A new leader knows how long the cluster was unavailable: no write sent in the `Node.quiet_s` before its
-    election had been acknowledged by then. If that period exceeds the TTL of a lock's lease, the client
-    considers the lease lost, even if it is still running. The leader therefore revokes such a lease
-    immediately. It skips the leases granted in its own term, whose clients have only just arrived.
+    A new leader knows how long the cluster was unavailable: no write sent in the last `Node.quiet_s` seconds
+    before its election had been acknowledged by then. If that period exceeds the TTL of a lock's lease, its
+    client already considers the lease lost, so the leader revokes it immediately. Leases granted in the
+    leader's own term are exempt, since their clients did not go through the outage.
 """
 
 from __future__ import annotations
@@ -64,10 +63,9 @@ a thousandth."""
 class Stopwatch:
     """Measures how far the lease clock is behind real time. The caller supplies the time.
 
-    A lease that was renewed just before an advance was credited with ADVANCE_MS_MAX, and that advance used
-    only a part of it. So the next advance may compensate for this advance's commit latency, up to the unused
-    remainder. The clock thus keeps up with real time as long as the interval and two commits fit into
-    ADVANCE_MS_MAX.
+    A renewal credits a lease with an extra ADVANCE_MS_MAX, but the next advance of the clock usually uses
+    only part of that. The advance after it may use the remainder to make up for commit latency. The clock
+    thus keeps up with real time as long as one interval plus two commits take less than ADVANCE_MS_MAX.
     """
 
     def __init__(self) -> None:
@@ -90,7 +88,7 @@ class Stopwatch:
 
 
 def next_window(window: int, round_s: float, commit_s: float) -> int:
-    """Return the number of commands for the next round, after one of `window` commands that took `round_s`.
+    """Return the number of commands for the next round, given that `window` commands took `round_s`.
     As in delay-based congestion control, the window grows only while the commands add little latency."""
     if round_s < ROUND_COMMITS_MAX * commit_s:
         return min(2 * window, WINDOW_COMMANDS_MAX)
@@ -168,7 +166,7 @@ class LeaseExpiry:
             self._stopwatch.reset()
             return False
         if not leases:
-            # Keep the stopwatch running. If it only started with the next lease, that would expire late.
+            # Keep the stopwatch running. Otherwise the next lease to be granted would expire late.
             self._stopwatch.elapsed_ms(leases.clock_ms, self._now_s())
             return False
         if CommandKind.LEASE not in replica.command_kinds:
@@ -205,7 +203,7 @@ class LeaseExpiry:
             window = next_window(window, self._now_s() - start_s, commit_s)
 
     async def _revoke_lost_locks(self) -> None:
-        """Revoke the leases of locks whose clients had given up when this member was elected."""
+        """Revoke the lock leases that their clients already considered lost when this member was elected."""
         replica, store = self._context.replica, self._context.store
         term, quiet_s = replica.term, replica.quiet_s
         await replica.read_barrier(timeout_s=self._timeout_s)

@@ -9,21 +9,21 @@ deletes, compactions, and transactions of the coordinator that have begun.
 
 Each member measures its free disk space and the size of its state. It publishes the start and the end of a
 shortage through the log, and also its room while that is low. A member refuses writes while it or a connected
-member has a shortage. One that is down is ignored, since it must not block the others. Before a shortage,
-requests reserve space so that all those in flight fit (kvstore.server.requests.disk_admission).
+member has a shortage. A member that is down is ignored, so that it cannot block the others. Before a
+shortage, requests reserve space so that all those in flight fit (kvstore.server.requests.disk_admission).
 
 The last requests before a shortage may overshoot into the reserve a little. If every request had to fit above
 the reserve, the disk would never reach it. Requests would then be refused without any member ever reporting a
 shortage.
 
-A member whose disk is much fuller than those of a majority of the voters does not block writes: it publishes
-its room in a separate field. Once it is short, it publishes that too, and then *steps aside*: it stops
-serving (ADR 0043). The log orders these records, so a majority never steps aside.
+If a member's disk is much fuller than those of a majority of the voters, it does not block writes, and it
+publishes its room in a separate field. When it runs out of space, it publishes that too, and then *steps
+aside*: it stops serving (ADR 0043). The log orders these announcements, so a majority never steps aside.
 
-Garbage does not cause refusals (ADR 0039). The store adapts its garbage collection to the remaining room.
-The quota counts only what is in use. On a full disk, writes wait for the collection, and no shortage begins
-meanwhile. The exception is a member that can step aside: writes never wait for it, so it steps aside once
-half of its reserve is used, even while it is collecting.
+Garbage never causes writes to be refused (ADR 0039). The quota counts only live data, and the store collects
+garbage more aggressively as the room shrinks. On a full disk, writes wait for the collection, and no shortage
+is declared meanwhile. However, writes never wait for a member that can step aside, so such a member steps
+aside once half of its reserve is used, even during a collection.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ class SpaceLimits(NamedTuple):
     """The maximum size of the state, without garbage; 0: limited only by the disk."""
 
     def is_tight(self, space: Space, *, previous: bool) -> bool:
-        """Whether the disk is nearly full. `previous` is the previous result."""
+        """Whether the disk is nearly full. `previous` is the last result, for hysteresis."""
         return space.free_bytes < self.reserve_bytes * (RECOVERED_RESERVES if previous else TIGHT_RESERVES)
 
     @property
@@ -100,8 +100,8 @@ class SpaceLimits(NamedTuple):
         return int(OVERSHOOT_RESERVES * self.reserve_bytes)
 
     def room_bytes(self, space: Space, *, previous: int) -> int:
-        """Return how much requests may add to the disk, at least 1; 0 if no limit is needed. While the
-        reserve is intact, that includes the overshoot. `previous` is the previous result."""
+        """Return how many bytes requests may still write (at least 1), or 0 if no limit is needed. This
+        includes the overshoot while the reserve is intact. `previous` is the last result, for hysteresis."""
         room_bytes = space.free_bytes - self.reserve_bytes
         if room_bytes >= 0:
             room_bytes += self.overshoot_bytes
@@ -109,17 +109,17 @@ class SpaceLimits(NamedTuple):
         return max(room_bytes, NO_ROOM) if self.reserve_bytes and room_bytes < threshold_bytes else 0
 
     def can_step_aside(self, room_bytes: float, others: Iterable[float], voters: int) -> bool:
-        """Whether a member with this much room should stop serving rather than hold up writes. `others`: the
-        room of each other voter that can continue without this member.
+        """Whether a member with this much room should stop serving instead of blocking writes. `others` is
+        the room of each other voter that can continue without this member.
 
-        A majority must have more room, by a margin large enough that their disks are not even nearly full
-        when this one is short. So equal disks fill together, and all take part in the deletes that free them.
+        A majority must have so much more room that their disks are not nearly full when this one runs out.
+        Members with equal disks therefore never step aside, and all apply the deletes that free their space.
         """
         needed_bytes = room_bytes + (TIGHT_RESERVES - 1) * self.reserve_bytes
         return 2 * sum(other >= needed_bytes for other in others) > voters
 
     def shortage(self, space: Space, previous: Shortage = Shortage.NONE) -> Shortage:
-        """Return the kind of shortage for this `space`. `previous` is the previous result."""
+        """Return the kind of shortage for this `space`. `previous` is the last result, for hysteresis."""
         reserve, quota = float(self.reserve_bytes), float(self.quota_bytes)
         if previous is Shortage.DISK:
             reserve *= 1 + RECOVERED_SHARE
@@ -132,9 +132,9 @@ class SpaceLimits(NamedTuple):
         return Shortage.NONE
 
     def discount_garbage(self, space: Space, usage: Usage, previous: Shortage) -> Space:
-        """Return `space` as if the garbage were collected. Garbage that may yet be freed prevents a shortage
-        from beginning, but does not end one, which would flap. Only compacted history ends a quota shortage,
-        since sweeping it can take minutes."""
+        """Return `space` as if the garbage had been collected. Collectable garbage prevents a new shortage,
+        but does not end an existing one, to avoid flapping. The exception is compacted history, which ends a
+        quota shortage right away, because removing it can take minutes."""
         free_bytes, state_bytes = space.free_bytes, usage.in_use_bytes
         if previous is not Shortage.DISK and usage.can_free_space:
             free_bytes = max(free_bytes, self.reserve_bytes)
@@ -153,10 +153,10 @@ class SpaceMonitor:
         on_measured: Callable[[bool], None] = lambda is_tight: None,
         step_aside: Callable[[], None] | None = None,
     ) -> None:
-        """Attach to `context`. `measure` is called in a thread, since it may block on the disk. It may raise
-        OSError. `on_measured` is called after each measurement: with True while the disk is nearly full, to
-        delete expendable files before writes are refused, and otherwise with False. `step_aside` must stop
-        this member soon. Without it, a full disk here makes all members refuse writes."""
+        """`measure` runs in a thread, since it may block on the disk, and may raise OSError. After each
+        measurement, `on_measured` receives whether the disk is nearly full, so that it can delete expendable
+        files before writes are refused. `step_aside` must stop this member soon. If it is None, a full disk
+        on this member makes all members refuse writes."""
         self._context = context
         self._limits = limits
         self._measure = measure
@@ -301,7 +301,7 @@ class SpaceMonitor:
 
     @property
     def _limiting_room_bytes(self) -> int:
-        """The room of this member that limits writes; 0 if it does not."""
+        """This member's room if it limits writes, or 0 if it does not."""
         return 0 if self._would_step_aside else self._limit.headroom_bytes
 
     @property

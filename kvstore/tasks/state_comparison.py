@@ -49,14 +49,12 @@ class StateComparison:
         """When a member was last seen hashing."""
         self._compared_revision = -1
         self._logged_differences = Differences()
-        """The differences that were logged."""
         self._alarmed: frozenset[int] = frozenset()
 
     async def run(self) -> None:
         """Participate until cancelled. This member must have published its name, which also clears the hash
         that it published before the restart."""
-        # A hash form without a comparison number means that the member can participate, but has not done so
-        # yet. See `_is_due`.
+        # Publishing the hash version without a comparison number signals a new participant (see `_is_due`).
         await change_published(self._context, hash_form=FORM)
         self._store.on_comparison = self._begin
         self._ended_s = self._now_s()
@@ -82,9 +80,9 @@ class StateComparison:
         return asyncio.get_running_loop().time()
 
     def _is_due(self) -> bool:
-        """Whether to start the next comparison. No member may still be hashing, and since the last comparison
-        there must have been a write, a member start, a member that left before answering, or an undecided
-        result."""
+        """Whether to start the next comparison. No member may still be hashing. There must also be a reason:
+        keys were written or a member started since the last comparison, a member left it unfinished, or its
+        result was undecided."""
         members = self._replica.members
         published = self._store.published_members()
         unfinished = {

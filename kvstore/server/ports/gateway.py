@@ -181,12 +181,12 @@ class Gateway:
         call = JsonCall(request)
         chunks = self._serve_and_count(self._methods[path], request.body, call)
         try:
-            whole = await anext(chunks, None)
+            full_body = await anext(chunks, None)
         except ApiError as error:
             return _error_response(error, in_stream=call.is_stream)
-        if whole:
+        if full_body:
             await chunks.aclose()
-        return Response(whole or chunks, headers=_headers(call.trailers))
+        return Response(full_body or chunks, headers=_headers(call.trailers))
 
     async def _serve_and_count(self, method: AnyMethod, body: bytes, call: JsonCall) -> AsyncGenerator[bytes]:
         """Yield the chunks from `_serve`, and count the call. A late error is sent as the last line."""
@@ -229,9 +229,9 @@ class Gateway:
     async def _unary(self, method: Method, call: JsonCall) -> AsyncGenerator[bytes]:
         async with self._shutdown_scope(method):
             reply = await answer(method, call)
-        is_whole, pieces = len(reply) <= gateway_json.WHOLE_BYTES_MAX, _json_pieces(method, reply)
+        is_small, pieces = len(reply) <= gateway_json.WHOLE_BYTES_MAX, _json_pieces(method, reply)
         del reply  # it may be large, and the client may be slow
-        if is_whole:
+        if is_small:
             yield b"".join(pieces)
             return
         yield b""

@@ -3,12 +3,11 @@
 The member that receives a call checks it against its local state, which may lag behind the log. Even so, an
 acknowledged change to users or roles applies to every later write and linearizable read, on every member:
 
-    a write     is checked optimistically: its command is skipped if users or roles have changed by the time
-                it is applied. In that case, or if `check_optimistically` declines, the write waits at the
-                read barrier and is checked afterwards
-    a read      is checked before it runs, and again before each response if users or roles have changed, so
-                it is checked against a state at least as new as the data it returns
-    a denial    is rechecked after a read barrier, since the permission may just have been granted
+* A write is checked optimistically: its command is skipped if users or roles have changed by the time it is
+  applied. In that case, or if `check_optimistically` declines, the write is checked after a read barrier.
+* A read is checked before it runs, and again before each response if users or roles have changed. So it is
+  always checked against a state at least as new as the data it returns.
+* A denied request is rechecked after a read barrier, since the permission may just have been granted.
 
 Serializable reads, status requests, watches and lease renewals are authorized from local state alone. A
 revocation affects them once this member applies it, which even the leader may do after acknowledging it.
@@ -72,7 +71,7 @@ class Access:
         tokens: Tokens,
         before_write: Callable[[Call], Awaitable[None]],
     ) -> None:
-        """Create the checker. The callback `before_write` admits a write and waits at the read barrier."""
+        """The callback `before_write` admits a write and waits at the read barrier."""
         self._store = store
         self._replica = replica
         self._reserved = reserved
@@ -84,8 +83,8 @@ class Access:
 
     @property
     def is_open(self) -> bool:
-        """Whether writes need no check. It is not enough that authentication is disabled in the local state:
-        after a restart, that state may predate the command that enabled it."""
+        """Whether writes can skip authorization. Authentication must be disabled, and this member must have
+        caught up: after a restart, its state may predate the command that enabled authentication."""
         return self.has_caught_up and not self._store.auth.is_enabled
 
     @property
@@ -98,8 +97,8 @@ class Access:
         )
 
     async def check_optimistically(self, call: Call, required: Required) -> Precondition | None:
-        """Return the precondition under which the local state allows a write, or None if it does not or a
-        CHECKED command cannot verify it. The caller must already be authenticated. Raises ApiError."""
+        """Authorize an authenticated write against the local state, and return what must still hold when it
+        is applied. Return None if it is denied, or if a CHECKED command cannot verify it. Raises ApiError."""
         if not (required.is_write and self.is_optimistic) or required.root:
             return None
         if call.metadata(ACK_KEY) is not None:  # the write is acknowledged before it could be skipped

@@ -4,10 +4,10 @@ If a member ignored a command that the others apply, its state would diverge per
 which is in every member's log, therefore lists the kinds above `FIRST_KINDS_MAX` that the log may contain
 (ADR 0018):
 
-    published    At startup each member publishes the kinds it supports (PublishRequest).
-    allowed      A kind is added to that list once every member that has ever run supports it, by the first
-                 request that needs it, or else by kvstore.tasks.features.
-    unknown      A member stops at an unsupported command (kvstore.storage.errors.CommandUnknown).
+1. At startup, each member publishes the kinds that it supports (PublishRequest).
+2. A kind is *allowed*, or added to that list, once every member that has ever run supports it. The first
+   request that needs the kind does this, unless kvstore.tasks.features already has.
+3. A member that still encounters an unsupported command stops (kvstore.storage.errors.CommandUnknown).
 
 A member that is added or downgraded just as a kind is allowed may stop, but its state never diverges.
 """
@@ -24,7 +24,7 @@ from kvstore.replica import Replica
 from kvstore.store import Store
 
 FIRST_PUBLICATION_S: Final = 2.0
-"""How long a request waits for members that have not published yet. In a new cluster they soon will."""
+"""How long a request waits for members to publish their supported kinds, as in a newly started cluster."""
 FIRST_PUBLICATION_POLL_S: Final = 0.05
 
 
@@ -49,8 +49,8 @@ def started_members(member: Member) -> list[int]:
 
 
 def can_allow(member: Member, kind: CommandKind) -> bool:
-    """Return whether `kind` may be allowed proactively: every member has published it and has space for the
-    new log segment that allowing it may start."""
+    """Return whether `kind` may be allowed before any request needs it. Every member must support it, and
+    have disk space for the new log segment that the change may create."""
     published = member.store.published_members()
     return all(
         node_id in published and kind in published[node_id].command_kinds and not published[node_id].shortage
@@ -61,7 +61,7 @@ def can_allow(member: Member, kind: CommandKind) -> bool:
 def unaware_members(member: Member, kind: CommandKind) -> list[str]:
     """Return the names of the members that do not support `kind` yet.
 
-    Every member supports the common kinds, regardless of its record: a member that is down can only rejoin
+    Every member supports the common kinds, whatever it has published: a member that is down can only rejoin
     with a release that passes the peer handshake.
     """
     if kind <= COMMON_KINDS_MAX:
@@ -77,7 +77,7 @@ def unaware_members(member: Member, kind: CommandKind) -> list[str]:
 async def allow(
     member: Member, kind: CommandKind, lock: asyncio.Lock, timeout_s: Callable[[], float]
 ) -> None:
-    """Wait until the log may contain commands of `kind`. `timeout_s` returns the current timeout for each
+    """Wait until the log may contain commands of `kind`. `timeout_s` is called to get the timeout of each
     wait. Raises ApiError, RaftError.
 
     A member's requests for one kind share `lock`, so that concurrent requests cause a single membership

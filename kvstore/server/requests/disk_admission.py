@@ -3,18 +3,18 @@
 Every member must apply whatever is in the log, even if its disk is full. So the disk usage of a request is
 estimated before it is proposed:
 
-    a byte of a put         is written to the Raft log, twice to LevelDB's log (each value is stored in two
-                            records), and twice to a table before LevelDB's log is removed
-    `ignore_value`          rewrites the whole value, although the request is only a few bytes
-    a delete in a txn, or   writes its tombstones immediately, at most twice the size of the keys. Any
-    with `prev_kv`          other delete needs negligible space (kvstore.mvcc.deletes)
+* Each byte of a put is written five times: once to the Raft log, twice to LevelDB's log (each value is stored
+  in two records), and twice to a table before LevelDB's log is removed.
+* A put with `ignore_value` rewrites the whole value, although the request is only a few bytes.
+* A delete in a txn or with `prev_kv` writes its tombstones immediately, which take up to twice the size of
+  the keys. Any other delete needs negligible space (kvstore.mvcc.deletes).
 
 An admitted request reserves that space until it is applied. Other members admit requests concurrently, so
 each may use an equal share of the headroom, which kvstore.tasks.space measures.
 
-A request that does not fit waits if space is likely to become available: while garbage is being collected,
-which throttles writers to the collector's pace; while requests in flight hold the missing space; and briefly,
-until the next measurement replaces the pessimistic estimate of recent writes.
+A request that does not fit waits if space is likely to become available. That is the case while garbage is
+being collected, which throttles writers to the collector's pace, and while requests in flight have reserved
+the missing space. It also waits briefly for the next measurement, since recent writes are overestimated.
 
 Ordinary requests fit until a member reports a shortage. A very large request can be rejected earlier, while
 smaller ones are still admitted. Such a rejection is recorded and reported like a shortage.
@@ -52,8 +52,8 @@ POLL_S: Final = 0.05
 WAITING_REQUESTS_MAX: Final = 1024
 """Further requests fail fast with `too many requests`, since each waiting request holds memory and polls."""
 REFUSAL_REPORTED_S: Final = 60.0
-"""The maximum time that a rejection is reported: long enough for a monitor to notice. The client may never
-resend the request."""
+"""A rejection is reported for at most this long, which is enough for a monitor to notice. It has to expire
+because the client may never resend the request."""
 
 
 class Shortage(IntEnum):
@@ -101,7 +101,7 @@ class DiskAdmission:
     def __init__(
         self, store: Store, count_members: Callable[[], int], on_refusal: Callable[[], None]
     ) -> None:
-        """Start without limits. `on_refusal` is called when a request is rejected even though no member
+        """Initially no limits apply. `on_refusal` is called when a request is rejected even though no member
         reports a shortage; see `has_recent_refusal`."""
         self._store = store
         self._on_refusal = on_refusal
@@ -156,7 +156,7 @@ class DiskAdmission:
         return DISK_BYTES_PER_BYTE * size_bytes + extra
 
     async def wait(self, needed_bytes: int, timeout_s: float) -> None:
-        """Wait up to `timeout_s` while a request does not fit but is likely to soon. Call `reserve`
+        """Wait up to `timeout_s` for enough space, if it is likely to become available soon. Call `reserve`
         afterwards. Raises TOO_MANY_REQUESTS."""
         if not needed_bytes or not self._may_fit_later(needed_bytes, 0.0):
             return

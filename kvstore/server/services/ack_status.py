@@ -1,9 +1,9 @@
 """Reports the status of the ack policy: which members block it, and whether a recovery has suspended it.
 
-A cluster created from a backup or from one surviving member starts without a policy. Its initial members
-publish a `Recovery` to record this. The recovery is reported while the policy is off, until a member
-publishes that an operator dismissed it. Published records outlive their members and are not backed up.
-A backup only names the policy, so that a restore can detect whether an operator must make a decision.
+A cluster created from a backup or from one surviving member starts without an ack policy. Its initial members
+record this by publishing a `Recovery`. While the policy is off, the recovery is reported as pending until an
+operator dismisses it, which a member also publishes. Published records outlive their members, but are not
+backed up. A backup stores only the policy's text, so that a restore can tell whether an operator must act.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ ACK_POLICY: Final = "ack policy"
 
 
 def health(context: ApiContext) -> AckHealth:
-    """Return `raft.AckHealth` with the names of the members."""
+    """Convert `raft.AckHealth` to its protobuf message, with member names in place of ids."""
     stats = context.replica.ack_stats.health
     if stats.is_met is not False:
         return AckHealth(is_met=stats.is_met)
@@ -50,7 +50,7 @@ def pending_recovery(context: ApiContext) -> Recovery | None:
 
 
 def undismissed_recovery(published: Mapping[int, PublishRequest], own: Recovery | None) -> Recovery | None:
-    """Return the published recovery, or else this member's `own`; None if an operator dismissed it."""
+    """Return the published recovery, falling back to `own`. Return None if an operator has dismissed it."""
     if any(record.has_dismissed_recovery for record in published.values()):
         return None
     return next((record.recovery for record in published.values() if record.HasField("recovery")), own)

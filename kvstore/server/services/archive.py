@@ -2,6 +2,7 @@
 
 The archiver polls for the log, so a member needs no queue for it and does not retain log entries on its
 behalf. Every response passes a read barrier, so a partitioned member cannot be mistaken for an idle cluster.
+A *base* is a full snapshot of the state, onto which the archived log is later replayed.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ class ArchiveService:
         return response
 
     async def _add_commands(self, record: ArchiveRecord, after: int) -> None:
-        """Add the commands up to the index of `record`. Truncate the record if there are too many."""
+        """Add the commands in (after, record.index] to `record`. If they do not fit, lower its index."""
         node, size_bytes = self._context.replica, 0
         assert isinstance(node, Node), "only a Raft node has a log to archive"
         async for index, term, data in node.committed(after, through=record.index):
@@ -107,7 +108,7 @@ class ArchiveService:
 
     def _origin(self) -> ArchiveOrigin:
         context, replica = self._context, self._context.replica
-        # A member that joined later finds the parent only in the initial members' records.
+        # The parent is the cluster that this one was restored from. Only the initial members publish it.
         published = (record.parent_cluster_id for record in context.store.published_members().values())
         parent = context.restored_from[0] or max(published, default=0)
         origin = ArchiveOrigin(cluster_id=replica.cluster_id, parent_cluster_id=parent)
@@ -135,6 +136,6 @@ def _token_key(command: bytes) -> bytes:
 
 
 def _redact(data: bytes, token_key: bytes) -> bytes:
-    """Replace the key with zeros. It is 32 random bytes, so it never occurs by chance. No command's effect
-    depends on its value, and a backup of the replayed state omits it."""
+    """Replace the token signing key with zeros. The key is 32 random bytes, so it never occurs by chance. No
+    command's effect depends on its value, and a backup of the replayed state omits it."""
     return data.replace(token_key, bytes(len(token_key))) if token_key else data

@@ -1,8 +1,8 @@
 """The Snapshot methods of etcdserverpb.Maintenance and quorumlogpb.Maintenance, which stream a backup.
 
 Both send the same backup (kvstore.snapshots.backup), but etcd's method adds the footer that its clients
-check. On a busy member, etcd's method queues, since its clients do not retry. quorumlog's method is rejected,
-and the client tries the other members until its timeout.
+check. When a member is busy, calls of etcd's method are queued, since etcd clients do not retry. Calls of
+quorumlog's method are rejected, and the client tries the other members until its timeout.
 """
 
 from __future__ import annotations
@@ -117,8 +117,8 @@ class BackupService:
 async def paced(
     pieces: AsyncIterator[bytes], running: Callable[[], int], activity: Callable[[], int]
 ) -> AsyncGenerator[bytes]:
-    """Yield `pieces` in bursts, so that the `running` backups together take about half of the loop's time.
-    While `activity` is unchanged, no client is waiting, so they merely yield to the loop after each piece.
+    """Yield `pieces` in bursts, so that all `running` backups together use about half of the event loop's
+    time. While the `activity` counter is unchanged, no client is waiting, and backups are not throttled.
 
     An empty piece is passed on only at the end of a burst. It serves as a heartbeat, since skipping records
     may take longer than a client waits for a response.
@@ -144,7 +144,7 @@ async def paced(
 
 
 async def _pause(seconds: float) -> None:
-    """Like `asyncio.sleep`, but a busy loop runs one iteration meanwhile, where a timer would take two."""
+    """Like `asyncio.sleep`, but resume after one iteration of a busy event loop. A timer would take two."""
     end_s = perf_counter() + seconds
     await asyncio.sleep(0)
     if (left_s := end_s - perf_counter()) > 0:

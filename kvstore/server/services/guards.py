@@ -1,13 +1,11 @@
 """Wraps method handlers so that they run only for callers that meet the rules in access_rules.py.
 
-A stream is checked when it opens, and again after each change to users or roles. Once open, it outlasts the
-expiry of its token. A watch stream that fails the first check stays open, too (`RefusedWatches`).
+A stream is checked when it opens, and again after each change to users or roles. It stays open when its
+token expires. A watch stream stays open even if it fails the first check (`RefusedWatches`).
 
 A client that cannot renew its lease loses its locks while it may still be working. Renewals therefore accept
-more credentials than other requests do, always within the user's current permissions:
-
-    an expired token            renews any lease
-    an old password's token     renews the leases that the same open stream has renewed before
+more credentials than other requests do, always within the user's current permissions. An expired token can
+renew any lease. A token issued for an old password can renew the leases that its stream has renewed before.
 """
 
 from __future__ import annotations

@@ -42,14 +42,14 @@ BATCH_LEASES_MAX: Final = 1000
 """The maximum leases renewed by one command. Applying such a command takes a few milliseconds."""
 
 UNBATCHED_RENEWALS_MAX: Final = 4
-"""Up to this many renewals in flight, a renewal does not wait for others."""
+"""While at most this many renewals are in flight, a new renewal is proposed without waiting for a batch."""
 
 LINGER_S: Final = 0.001
 """The pause after a batch while many renewals are in flight. More are likely to follow, and a replication
 round costs far more than an extra renewal in it."""
 
 PATIENCE_S: Final = 0.005
-"""How long the leader may hold back a large batch, so that all members share a round."""
+"""How long the leader may delay a large batch, so that it shares a replication round with other members'."""
 
 BATCH_WAIT_S_MAX: Final = 0.5
 """The maximum time that renewals wait for the previous command: a fraction of the shortest lease."""
@@ -195,7 +195,7 @@ class Renewals:
         self._waiting: list[tuple[int, asyncio.Future[Renewal]]] = []
         """The queued renewals. Bounded by how many each client's stream may have in flight."""
         self._is_idle = True
-        """Whether a new renewal has no command to join or to wait for."""
+        """Whether no batch is scheduled or being waited for, so that a new renewal must start one."""
         self._next_batch: asyncio.TimerHandle | None = None
         """Set while the next command waits for the one in flight."""
         self._in_flight: set[asyncio.Task[None]] = set()

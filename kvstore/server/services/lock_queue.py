@@ -9,18 +9,17 @@ thousand candidates therefore wakes just one, not a thundering herd. A candidate
 is deleted with its lease.
 
 A failed or cancelled call must not leave its key in the queue. However, calls with the same lease share a
-key, and one of them may hold the lock. Each call puts the key once, so the key's version counts the calls.
-The key is deleted only if its version equals the number of its calls that failed on this member. That count
-misses calls that failed on another member, for example one that stopped before the client retried here. So,
-as in etcd, cancelling a key's latest call also deletes the key, provided that it is still behind another key
-and has no other local waiter.
+key, and one of them may hold the lock. Each call puts the key once, so the key's version is the number of
+calls. The key is deleted only if all of them have failed on this member. This rule overlooks calls that
+failed on another member, for example one that stopped before the client retried here. So, as in etcd,
+cancelling a key's latest call also deletes the key, if it is not first and has no other local waiter.
 
-The txn that puts a key also counts the queue, so acquiring a free lock takes one write. A waiter follows this
-member's local state, since no key can overtake it. It checks with the leader only when it reaches the front,
-because its own key may have been deleted by then.
+The txn that puts a key also counts the queue, so acquiring a free lock takes one write. A waiter only watches
+this member's local state, since no later key can overtake its own. It checks with the leader once it reaches
+the front, because its own key may have been deleted by then.
 
-Under an ack policy, a candidate wins only once the policy is met for the deletion of the keys before it.
-Without that wait, a failover to the second site could bring back the previous holder.
+Under an ack policy (semi-sync), a candidate wins only after the deletion of the earlier keys has met the
+policy. Otherwise, a failover to a second site could restore the previous holder.
 """
 
 from __future__ import annotations
@@ -65,7 +64,7 @@ OUTCOME_S_MAX: Final = 60.0
 """How long this member keeps waiting for the outcome of a put after its call times out."""
 BACKOFF_S: Final = 0.25
 FAILED_KEYS_MAX: Final = 10_000
-"""The number of keys whose failed calls are counted. Any older key is forgotten and stays queued."""
+"""The maximum number of keys whose failed calls are tracked. An evicted key stays in its queue."""
 
 EXPIRED: Final = Fault(Code.UNKNOWN, "mutex: session is expired")
 _STALE_KEY_LOG: Final = "the key of a failed lock or election call may stay queued until its lease ends: %s"
@@ -116,7 +115,8 @@ class Candidates:
         return candidate
 
     async def _try_put(self, txn: TxnRequest, call: Call) -> Candidate | None:
-        """Put the key; return None if a condition fails. The write outlives the call, to allow cleanup."""
+        """Put the key, or return None if the txn's comparison fails. If the call ends first, the write is
+        still awaited in the background, so that its key can be removed."""
         context, put = self._context, txn.success[0].request_put
         call_s, outcome_s = context.write_timeout_s(call), context.write_timeout_s() + OUTCOME_S_MAX
         put_task = asyncio.create_task(
@@ -132,7 +132,7 @@ class Candidates:
             raise
 
     async def change(self, txn: TxnRequest, call: Call) -> TxnResponse:
-        """Execute a write txn. Raises ApiError."""
+        """Execute a txn that writes. Raises ApiError."""
         response = await self._context.propose(CommandKind.TXN, call, txn, data=txn.SerializeToString())
         assert isinstance(response, TxnResponse)
         return response
@@ -227,11 +227,10 @@ class Candidates:
             await self._leave(candidate)
 
     async def _leave(self, candidate: Candidate, blocker: KeyValue | None = None) -> None:
-        """Count a failed call, and delete its key if no other call put it. Retry while the cluster accepts no
-        writes. No call can join meanwhile, so the retries do not pile up.
+        """Record a failed call, and delete its key unless another call also put it. This retries for as long
+        as the cluster rejects writes. No new call can join during that time, so retries cannot pile up.
 
-        If the key `blocker` still exists, our key is deleted even if earlier calls put it too, provided that
-        no later call did.
+        If `blocker`, the preceding key in the queue, still exists, only a later call prevents the deletion.
         """
         context, failed, key = self._context, self._failed_calls, candidate.key
         failed[candidate] += 1

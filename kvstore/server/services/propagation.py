@@ -1,8 +1,8 @@
 """Delays acknowledging a change until the other members have applied it.
 
 While authentication is disabled and no alarm is active, a member admits writes based on its local state.
-Enabling either therefore takes effect on a member only once that member applies it. A follower may apply its
-own write before any other member, including the leader, knows that it is committed.
+Enabling either therefore takes effect on a member only once that member applies it. That includes the leader:
+a follower may apply its own write before any other member knows that the write is committed.
 """
 
 from __future__ import annotations
@@ -25,8 +25,9 @@ POLL_S: Final = 0.02
 
 
 async def wait_propagated(context: ApiContext, call: Call, change: str) -> None:
-    """Wait until the leader has applied everything that this member has. Followers get one election timeout,
-    since a minority must not block the call. `change` describes the change. Raises ApiError."""
+    """Wait until the other members have applied all that this member has. Only the leader must confirm:
+    followers get one election timeout, so that a minority cannot block the call. `change` describes the
+    change in error messages. Raises ApiError."""
     replica, settings = context.replica, context.settings
     query, timeout_s = queries.applied_query(context.store.applied_index), settings.request_timeout_s
     connected = replica.status().connected

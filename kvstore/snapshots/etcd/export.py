@@ -2,13 +2,13 @@
 
 etcd needs only the events, leases, users and roles: it derives the rest when it starts.
 
-    leases       have no remaining TTL, so each starts with its full one. Without lease checkpoints, etcd
-                 would use a remaining TTL for every later renewal too.
-    gaps         etcd would let a watch cross the revisions that a restore has skipped (kvstore.mvcc.history).
-                 So the history is marked as compacted up to the end of the last gap, as etcdutl does when it
-                 bumps the revision. That also keeps the current revision if no write has followed the gap.
-    old history  compacted versions that the sweep has not removed yet are written too. etcd does not
-                 serve it, and removes it in its next compaction.
+* Leases are written without a remaining TTL, so each starts with its full TTL. Unless lease checkpoints are
+  enabled, etcd would apply a remaining TTL to every later renewal too.
+* etcd would let a watch cross the revisions that a restore has skipped (kvstore.mvcc.history). So the history
+  is marked as compacted up to the end of the last such gap, as etcdutl does when it bumps the revision. This
+  also preserves the current revision if nothing was written after the gap.
+* Compacted versions that are still on disk are written too. etcd does not serve them, and removes them in its
+  next compaction.
 """
 
 from __future__ import annotations

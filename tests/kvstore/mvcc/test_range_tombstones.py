@@ -81,11 +81,11 @@ def test_a_copy_contains_nothing_of_an_unfinished_delete(store: Store) -> None:
     while dict(store._db.iterator()) == whole:
         next(work)
     view = SnapshotView(store._db, store.revision, -1, is_swept=True)
-    assert dict(chain(*view.everything())) == whole
+    assert dict(chain(*view.scan_all())) == whole
     view.close()
     run_at_once(work)
     view = SnapshotView(store._db, store.revision, -1, is_swept=True)
-    assert dict(chain(*view.everything())) == dict(store._db.iterator())
+    assert dict(chain(*view.scan_all())) == dict(store._db.iterator())
     view.close()
 
 

@@ -51,8 +51,8 @@ async def test_a_limit_and_the_end_of_a_range_spare_the_later_values(store, monk
     if is_partly_deleted:
         fill(store, DeleteRangeRequest(key=b"k05", range_end=b"k15"))
         assert store._range_tombstones
-    whole, read = store._db.whole, []
-    monkeypatch.setattr(store._db, "whole", lambda *item: read.append(item) or whole(*item))
+    resolve, read = store._db.resolve_stub, []
+    monkeypatch.setattr(store._db, "resolve_stub", lambda *item: read.append(item) or resolve(*item))
     await store.range(RangeRequest(key=b"k", range_end=b"l", limit=20))
     assert len(read) == 21
     store._database.known_keys = None

@@ -389,7 +389,7 @@ def test_damage_in_the_last_block_does_not_look_like_the_end(store, crash, scan)
         if scan == "sweep":
             sweep_all(again)
         else:
-            list(view.everything() if scan == "view" else collector.live_values(again._db, again.damage))
+            list(view.scan_all() if scan == "view" else collector.live_values(again._db, again.damage))
 
 
 # -- collection
@@ -441,7 +441,7 @@ async def test_a_reader_keeps_the_files_that_it_needs(store, is_view):
     reader = store._view() if is_view else store._db.iterator()
     discard(store, 8)
     await collect(store)
-    assert list(flatten_scan(reader.everything()) if is_view else reader) == before
+    assert list(flatten_scan(reader.scan_all()) if is_view else reader) == before
     reader.close() if is_view else reader.__exit__()
     await collect(store)
     assert value_bytes(store) == 2 * STORED_BYTES
