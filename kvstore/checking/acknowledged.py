@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Final, Literal, NamedTuple
 
 from kvstore.checking.describe import data_text
@@ -29,7 +30,9 @@ from kvstore.checking.history import (
     Result,
     Txn,
     TxnResult,
+    is_in_range,
     is_mutation,
+    request_ops,
     result_kvs,
 )
 from kvstore.checking.revision_checker import Violation
@@ -71,13 +74,7 @@ class _LastWrite(NamedTuple):
 def check_acknowledged(history: History, states: Sequence[State] = ()) -> list[Violation]:
     """Return the violations, of the kinds lost-write, phantom, refused-but-applied, wrong-branch and
     doubled-write."""
-    check = _Check(history)
-    violations: list[Violation] = []
-    for violation in check.run(states):
-        violations.append(violation)
-        if len(violations) >= VIOLATIONS_MAX:
-            break
-    return violations
+    return list(islice(_Check(history).run(states), VIOLATIONS_MAX))
 
 
 class _Check:
@@ -124,7 +121,7 @@ class _Check:
                 self._record_part(operation, op, part)
             self._record_values(operation, other, "not-taken")
             return
-        parts = (*request.success, *request.failure) if isinstance(request, Txn) else (request,)
+        parts = request_ops(request)
         if operation.outcome == "fail":
             self._record_values(operation, parts, "refused")
             return
@@ -233,6 +230,4 @@ class _Check:
 
 
 def covers(op: Delete, key: bytes) -> bool:
-    if not op.range_end:
-        return key == op.key
-    return key >= op.key and (op.range_end == b"\0" or key < op.range_end)
+    return is_in_range(key, op.key, op.range_end) if op.range_end else key == op.key

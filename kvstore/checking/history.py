@@ -303,15 +303,19 @@ def is_mutation(request: Request, result: Result) -> bool:
     return False
 
 
+def request_ops(request: Request) -> tuple[Request, ...]:
+    """Return the operations in both branches of a txn. Any other request is its own single operation."""
+    return (*request.success, *request.failure) if isinstance(request, Txn) else (request,)
+
+
 def may_be_stale(request: Request) -> bool:
     """Return whether `request` may read an older state: it is a serializable read, or a txn of only those."""
-    parts = (*request.success, *request.failure) if isinstance(request, Txn) else (request,)
+    parts = request_ops(request)
     return bool(parts) and all(isinstance(part, Range) and part.serializable for part in parts)
 
 
 def attached_leases(request: Request) -> set[int]:
-    ops = (*request.success, *request.failure) if isinstance(request, Txn) else (request,)
-    return {op.lease for op in ops if isinstance(op, Put) and op.lease}
+    return {op.lease for op in request_ops(request) if isinstance(op, Put) and op.lease}
 
 
 def has_predictable_response(request: Request) -> bool:
@@ -321,11 +325,7 @@ def has_predictable_response(request: Request) -> bool:
 
 def written_values(requests: Iterable[Request]) -> set[bytes]:
     """Return every value that some request would write."""
-    values: set[bytes] = set()
-    for request in requests:
-        ops = (*request.success, *request.failure) if isinstance(request, Txn) else (request,)
-        values.update(op.value for op in ops if isinstance(op, Put))
-    return values
+    return {op.value for request in requests for op in request_ops(request) if isinstance(op, Put)}
 
 
 def result_kvs(result: Result | None) -> list[Kv]:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
@@ -503,8 +503,7 @@ def _parse_compare(fields: Fields) -> Compare:
 def _parse_result(request: Request, fields: Fields) -> Result:
     result: Result
     if isinstance(request, Put):
-        prev = fields.object("prev") if fields.has("prev") else None
-        result = PutResult(_parse_kv(prev) if prev is not None else None)
+        result = PutResult(_parse_kv(fields.object("prev")) if fields.has("prev") else None)
     elif isinstance(request, Delete):
         result = DeleteResult(fields.number("deleted"), _parse_kvs(fields, "prev"))
     elif isinstance(request, Range):
@@ -532,8 +531,7 @@ def _parse_result(request: Request, fields: Fields) -> Result:
 
 
 def _parse_kvs(fields: Fields, name: str) -> tuple[Kv, ...]:
-    parts: Sequence[Fields] = fields.objects(name, OPERATIONS_MAX)
-    return tuple(_parse_kv(part) for part in parts)
+    return tuple(map(_parse_kv, fields.objects(name, OPERATIONS_MAX)))
 
 
 def _parse_kv(fields: Fields) -> Kv:

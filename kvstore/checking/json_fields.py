@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import binascii
 from typing import Any, Final
 
 NUMBER_MAX: Final = 2**63 - 1
@@ -62,7 +61,7 @@ class Fields:
                 return base64.b64decode(value["base64"], validate=True)
         except UnicodeEncodeError:
             raise Fault(self._field_path(name), 'holds half a surrogate pair; use {"base64": ...}') from None
-        except binascii.Error, TypeError, ValueError:
+        except TypeError, ValueError:
             raise Fault(self._field_path(name), "is not base64") from None
         raise Fault(self._field_path(name), 'is neither a string nor {"base64": ...}')
 
@@ -70,11 +69,10 @@ class Fields:
         """Return bytes from base64, as in etcd's JSON."""
         if default is not None and name not in self._unread:
             return default
+        text = self.text(name)
         try:
-            return base64.b64decode(self.text(name), validate=True)
-        except (binascii.Error, ValueError) as error:
-            if isinstance(error, Fault):
-                raise
+            return base64.b64decode(text, validate=True)
+        except ValueError:
             raise Fault(self._field_path(name), "is not base64") from None
 
     def object(self, name: str) -> Fields:

@@ -24,8 +24,8 @@ from kvstore.checking.history import (
     Renew,
     Request,
     Revoke,
-    Txn,
     attached_leases,
+    request_ops,
     result_kvs,
 )
 from kvstore.checking.revision_checker import Violation
@@ -56,8 +56,7 @@ def key_ends(operations: Sequence[Operation], initial: Iterable[Kv]) -> list[Ope
     begin_ns = min((call.call_ns for call in operations), default=0)
     leased = [(kv.key, begin_ns) for kv in initial if kv.lease]
     for operation in operations:
-        request = operation.request
-        ops = (*request.success, *request.failure) if isinstance(request, Txn) else (request,)
+        ops = request_ops(operation.request)
         leased += ((op.key, operation.call_ns) for op in ops if isinstance(op, Put) and op.lease)
     return [
         Operation(LEASE_END_ID_MAX - number, LEASE_END_ID_MAX - number, "", Delete(key), call_ns)
@@ -137,8 +136,7 @@ def _ends_seen_by_watches(operations: Sequence[Operation], replies: Sequence[Ope
 
 
 def _deletes(request: Request) -> list[Delete]:
-    ops = (*request.success, *request.failure) if isinstance(request, Txn) else (request,)
-    return [op for op in ops if isinstance(op, Delete)]
+    return [op for op in request_ops(request) if isinstance(op, Delete)]
 
 
 def _check_survivors(operations: Sequence[Operation], ends: Sequence[_End]) -> Iterator[Violation]:

@@ -15,6 +15,7 @@ search is meant for short histories with few clients.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -134,14 +135,10 @@ def _shortest_failing_prefix(calls: Sequence[_Call], steps_max: int, value: Valu
             if call.call_ns <= at_ns
         ]
 
-    low, high = 0, len(instants) - 1
-    while low < high:
-        middle = (low + high) // 2
-        if _linearizable(prefix_at(instants[middle]), steps_max, value) is False:
-            high = middle
-        else:
-            low = middle + 1
-    return prefix_at(instants[high])
+    def fails_at(at_ns: int) -> bool:
+        return _linearizable(prefix_at(at_ns), steps_max, value) is False
+
+    return prefix_at(instants[bisect_left(instants, True, hi=len(instants) - 1, key=fails_at)])
 
 
 def _group_by_key(operations: Sequence[Operation], initial: Iterable[bytes]) -> dict[bytes, list[_Call]]:

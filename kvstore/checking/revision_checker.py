@@ -37,9 +37,9 @@ from kvstore.checking.history import (
     Operation,
     Range,
     Result,
-    Txn,
     apply,
     may_be_stale,
+    request_ops,
     result_kvs,
     update,
     written_values,
@@ -136,12 +136,6 @@ def _describe_overlap(previous: Operation) -> str:
     return f"{when} (its call {previous.id}); give it a new number"
 
 
-def _has_delete(operation: Operation) -> bool:
-    request = operation.request
-    parts = (*request.success, *request.failure) if isinstance(request, Txn) else (request,)
-    return any(isinstance(part, Delete) for part in parts)
-
-
 def _index_writers(known: Sequence[Operation]) -> tuple[dict[int, Operation], list[Violation]]:
     writers: dict[int, Operation] = {}
     violations: list[Violation] = []
@@ -229,7 +223,7 @@ class _Search:
             written = written_values((operation.request,))
             for value in written:
                 self.by_value[value].append(operation)
-            if not written or _has_delete(operation):
+            if not written or any(isinstance(op, Delete) for op in request_ops(operation.request)):
                 self.without_value.append(operation)
         self._pin_writes()
         last = max((operation.revision for operation in self.known), default=self.first_revision)

@@ -83,12 +83,7 @@ class LeaseFile:
         """Clear the file, so that the next process waits for a lease that may still be in use to expire."""
         os.ftruncate(self._descriptor, 0)
 
-    def __exit__(
-        self,
-        exception_type: type[BaseException] | None,
-        exception: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         os.close(self._descriptor)
 
 

@@ -93,12 +93,12 @@ class AuthenticatedConnection(Connection):
         """False until logged in: no password is sent before the port has responded in HTTP/2."""
         return self._login.token is not None and super().can_send_early
 
-    async def _unary_call[Response: Message](
-        self, method: Method[Response], request: Message, deadline: Deadline, metadata: Metadata
+    async def call_with_trailers[Response: Message](
+        self, method: Method[Response], request: Message, deadline: Deadline, metadata: Metadata = ()
     ) -> tuple[Response, dict[str, str]]:
         token = await self._token(deadline, metadata, method.is_write)
         try:
-            return await super()._unary_call(method, request, deadline, (*metadata, *token))
+            return await super().call_with_trailers(method, request, deadline, (*metadata, *token))
         except RequestRefused as error:
             if error.message not in TOKEN_REJECTED_TEXTS:
                 raise
@@ -109,7 +109,7 @@ class AuthenticatedConnection(Connection):
             raise
         self._login.discard(token)
         token = await self._token(deadline, metadata, method.is_write)
-        return await super()._unary_call(method, request, deadline, (*metadata, *token))
+        return await super().call_with_trailers(method, request, deadline, (*metadata, *token))
 
     def stream[Response: Message](
         self, method: Method[Response], request: Message, silence_s: float, metadata: Metadata = ()
@@ -198,7 +198,9 @@ class AuthenticatedConnection(Connection):
         request = rpc_pb2.AuthenticateRequest(name=self._login.user, password=self._login.password)
         token: Metadata = ()
         try:
-            response, _ = await super()._unary_call(wire.AUTHENTICATE, request, Deadline(timeout_s), metadata)
+            response, _ = await super().call_with_trailers(
+                wire.AUTHENTICATE, request, Deadline(timeout_s), metadata
+            )
             token = (("token", response.token),)
         except ClientError as error:
             if error.message != _AUTH_OFF_TEXT:

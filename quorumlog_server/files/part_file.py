@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-from types import TracebackType
 from typing import BinaryIO
 
 from quorumlog_server.files.scratch import scratch_directory
@@ -53,9 +52,7 @@ class PartFile:
     def __enter__(self) -> PartFile:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.clean_up()
         with contextlib.suppress(OSError):  # a full disk leaves data in the buffer
             self.file.close()

@@ -22,7 +22,6 @@ from quorumlog_server.settings.flags import ServeConfig
 from raft import (
     DataDirectory,
     FaultyTransport,
-    InitialMember,
     MemberRemoved,
     Node,
     NodeConfig,
@@ -151,14 +150,13 @@ def _own_flush_bytes(bytes_max: int, directory: DataDirectory) -> int:
 
 def _node_config(config: ServeConfig, directory: DataDirectory, outdated: set[NodeId]) -> NodeConfig:
     identity = directory.identity
-    members: dict[NodeId, InitialMember] = dict(directory.members)
     tick_s = config.heartbeat_interval_ms / HEARTBEAT_TICKS / 1000
     return NodeConfig(
         orders_proposals=False,  # as in etcd, concurrent requests have no order
         data_dir=directory.path,
         node_id=identity.node_id,
         cluster_id=identity.cluster_id,
-        members=members,
+        members=dict(directory.members),
         transport=replace(transport_options(config), outdated=outdated),
         founds_by_majority=config.allows_missing,
         detects_second_cluster=is_founding_member(directory),

@@ -12,7 +12,7 @@ from coordinator.metrics import BOUNDS_S, FINAL, Metrics
 from coordinator.models import MODELS
 from coordinator.storage.workflows import RunState
 from coordinator.transaction import Result
-from quorumlog_server.monitoring.metrics import gauge
+from quorumlog_server.monitoring.metrics import gauge, gauges
 
 if TYPE_CHECKING:
     from coordinator.participants.reports import Participant
@@ -38,10 +38,8 @@ UNSERVED_FUNCTIONS: Final = _WORKFLOW_PREFIX + "unserved_functions"
 
 def transaction_metrics(stats: Statistics, unix_ms: int) -> Iterator[Metric]:
     state = stats.state
-    unfinished = GaugeMetricFamily(_PREFIX + "unfinished", "Unfinished transactions.", labels=["status"])
-    for status, number in stats.unfinished.items():
-        unfinished.add_metric([status], number)
-    yield unfinished
+    by_status = {(status,): number for status, number in stats.unfinished.items()}
+    yield gauges(_PREFIX + "unfinished", "Unfinished transactions.", ["status"], by_status)
     yield gauge(_PREFIX + "oldest_seconds", "Age of the oldest unfinished transaction.", stats.oldest_s)
     yield gauge(
         _PREFIX + "attention",
@@ -72,12 +70,9 @@ def closed_metric(is_closed: bool) -> Metric:
 
 def _unreadable(problems: Mapping[str, str]) -> Iterator[Metric]:
     yield gauge(_PREFIX + "unreadable_records", "Records that this member has failed to read.", len(problems))
-    named = GaugeMetricFamily(
-        _PREFIX + "unreadable_record", "1 for each of the first of those records.", labels=["key", "problem"]
-    )
-    for key, problem in islice(problems.items(), RECORDS_MAX):
-        named.add_metric([key, problem], 1)
-    yield named
+    named = dict.fromkeys(islice(problems.items(), RECORDS_MAX), 1)
+    text = "1 for each of the first of those records."
+    yield gauges(_PREFIX + "unreadable_record", text, ["key", "problem"], named)
 
 
 def _counters(metrics: Metrics) -> Iterator[Metric]:
@@ -126,10 +121,8 @@ def _participants(participants: tuple[Participant, ...], unix_ms: int) -> Iterat
 def workflow_metrics(workers: Mapping[str, int], functions: Sequence[FunctionLoad]) -> Iterator[Metric]:
     """Yield the metrics of workers and functions. `workers` is the worker count per service.
     The coordinator limits the number of services."""
-    by_service = GaugeMetricFamily(_WORKFLOW_PREFIX + "workers", "Live workers.", labels=["service"])
-    for service, number in workers.items():
-        by_service.add_metric([service], number)
-    yield by_service
+    by_service = {(service,): number for service, number in workers.items()}
+    yield gauges(_WORKFLOW_PREFIX + "workers", "Live workers.", ["service"], by_service)
     yield gauge(
         UNSERVED_FUNCTIONS,
         "Functions that workflows or schedules need, and no live worker defines.",

@@ -91,16 +91,11 @@ class UnreadyStatus:
         self.reason = reason
 
     def metrics(self) -> list[Metric]:
-        # Imported late: it takes 2 MB of memory.
-        from prometheus_client.core import GaugeMetricFamily
+        from quorumlog_server.monitoring.metrics import counter, gauges  # imported late: it takes 2 MB
 
-        from quorumlog_server.monitoring.metrics import counter
-
-        aside = GaugeMetricFamily(ASIDE_METRIC, "Whether this member has stepped aside.", labels=["cause"])
-        for cause in Cause:
-            aside.add_metric([cause.value], cause is self.cause)
+        by_cause = {(cause.value,): cause is self.cause for cause in Cause}
         return [
-            aside,
+            gauges(ASIDE_METRIC, "Whether this member has stepped aside.", ["cause"], by_cause),
             counter(STEPS_METRIC, "How often this member has stepped aside.", self.steps),
             counter(
                 "quorumlog_states_discarded",
