@@ -1,8 +1,7 @@
-"""Keeps old data directories working: a member whose directory has no marker file ignores the ETCD_*
-variables.
+"""A marker file that records whether a member reads the ETCD_* environment variables.
 
-Such a member was created by a release that did not read these variables. They may be set for an etcd on the
-same machine, and must not suddenly move the member to another directory or port. The empty marker file is
+A directory without it was created by a release that ignored those variables. They may be set for an etcd on
+the same host, and must not suddenly move the member to another directory or port. The empty marker file is
 therefore created only in a new directory, before its identity file, and never on a restart.
 """
 

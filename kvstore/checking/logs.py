@@ -81,7 +81,7 @@ class Resolution:
     """Whether absence from the logs proves that a write never happened. This requires the logs of all voters,
     reaching back to the very first entry."""
     missing: int = 0
-    """The number of acknowledged writes that are in no log, where this does not prove a fault."""
+    """The number of acknowledged writes that are in no log, if the logs are too partial to prove a loss."""
     others: int = 0
     """The number of committed writes that match no call in the history."""
 
@@ -155,7 +155,7 @@ def resolve(
     # Without all voters, a lagging log may lack entries that a missing log has.
     has_no_gaps = len(committed) == resolution.commit_index > 0
     resolution.is_complete = has_all_voters and has_no_gaps
-    has_acknowledged = resolution.is_complete or (has_quorum and has_no_gaps)
+    must_have_all = resolution.is_complete or (has_quorum and has_no_gaps)
     logged = Counter(request for entry in resolution.committed for request in entry.requests)
     pending: Counter[Request] = Counter()
     for log in logs:
@@ -176,7 +176,7 @@ def resolve(
             groups[operation.request].append(operation)
     for request, group in groups.items():
         if is_from_empty or written_values((request,)):
-            _resolve_group(group, logged[request], pending[request], resolution, has_acknowledged)
+            _resolve_group(group, logged[request], pending[request], resolution, must_have_all)
         else:
             resolution.found.update((op.id, "unresolved") for op in group if op.outcome == "info")
     resolution.others = sum(count for request, count in logged.items() if request not in groups)
@@ -185,10 +185,11 @@ def resolve(
 
 
 def _resolve_group(
-    group: Sequence[Operation], logged: int, pending: int, resolution: Resolution, has_acknowledged: bool
+    group: Sequence[Operation], logged: int, pending: int, resolution: Resolution, must_have_all: bool
 ) -> None:
-    """Resolve a group of calls with the same request, which occurs `logged` times in the logs. With
-    `has_acknowledged`, the logs must contain every acknowledged write."""
+    """Resolve calls that made identical requests. The request occurs in `logged` committed entries, and in
+    `pending` entries that may yet take effect. `must_have_all` means that no acknowledged write may be
+    missing from the logs."""
     acknowledged = [op for op in group if op.outcome == "ok"]
     unknown = [op for op in group if op.outcome == "info"]
     refused = [op for op in group if op.outcome == "fail"]
@@ -202,7 +203,7 @@ def _resolve_group(
             text = f"called {len(acknowledged) + len(unknown)} times, and is in the log {logged} times"
             resolution.violations.append(Violation("doubled-write", text, tuple(group)))
     if logged + pending < len(required):
-        if has_acknowledged:
+        if must_have_all:
             text = f"was acknowledged, and is in the logs {logged + pending} times of {len(required)}"
             resolution.violations.append(Violation("lost-write", text, tuple(required)))
         else:

@@ -5,8 +5,10 @@ A watch never signals that it has nothing more to send, so the reader stops on o
 * An event arrives at or after the last revision.
 * A progress notification arrives for such a revision. This is reliable in quorumlog, and in etcd from 3.4.31
   and 3.5.13 on. In earlier releases of etcd, notifications can overtake events.
-* Such an earlier release sends a batch of fewer than 1000 revisions, which is complete up to its header.
-* Range reads find the range's last change. This works with any server, but is slow if that change is old.
+* One of those earlier releases sends a batch of fewer than 1000 revisions. Such a batch contains every change
+  up to the revision in its header.
+* The watch reaches the range's last change, as found by range reads. This works with any server, but is slow
+  if that change is old.
 """
 
 from __future__ import annotations
@@ -39,8 +41,8 @@ _PROGRESS_INTERVAL_S: Final = 0.1
 """The interval between progress requests. etcd drops requests that arrive while a watch catches up."""
 
 _READ_FALLBACK_DELAY_S: Final = 0.15
-"""How long to wait for a cheaper proof of the end before resorting to reads. etcd sends a batch of history
-every 100 ms."""
+"""How long to wait for the watch to finish before falling back to range reads. etcd sends a batch of
+history every 100 ms."""
 
 _OLD_BATCH_REVISIONS_MAX: Final = 1000
 """`watchBatchMaxRevs` in the etcd releases that send progress notifications too early."""
@@ -49,8 +51,8 @@ _COUNTED_KEYS_MAX: Final = 1_000_000
 """The maximum number of keys that one request makes the server count."""
 
 NARROWING_S_MAX: Final = 2.0
-"""The timeout of the watch that narrows the search. If it expires, the result is the same, but every key in
-the range has to be compared."""
+"""The timeout of the watch in `narrow_ranges`. That watch is only an optimization: if it times out, every key
+in the range is compared instead."""
 
 NARROWING_BYTES_MAX: Final = 4 * 1024 * 1024
 """The narrowing watch's response size limit. etcd adds up to a thousand later revisions to a response."""
@@ -198,13 +200,13 @@ class _EndDetector:
         self._failure: ClientError | None = None
         self._batch_revisions: set[int] = set()
         self._batch_through = 0
-        """The header revision of the last partial batch."""
+        """The header revision of the last batch that was smaller than etcd's batch limit."""
 
     def watch_request(self) -> rpc_pb2.WatchRequest:
         return rpc_pb2.WatchRequest(create_request=self._create_request)
 
     def is_reached(self, response: rpc_pb2.WatchResponse, delivered: int) -> bool:
-        """Return whether `response`, which completes the changes up to `delivered`, ends the stream."""
+        """Return whether the stream is complete after `response`. `delivered` is the last full revision."""
         self._batch_revisions.update(event.kv.mod_revision for event in response.events)
         if response.events and not response.fragment:
             if len(self._batch_revisions) < _OLD_BATCH_REVISIONS_MAX:
@@ -290,8 +292,8 @@ async def changed_keys(
     on_compared: Callable[[], None] = lambda: None,
 ) -> AsyncGenerator[dict[bytes, int]]:
     """Yield, in ascending order, the keys in a range that differ between revisions `after` and `through`.
-    Each key maps to its `mod_revision` at `through`, or 0 if it is absent. Keys are yielded in runs that fit
-    in a txn, even counting the unchanged keys in between.
+    Each key maps to its `mod_revision` at `through`, or 0 if it is absent. Each yielded batch spans at most
+    TXN_OPERATIONS_MAX keys, including the unchanged keys between the changed ones.
 
     A watch is not reliable for this: a server may refuse to send a revision with a million events. Instead,
     the keys at both revisions are compared page by page, in bounded memory. A watch only narrows the search,

@@ -61,8 +61,8 @@ async def history(
 
 
 async def moved_keys(reader: HistoryReader, keys: KeyRange, after: int, through: int) -> set[bytes] | None:
-    """Return the keys of a range that were deleted between two revisions by a txn that also put a key there.
-    Lease expiry or revocation never does that. Return None if there are too many changes."""
+    """Return the keys that may have been renamed between two revisions: those deleted by a txn that also put
+    a key in the range. A lease that ends never puts a key. Return None if there are too many changes."""
     moved: set[bytes] = set()
     deleted: list[bytes] = []
     revision, has_put = 0, False
@@ -117,7 +117,7 @@ async def _events(reader: HistoryReader, key: bytes, range_end: bytes) -> AsyncG
                     async for event in _read_revision(reader, (key, range_end), missed_revision):
                         yield event
                 listed_through, resume_at, reason = missed_revision, missed_revision, ""
-            elif retried_at != listed_through:  # retry once: it may be cancelled with a watch that was ahead
+            elif retried_at != listed_through:  # retry once, in case another watch caused the cancellation
                 retried_at = listed_through
             else:  # cancelled twice at the same place: report a gap rather than retry forever
                 resume_at, reason = missed_revision - 1, gap.reason

@@ -1,6 +1,6 @@
 """Latency-based endpoint selection: fails back to the first endpoint or, with `nearest`, picks the closest.
 
-The rule: *calls move to an endpoint that is healthy and clearly nearer in several consecutive samples*.
+Calls switch to another endpoint (a *move*) if it is healthy and much closer in several consecutive samples.
 Distance is the round-trip time of a status request, which a member answers locally. Sampling runs in the
 background and is only triggered by a response, so no call waits for it and an idle client sends nothing.
 

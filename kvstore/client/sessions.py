@@ -1,12 +1,15 @@
 """Exactly-once writes: a put, delete or txn whose outcome is unknown is retried in a session.
 
 The cluster remembers the latest write of each session (kvstore.mvcc.sessions), so each in-flight call takes
-its own session from a pool. The client names new sessions itself, using a birth index obtained from a member.
+its own session from a pool. The client generates a new session's name itself. The name includes a *birth
+index*: a recent log index, obtained from a member.
+
 If the server is etcd, runs an earlier release or has sessions disabled, writes are sent without a session and
 are never retried blindly.
 
 A write in an evicted session could not be retried. A write therefore only uses a session that was used
-recently, or whose birth index a member recently confirmed to be above the eviction floor.
+recently, or whose birth index is above the *floor* that a member recently reported. Only sessions born at or
+below that index can have been evicted.
 
 After an attempt with an unknown outcome, only the session's stored response shows what happened. If a later
 attempt is rejected, the earlier one may still have been applied.

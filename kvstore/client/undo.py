@@ -2,13 +2,13 @@
 
 Each key that the revisions put or deleted is classified by its current value and lease. The first match wins:
 
-    as before the revisions                                 already undone
-    not as the revisions left it                            changed since: never written
-    as the revisions left it, but its former lease is gone  not written, since that value would be gone too
-    as the revisions left it                                restored, or deleted if they created it
+1. If it has the same state as before the revisions, it is already undone.
+2. If it has changed since the revisions, it is never overwritten.
+3. If its former lease has ended, it is not restored, since the former value would have expired by now.
+4. Otherwise it is restored, or deleted if the revisions created it.
 
 A partial undo is a *conflict* and is rejected unless the caller opts in. An ended lease is not a conflict if
-all keys in the last two rows are absent, since no value is lost and no wrong value remains.
+all keys in cases 3 and 4 are absent, since no value is lost and no wrong value remains.
 
 Undoing multiple revisions also covers other clients' writes. Two kinds of keys are skipped without a
 conflict: the keys of locks, elections and registrations (`is_held`), and *expired* keys. A key counts as

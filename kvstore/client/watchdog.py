@@ -1,11 +1,11 @@
 """Moves calls away from a member that hangs, is cut off from the client or its peers, or is far behind.
 
 Silence alone is not evidence of failure. A write may be waiting for an election, a slow link or the ack
-policy, and retrying it elsewhere would only add load. The rule is: *calls leave a connection only if it fails
-a probe that another connection passes*. A probe is a linearizable read without data. Without a majority, no
+policy, and retrying it elsewhere would only add load. Calls therefore fail over only if their connection
+fails a probe that another one passes. A probe is a linearizable read without data. Without a majority, no
 probe passes, and calls fail with their own member's error.
 
-The alternatives are the connections to other endpoints, and new connections to the same endpoint: its name or
+The candidates are the connections to other endpoints, and new connections to the same endpoint: its name or
 load balancer may lead to several members, or only the old connection may be dead. A new connection that
 passes replaces the old one. Each method sets how its in-flight calls are handled (`connection.OnFailover`).
 """
@@ -30,18 +30,18 @@ PROBE_INTERVAL_S: Final = 0.2
 """The delay before repeating a failed probe, and before trying another connection."""
 REDIALS: Final = 4
 """The number of new connections per round if there is no other endpoint; otherwise one is tried. Each dials a
-single address of the host. Racing the addresses would always pick the member that is not serving, because it
-is idle."""
+single address of the host. If all addresses were dialled concurrently, a member that is not serving would
+always win, because it is idle."""
 ROUNDS: Final = 3
 """The number of probe rounds per check. Each round starts new probes in case the network has recovered.
 Earlier probes keep running: on an overloaded machine, none might finish within one round."""
 DOWNLOAD_BYTES_MIN: Final = 2048
-"""A connection that receives this much during a check, more than the probes' responses, is merely busy."""
+"""A connection that receives this much during a check is busy, not dead. Probe responses are smaller."""
 UPLOAD_BYTES_MIN: Final = 4096
 """Requests of this total size may delay a probe on a slow link."""
 UPLOAD_BYTES_PER_S_MIN: Final = 32 * 1024
-"""A connection that uploads more slowly than this is presumed dead. This happens only once until it responds
-again, so that a slow upload is not restarted forever."""
+"""A connection that uploads more slowly than this is presumed dead. It is given up at most once between two
+responses, so that a slow upload is not restarted forever."""
 
 
 class Watchdog:

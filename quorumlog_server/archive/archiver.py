@@ -1,7 +1,8 @@
 """Keeps an archive up to date with a cluster.
 
-One task polls for the log, and another takes bases and deletes old files. The log is thus archived while a
-base downloads, so the commands that follow the base are available however long the download takes.
+One task polls the cluster for new log entries. A second task downloads bases (snapshots of the state) and
+deletes expired files. Polling continues during a download, so the commands that follow a base are archived
+however long the download takes.
 
 If the endpoints start serving a cluster restored from the archived one, a new archive is started in the same
 directory. Any other cluster is rejected, so an empty cluster never displaces the archive.
@@ -59,7 +60,7 @@ class _LogCompacted(Exception):
 
 
 class _OtherCluster(Exception):
-    """The reachable members did not write the archive. The message gives the evidence."""
+    """The reachable members belong to a different cluster than the archive. The message says why."""
 
     def __init__(self, reason: str, origin: ArchiveOrigin) -> None:
         super().__init__(reason)
@@ -89,8 +90,8 @@ class Archiver:
         """The number of the first segment after the last gap in the log. Older bases cannot be replayed past
         the gap."""
         self._was_fast = False
-        """Whether the last commands arrived before the request was hedged."""
-        self._problem = ""
+        """Whether the last fetch completed within HEDGE_S."""
+        self._last_error = ""
         """The last reported reason that the log is not being archived."""
 
     async def run(self) -> None:
@@ -151,9 +152,9 @@ class Archiver:
         self._report(problem)
 
     def _report(self, problem: str) -> None:
-        if problem != self._problem:
+        if problem != self._last_error:
             logger.warning("%s. Nothing is archived until a retry succeeds", problem)
-        self._problem = problem
+        self._last_error = problem
 
     async def _poll(self) -> None:
         """Archive the log until something fails."""
@@ -169,14 +170,14 @@ class Archiver:
             record = response.record
             record.time_ms = _now_ms()
             if record.time_ms - requested_ms > MOMENT_AGE_MS_MAX:
-                record.revision = 0  # a late response may be stale, so it marks no restorable moment
+                record.revision = 0  # a late response may be stale, so it is not a restore point
             if record.index != writer.index or time.monotonic() - written_s >= IDLE_RECORD_S:
                 if after != writer.index:
                     self._begin_after_gap()
                 writer.append(response.origin, record, after=after)
                 if written_s == -math.inf:
                     logger.info("archiving cluster %x after log entry %d", response.origin.cluster_id, after)
-                self._problem, written_s = "", time.monotonic()
+                self._last_error, written_s = "", time.monotonic()
             self._is_up_to_date = bool(record.revision) and self._has_base
             if record.revision:
                 await asyncio.sleep(POLL_S)
@@ -272,10 +273,12 @@ class Archiver:
         is_surveyed, pause_s, cleaned_segment = False, RETRY_S, -1
         while True:
             try:
-                if cleaned_segment != self._writer.number or self._problem:  # the problem may be a full disk
+                if (
+                    cleaned_segment != self._writer.number or self._last_error
+                ):  # the problem may be a full disk
                     cleaned_segment = self._writer.number
                     await self._delete_expired()
-                if not self._problem and self._writer.index is not None:
+                if not self._last_error and self._writer.index is not None:
                     if not is_surveyed:
                         self._base, is_surveyed = await _in_thread(self._find_base), True
                     if self._is_base_due():
@@ -290,16 +293,18 @@ class Archiver:
     async def _delete_expired(self) -> None:
         """Delete the files that are past the retention period.
 
-        A file must have expired by two measures: the wall clock, and the age implied by the number of later
-        bases plus the time since the last one. A clock jump thus cannot expire everything at once.
+        A file's age is measured both by the wall clock and by counting the base intervals since it was
+        written. Both must exceed the retention period, so that a clock jump cannot expire everything at once.
         """
         remaining_s = self._retention_s - (time.monotonic() - self._base_taken_s)
-        spared = max(math.ceil(remaining_s / self._base_interval_s), 0)
-        old_ms = (now_ms := _now_ms()) - int(self._retention_s * 1000)
-        await _in_thread(partial(delete_before, self._directory, old_ms, now_ms=now_ms, spared_bases=spared))
+        kept_bases = max(math.ceil(remaining_s / self._base_interval_s), 0)
+        cutoff_ms = (now_ms := _now_ms()) - int(self._retention_s * 1000)
+        await _in_thread(
+            partial(delete_before, self._directory, cutoff_ms, now_ms=now_ms, kept_bases=kept_bases)
+        )
 
     def _find_base(self, on_progress: OnProgress) -> File | None:
-        """Return the base that leads to the newest moment. Blocking."""
+        """Return the base from which the newest state can be replayed, if any. This call blocks."""
         for archive in archives_in(self._directory)[-1:]:
             if plan := survey_for(archive.files, NEWEST, on_progress).plan:
                 return plan.moment.base

@@ -1,12 +1,12 @@
 """Lists the archives in a directory, and determines the newest.
 
-An archive follows one cluster. A directory holds several archives after a restore, as does a copy that also
-mirrored an archiver's earlier directory. File numbers then do not reflect their order, and a single clock
-reading proves nothing. An archive *supersedes* another only in these cases:
+Each archive belongs to one cluster. A directory holds several archives after a restore, or if it is a mirror
+of more than one archiver directory. Neither file numbers nor timestamps alone give their order. Archive A
+*supersedes* archive B only if one of these conditions holds:
 
-    one directory     the archiver started it later, which it does only for a restored cluster
-    one cluster       it reaches at least as far in the log, and the clock agrees
-    a restore         its cluster was restored from the other's, and it started after the other ended
+* Both were written to the same directory, and A was started later. This happens only after a restore.
+* Both belong to the same cluster, and A ends no earlier than B, by both log index and time.
+* A's cluster was restored from B's cluster, and A started after B ended.
 
 If no archive supersedes all others, directly or transitively, the user must choose. The archive of a wiped
 or unrelated cluster is thus never mistaken for the newest.
@@ -34,7 +34,7 @@ class Archive:
     def __init__(self) -> None:
         self.files: list[File] = []
         self.header = ArchiveHeader()
-        """The last intact header. Its version is 0 if there is none."""
+        """The header of the last file whose header is intact. Its version is 0 if there is no such file."""
         self.began_ms = 0
         self.incarnations: set[int] = set()
         self.last_header = Position()
@@ -99,7 +99,7 @@ class Archive:
 
 
 def difference(known: ArchiveOrigin, origin: ArchiveOrigin) -> str | None:
-    """Return the evidence that `origin` and `known` are different clusters, or None."""
+    """Return a message that explains why `origin` and `known` are different clusters; None if they match."""
     if origin.cluster_id != known.cluster_id:
         return f"that has the id {known.cluster_id:x}, and this one {origin.cluster_id:x}"
     by_id = {member.id: member.incarnation for member in known.members}
@@ -141,8 +141,8 @@ def newest_archive(archives: Sequence[Archive]) -> Archive | None:
 
 
 def is_successor(origin: ArchiveOrigin, archives: Sequence[Archive]) -> bool:
-    """Return whether a cluster is new to these archives and was restored from one of their clusters, or from
-    the parent of one."""
+    """Return whether the cluster `origin` has no archive here yet, but was restored from an archived cluster
+    or from the cluster that an archived cluster was itself restored from."""
     known = [archive.header.origin for archive in archives]
     lineage = {number for other in known for number in (other.cluster_id, other.parent_cluster_id)} - {0}
     return origin.parent_cluster_id in lineage and all(difference(other, origin) for other in known)

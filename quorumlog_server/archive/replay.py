@@ -1,4 +1,4 @@
-"""Rebuilds the state at a moment in a scratch store, and saves it as an ordinary backup."""
+"""Replays an archive into a scratch store up to a restore point (survey.py), and saves it as a backup."""
 
 from __future__ import annotations
 

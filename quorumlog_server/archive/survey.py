@@ -1,11 +1,12 @@
 """Verifies an archive, and finds the moments that it can restore.
 
-A record that the archiver received while up to date is a *moment*: the state at its index includes every
-write acknowledged before the poll, and none made after the record's time. A moment can be restored from an
-intact base and all the commands in between. Restorable moments form *spans*.
+A *moment* is a point in time to which the cluster can be restored. The archiver records one whenever a poll
+reaches the end of the log: the state at that index includes every write acknowledged before the poll, and no
+write made after the record's timestamp. Restoring a moment requires an intact base (a snapshot) and all the
+commands from there to the moment. A *span* is an unbroken sequence of restorable moments.
 
-The log has no timestamps. If the archiver was down and fetched the commands later, each of their revisions
-can be restored, but none of the times in between, so a new span starts. A backward clock step starts one too.
+Log entries have no timestamps. If the archiver fetched commands late because it was down, they can be
+restored by revision but not by time, so a new span starts. The same happens if the clock goes back.
 """
 
 from __future__ import annotations
@@ -20,8 +21,8 @@ from kvstore.snapshots.progress import OnProgress, no_progress
 from quorumlog_server.archive.files import BASE, OPEN_SEGMENT, File, FileDamaged, intact_header
 
 MOMENT_AGE_MS_MAX: Final = 5000
-"""A moment covers the time until the next one if the gap is at most this long, or the state is the same. The
-limit allows for an election."""
+"""The longest interval between two moments of one span, unless nothing was written in between. It is long
+enough for a leader election."""
 
 
 class Moment(NamedTuple):
@@ -34,12 +35,10 @@ class Moment(NamedTuple):
 
 @dataclass(slots=True)
 class Span:
-    """An unbroken range of moments to which the archive can restore."""
-
     first: Moment
     last: Moment
     follows_gap: bool
-    """Whether commands are missing before this span. Otherwise only their times are unknown."""
+    """True if commands are missing before this span; False if only their timestamps are unknown."""
 
 
 class Target(NamedTuple):
@@ -49,7 +48,7 @@ class Target(NamedTuple):
     revision: int | None = None
 
     def is_between(self, earlier: Moment | ArchiveHeader, later: Moment | None = None) -> bool:
-        """Return whether the target lies after `earlier` and before the end of the moment `later`."""
+        """Return whether the target lies between `earlier` and `later`. None means no upper bound."""
         if self.revision is not None:
             return earlier.revision < self.revision and (later is None or self.revision <= later.revision)
         if self.time_ms is not None:
@@ -68,12 +67,13 @@ class Plan(NamedTuple):
 
     @property
     def passes_moment(self) -> bool:
-        """Whether the plan replays commands whose time and revision are both unknown."""
+        """Whether the replay continues past `moment`, into commands with no recorded time or revision."""
         return self.through > self.moment.log_index
 
 
 class Survey:
-    """Reads the files of an archive once. The archiver may be running. Raises ArchiveRefused, OSError."""
+    """The result of one pass over an archive's files: its spans, any damage, and a plan to restore `target`.
+    The archiver may be running meanwhile. The constructor raises ArchiveRefused and OSError."""
 
     def __init__(
         self, files: Sequence[File], target: Target = NEWEST, on_progress: OnProgress = no_progress
@@ -106,10 +106,9 @@ class Survey:
         self.begins_in_gap = False
         """Whether the archive has whole segments before its first intact base."""
         self.ends_in_gap = False
-        """Whether the archive has, or had, commands after its last span that cannot be replayed from any
-        base."""
+        """Whether commands after the last span are lost, or have no base to be replayed from."""
         self._pending_bases: list[Moment] = []
-        """The intact bases that the log has not reached yet."""
+        """The intact bases whose index is beyond the log records read so far."""
         self._base: File | None = None
         """The base from which the log can be replayed up to `_index`."""
         self._index = self._segment = 0
@@ -185,7 +184,7 @@ class Survey:
 
 
 def survey_for(files: Sequence[File], target: Target, on_progress: OnProgress) -> Survey:
-    """Return a survey with a plan for `target` from as few files as possible, or else a full survey."""
+    """Survey only the files from the last base before `target` on. If that yields no plan, survey all."""
     for position, file in reversed(list(enumerate(files))):
         if file.kind == BASE and (header := intact_header(file)) and target.is_between(header):
             survey = Survey(files[position:], target, on_progress)

@@ -173,17 +173,17 @@ class Writer:
 
 
 def delete_before(
-    directory: str, time_ms: int, on_progress: OnProgress, *, now_ms: int, spared_bases: int = 0
+    directory: str, time_ms: int, on_progress: OnProgress, *, now_ms: int, kept_bases: int = 0
 ) -> None:
     """Delete the files that are not needed to restore any moment from `time_ms` on, including those of
     earlier archives. Blocking. Raises OSError.
 
     The oldest base that is kept is verified before anything is deleted. It is never one of the last
-    `spared_bases` bases, whatever their timestamps.
+    `kept_bases` bases, whatever their timestamps.
     """
     existing = list_files(directory)
     bases = [file for file in existing if file.kind == files.BASE]
-    headers = ((base, intact_header(base)) for base in bases[: max(len(bases) - spared_bases, 0)])
+    headers = ((base, intact_header(base)) for base in bases[: max(len(bases) - kept_bases, 0)])
     # A base's timestamp may be wrong. A base dated in the future must not block later bases, and a base
     # that looks old is ignored if it follows a recent one.
     dated = ((base, header.time_ms) for base, header in headers if header and header.time_ms <= now_ms)

@@ -18,15 +18,15 @@ from raft.internal import unsatisfiable_reasons
 
 _YEAR_2026_S: Final = 1_767_225_600
 _CLOCK_REVISION_MAX: Final = 2**52
-"""Reached in 2168. Revisions stay exact as floating-point numbers."""
+"""The highest clock-derived revision, reached in 2168. A float can still represent it exactly."""
 BUMP_WITHOUT_CLOCK: Final = 2**30
 """The revision bump that force-new-cluster falls back on if `safe_bump` returns None. A wrong clock must not
 block a failover."""
 
 
 def safe_bump(revision: int, saved_s: float, now_s: float) -> int | None:
-    """Return a bump that takes `revision` past every revision created since the data was saved. Return None
-    if the clock is unusable: out of range, or not past `saved_s`.
+    """Return how much to add to `revision` so that it exceeds every revision created since the data was
+    saved. Return None if the clock is out of range or not later than `saved_s`.
 
     The new revision is the number of microseconds since 2026. No cluster writes that fast, so it exceeds the
     revisions of the old cluster and of every earlier recovery, from any backup. No fixed margin is added,
@@ -47,7 +47,7 @@ class Survivor(NamedTuple):
     names: Mapping[NodeId, str]
     has_lost_data: bool = False
     suspended_policy: str = ""
-    """The policy suspended by an earlier recovery, if no operator has decided on it since."""
+    """The ack policy that an earlier recovery suspended, unless an operator has since set or disabled it."""
 
     @property
     def has_all_writes(self) -> bool:
@@ -84,7 +84,7 @@ class Survivor(NamedTuple):
         return f"Acknowledged writes can be missing: {reason}"
 
     def _is_required(self, members: Set[NodeId]) -> bool:
-        """Return whether every acknowledged write required one of `members`."""
+        """Return whether no write could be acknowledged without at least one of `members` storing it."""
         old = self.membership
         if not old.has_quorum(old.members - members):
             return True
@@ -101,7 +101,8 @@ class Survivor(NamedTuple):
         return is_enforced and bool(unsatisfiable_reasons(policy.requirement, others))
 
     def _required_site(self) -> Set[NodeId]:
-        """Return a site (members sharing a label with this one) that acknowledged every write, if any."""
+        """Return the smallest group of members that share a label with the survivor and together have every
+        acknowledged write. The set is empty if there is no such group."""
         labels = dict(self.membership.labels)
         sites = ({i for i in labels if label in labels[i]} for label in labels.get(self.node_id, ()))
         return min(filter(self._is_required, sites), key=len, default=set())

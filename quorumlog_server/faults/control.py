@@ -68,7 +68,7 @@ NEWEST_ENTRIES_MAX: Final = 48
 """An observation includes at most this many of the oldest and newest entries. The oldest show what replaced
 uncommitted entries."""
 READ_BYTES_MAX: Final = 1024 * 1024
-"""Reading stops at either end after this much data, since it blocks the event loop."""
+"""The most data to read from each end of the log, since reading blocks the event loop."""
 
 
 class MemberName(NamedTuple):
@@ -119,12 +119,12 @@ class FaultControl:
     async def _execute(self, request: Any) -> dict[str, Any]:
         """Execute a request, and return the operation-specific response fields."""
         if not isinstance(request, dict):
-            raise FaultRequestError("a request is a JSON object")
+            raise FaultRequestError("a request must be a JSON object")
         op = request.get("op")
         _check_keys(request, {"op", *_ARGUMENTS.get(_text(op), ())})
         if op == "observe":
             if type(after := request.get("after", 0)) is not int:
-                raise FaultRequestError("after: an index of the log")
+                raise FaultRequestError("after: must be a log index")
             return {"raft": self._observe(after)}
         if op == "compact":
             return {"compacted_index": await self._compact()}
@@ -133,21 +133,21 @@ class FaultControl:
         elif op == "set":
             self._set(request.get("links"))
         elif op != "show":
-            raise FaultRequestError(f"no operation {op!r}: show, observe, compact, set or heal")
+            raise FaultRequestError(f"unknown operation {op!r}: use show, observe, compact, set or heal")
         return {}
 
     def _set(self, changes: Any) -> None:
         if not isinstance(changes, list) or not 0 < len(changes) <= LINKS_MAX:
-            raise FaultRequestError(f"links: a list of 1 to {LINKS_MAX} changes")
+            raise FaultRequestError(f"links: must be a list of 1 to {LINKS_MAX} changes")
         others = [member for member in self._members() if member.node_id != self._own_id]
         rules = dict(self._transport.rules)
         for change in changes:
             if not isinstance(change, dict):
-                raise FaultRequestError("links: each is a JSON object")
+                raise FaultRequestError("links: each item must be a JSON object")
             _check_keys(change, {"peers", "direction", "cut", "delay_ms", "loss_percent"})
             directions = _DIRECTIONS.get(_text(change.get("direction", "both")))
             if directions is None:
-                raise FaultRequestError("direction: both, out or in")
+                raise FaultRequestError("direction: must be both, out or in")
             fields = _rule_fields(change)
             for node_id in self._resolve_peers(change.get("peers"), others):
                 for direction in directions:
@@ -159,7 +159,7 @@ class FaultControl:
         if peers == "all":
             return [member.node_id for member in others]
         if not isinstance(peers, list) or not all(isinstance(peer, str) for peer in peers):
-            raise FaultRequestError('peers: a list of names, ids or peer URLs, or "all"')
+            raise FaultRequestError('peers: must be a list of names, ids or peer URLs, or "all"')
         return [_find_member(peer, others) for peer in peers]
 
     def _state(self) -> dict[str, Any]:
@@ -210,7 +210,7 @@ def _find_member(text: str, others: Iterable[MemberName]) -> NodeId:
 def _check_keys(request: Mapping[str, Any], allowed: set[str]) -> None:
     unknown = sorted(request.keys() - allowed)
     if unknown:
-        raise FaultRequestError(f"nothing is called {unknown[0]!r} here: {', '.join(sorted(allowed))}")
+        raise FaultRequestError(f"unknown field {unknown[0]!r}: expected {', '.join(sorted(allowed))}")
 
 
 def _text(value: Any) -> str:
@@ -227,7 +227,7 @@ def _rule_fields(change: Mapping[str, Any]) -> dict[str, Any]:
         if key in change:
             value = change[key]
             if not isinstance(value, kind) or (kind is not bool and isinstance(value, bool)):
-                raise FaultRequestError(f"{key}: {'true or false' if kind is bool else 'a number'}")
+                raise FaultRequestError(f"{key}: must be {'true or false' if kind is bool else 'a number'}")
             fields[name] = value
     if not fields:
         raise FaultRequestError("a change needs at least one of cut, delay_ms and loss_percent")
@@ -307,8 +307,8 @@ class FaultSocket:
             try:
                 line = await reader.readline()
             except ValueError:
-                # The start of the next request cannot be found any more.
-                _send(writer, failure(f"a request of more than {LINE_BYTES_MAX} bytes"))
+                # Close the connection, since we no longer know where the next request begins.
+                _send(writer, failure(f"the request exceeds {LINE_BYTES_MAX} bytes"))
                 return
             if not line or self._server is None:
                 return

@@ -54,7 +54,7 @@ class DiskReserve:
         return self.free_bytes() >= self.start_bytes
 
     def has_spare_space(self) -> bool:
-        """Return whether clearly more than the reserve is free, so that writes can continue."""
+        """Return whether the free space exceeds the reserve by at least 25%, so that writes can continue."""
         return self.spare_bytes() >= 0
 
     def was_short(self) -> bool:
@@ -62,7 +62,7 @@ class DiskReserve:
         return not self.has_spare_space() or time.monotonic() - self._last_shortage_s < SHORTAGE_WINDOW_S
 
     def spare_bytes(self) -> int:
-        """Return how much may be written before `has_spare_space` becomes false; negative if it is false."""
+        """Return the free space beyond the reserve and its 25% margin. The result may be negative."""
         return self.free_bytes() - self._reserve_bytes * 5 // 4
 
     def adjust(self) -> None:

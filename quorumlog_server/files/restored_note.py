@@ -1,4 +1,7 @@
-"""restored.json: the backup from which a cluster was restored. It is part of the cluster id (restore.py)."""
+"""Reads and writes restored.json, the *note* that records which backup a cluster was restored from.
+
+Its *base*, the backup's digest and the revision bump, is an input to the cluster id (backup/restore.py).
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ RESTORED_NAME: Final = "restored.json"
 
 
 class DamagedNote(StorageError):
-    """The file is readable but malformed."""
+    """restored.json is readable but malformed."""
 
 
 def read_base(data_dir: str) -> bytes:
@@ -33,14 +36,14 @@ def read_base(data_dir: str) -> bytes:
 
 
 def read_recovery(data_dir: str) -> Recovery | None:
-    """Return the record to publish about the recovery that created this member. Raises StorageError."""
+    """Return the recovery report that this member should publish, if any. Raises StorageError."""
     return _read(data_dir, lambda note: Recovery(**note["recovery"]) if "recovery" in note else None)
 
 
 def read_source(data_dir: str) -> tuple[int, int]:
     """Return the cluster id and the revision of the backup that this member's cluster was restored from, or
-    zeros. An etcd snapshot has the id 0. A member that joined later has neither value, and returns 0 and the
-    maximum revision. Raises StorageError."""
+    zeros. An etcd snapshot has the id 0. For a member that joined after the restore, the result
+    is (0, REVISION_MAX). Raises StorageError."""
 
     def parse(note: Any) -> tuple[int, int]:
         if "from_cluster" not in note:

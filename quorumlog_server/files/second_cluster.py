@@ -1,7 +1,8 @@
-"""The marker file that keeps a member stopped once it detects that it formed its cluster a second time.
+"""A marker file that prevents a member from starting after it has detected a split brain.
 
-Without it, a supervisor would restart the member, and it would acknowledge more writes each time before a
-member of the first cluster reached it.
+That happens if members start with empty directories and form a second cluster with the id of an existing one.
+Without the marker, a supervisor would keep restarting the member, and it would acknowledge more writes each
+time until a member of the first cluster contacted it.
 """
 
 from __future__ import annotations

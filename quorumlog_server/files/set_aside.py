@@ -1,11 +1,11 @@
 """Quarantines a member's files: moves them into a subdirectory of its data directory.
 
-    DIR/setting-aside/       once this exists, the move is committed. The files are moved here one by one
-    DIR/set-aside-N/         the final name once all have moved: an ordinary data directory, never deleted
-    DIR/set-aside-for-ID/    the final name if the data is merely outdated. Deleted once its replacement,
-                             member ID, has caught up
+    DIR/setting-aside/       the files are moved here one by one. Once this exists, the move is never undone
+    DIR/set-aside-N/         its name after the move. It is an ordinary data directory, and is never deleted
+    DIR/set-aside-for-ID/    its name instead if the data is intact but outdated, as after an eviction. It is
+                             deleted once the replacement member ID has caught up
 
-DIR itself stays in place, since it is often a mount point. So do files that are not the member's, like keys.
+DIR itself stays in place, since it is often a mount point. Unrelated files, such as TLS keys, stay too.
 After a crash, the next start finishes the move and continues as an empty member.
 """
 
@@ -24,7 +24,7 @@ PREFIX: Final = "set-aside-"
 UNFINISHED: Final = "setting-aside"
 METRIC: Final = "quorumlog_set_aside_directories"
 WAITS_TO_REJOIN: Final = "the member there cannot use its data directory, and waits to rejoin"
-"""The message sent to peers before the move. They report it in their status."""
+"""The reason that a member gives peers while it waits to move its files. They show it in their status."""
 
 _OUTDATED: Final = f"{PREFIX}for-"
 _NAMES: Final = (*bootstrap.MEMBER_FILES[:-1], RESTORED_NAME, bootstrap.MEMBER_FILES[-1])
@@ -36,7 +36,7 @@ def directories(data_dir: str) -> list[str]:
 
 
 def outdated(data_dir: str) -> dict[int, str]:
-    """Return the paths of the directories that are only outdated, by the ids of their successors."""
+    """Return the paths of the set-aside-for-ID directories, keyed by the id of the replacement member."""
     paths = glob(f"{escape(data_dir)}/{_OUTDATED}{'[0-9a-f]' * 16}")
     return {int(path.rpartition("-")[2], 16): path for path in paths}
 

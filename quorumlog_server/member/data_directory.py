@@ -1,8 +1,8 @@
 """Opens a member's data directory, or creates it on the first start.
 
 As in etcd, a previously used directory determines the membership regardless of --initial-cluster, since
-members may have joined, left or moved. Only a blank directory, whose member has never voted or stored an
-entry, is discarded if the peers contradict it: a rejected start must not block the next one.
+members may have joined, left or moved. The exception is a *blank* directory, whose member has never voted or
+stored an entry. It is discarded if the peers reject its identity, so a failed start cannot block a retry.
 rejoin.py handles a directory that turns out to be unusable.
 """
 

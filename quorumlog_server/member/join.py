@@ -1,9 +1,11 @@
-"""Assigns an empty member its identity by querying its peers (raft/runtime/membership/join_rules.py).
+"""Obtains an identity for a member whose data directory is empty, by querying its peers.
+
+Their responses decide whether it forms a new cluster or joins one (raft/runtime/membership/join_rules.py).
 
 A member that joins a running cluster stores what its peers send:
 
-    restored.json    only if the cluster was restored from a backup. The log does not hold all of its state,
-                     so this member must wait for a snapshot. Written first, or the member would not wait
+    restored.json    only if the cluster was restored from a backup. Its log then lacks part of the state,
+                     so this member must wait for a snapshot. It is written first, so a crash cannot skip it
     identity.json    the cluster's id, this member's id, and the configuration at index 0, which is in no log
 
 If the member crashes before writing identity.json, it queries again. After that, its identity is fixed.
@@ -48,7 +50,7 @@ from raft.internal import address_of
 logger = logging.getLogger("quorumlog.serve")
 
 REJECTION_GRACE_S: Final = 5.0
-"""How long an added member keeps retrying after a rejection, since the responding member may lag."""
+"""How long to retry after a rejection, since a lagging peer may not know yet that this member was added."""
 
 _NO_MAJORITY: Final = (
     ". An existing cluster admits nobody without a majority. If it has lost its majority for good, "
@@ -107,7 +109,7 @@ class StoreJoinPolicy:
 
 
 async def is_obsolete(config: ServeConfig, blank: DataDirectory) -> bool:
-    """Return whether the peers contradict the identity in a blank directory."""
+    """Return whether the peers reject the identity stored in a directory that has no votes or entries."""
     discovery = bootstrap.Discovery(
         empty_member(config), bootstrap.EmptyMemberTransport(transport_options(config))
     )
@@ -164,8 +166,8 @@ def open_as_founder(config: ServeConfig) -> DataDirectory:
 
 
 def _remove_stale_restore_note(data_dir: str) -> None:
-    """Remove a restored.json left by an earlier join attempt. If there is a state beside it, it comes from an
-    interrupted restore instead, and is kept."""
+    """Remove a restored.json left by an earlier join attempt. If the state directory is not empty, the file
+    was left by an interrupted restore instead, and is kept."""
     with suppress(FileNotFoundError):
         if any(Path(data_dir, "state").iterdir()):
             return
@@ -230,9 +232,9 @@ def _refusal(config: ServeConfig, decision: bootstrap.Decision) -> ConfigError |
         )
         return ConfigError([text]) if config.is_joining else IdentityRefused(text)
     if config.node_id == NO_NODE and not config.auto_join and not config.is_joining:
-        fault = f"--initial-cluster has no member called {name}, which is --name"
+        problem = f"--initial-cluster has no member called {name} (the value of --name)"
         return ConfigError(
-            [f"{fault}. To join a running cluster, {add}. It cannot join now: {decision.reason}"]
+            [f"{problem}. To join a running cluster, {add}. It cannot join now: {decision.reason}"]
         )
     if decision.step is bootstrap.Step.REFUSE_NOT_ADDED:
         return ConfigError([f"{decision.reason}: {add}"])

@@ -1,19 +1,18 @@
 """A member that runs out of space stops serving, and restarts automatically (ADR 0043).
 
-It shuts down as on a signal, so it hands over leadership and counts as down for its peers and the ack policy.
-The process keeps running, and responds only to probes: from monitors, and from peers checking for a copy of
-it. It writes nothing, and polls the other voters once a second to decide whether to return:
+This is called *stepping aside*. The member shuts down as it would on a signal, so it hands over leadership,
+and its peers and the ack policy treat it as down. The process keeps running but writes nothing. It answers
+only health probes, and peers that check for a duplicate of the member. Once a second it polls the other
+voters to decide whether to restart:
 
-    the others                    this disk                               the member
-    ----------------------------  --------------------------------------  -------------------------------
-    have long had no leader       any                                     returns, since they may need it
-    have a leader                 has space again                         returns
-    have a leader                 has space for their state, but only in  discards its state, and returns
-                                  place of its own                        for a snapshot
-    have a leader                 has less                                waits
+* If they have had no leader for a long time, it restarts, since they may need its vote.
+* If its disk has space again, it restarts.
+* If their state would fit on its disk only in place of its own, it discards its state and restarts to fetch
+  a snapshot.
+* Otherwise it keeps waiting.
 
-The third case brings back a member that missed deletes and compactions. It keeps its log and its vote, and
-discards its state only if a majority of the voters has applied all of that log.
+The third case recovers a member that missed deletes and compactions. It keeps its log and its vote, and
+discards its state only if a majority of the voters has applied every entry in its log.
 
 None of this is persisted. After a crash the member starts as usual, with its state or an empty one, and stops
 serving again if necessary.
@@ -63,13 +62,13 @@ POLL_INTERVAL_S: Final = 1.0
 """The interval between polls of the other voters, and the timeout of each call."""
 
 LEADERLESS_ELECTIONS: Final = 3
-"""The member returns once the others have had no leader for this many election timeouts."""
+"""The member restarts once the others have had no leader for this many election timeouts."""
 
 SNAPSHOT_GROWTH_FACTOR: Final = 1.1
 """The safety factor for a snapshot's size, since the state grows while it is sent."""
 
 REPORT_INTERVAL_S: Final = 2.0
-"""How often a running member measures its state for absent members."""
+"""How often a running member measures its state, so that a stopped peer can tell whether it would fit."""
 
 SPACE_POLL_INTERVAL_S: Final = 1.0
 
@@ -90,7 +89,7 @@ class Step(Enum):
     WAIT = auto()
     RETURN = auto()
     REPLACE_STATE = auto()
-    """Discard the state, and return."""
+    """Discard the state, then restart."""
 
 
 class LocalState(NamedTuple):
@@ -104,7 +103,7 @@ class LocalState(NamedTuple):
 
 
 def next_step(cause: Cause, own: LocalState, responses: Sequence[ClusterDescription]) -> Step:
-    """Choose a step from the non-empty `responses` of other voters that have a leader."""
+    """Decide whether to restart. `responses` come from the other voters that have a leader: at least one."""
     if any(own.node_id in peer.removed for peer in responses):
         return Step.RETURN  # the restart then reports the removal
     if cause is Cause.FULL_DISK and own.spare_bytes >= 0:
@@ -149,7 +148,7 @@ class OtherVoters:
 async def wait_for_space(
     config: ServeConfig, reserve: DiskReserve, cause: Cause, ended: asyncio.Event
 ) -> Step:
-    """Wait until this stopped member should return or `ended` is set. Return REPLACE_STATE if its
+    """Wait until this stopped member should restart or `ended` is set. Return REPLACE_STATE if its
     state was discarded. Raises StorageError, StateError, OSError."""
     now_s = asyncio.get_running_loop().time
     async with AsyncExitStack() as stack:

@@ -1,16 +1,16 @@
 """With --auto-join, replaces a member whose data directory is unusable, and quarantines it (ADR 0047).
 
 A directory is unusable if it is damaged, if its member was replaced while the volume was missing, or if the
-leader has evicted its member.
+leader has evicted its member. The replacement takes these steps:
 
-    waiting     the directory is locked and unchanged. raft/runtime/membership/rejoining.py queries peers
-    replaced    the leader has committed a new member in place of the old one
-    set aside   the old files have moved into a subdirectory (files/set_aside.py)
-    joined      the directory has the new identity (join.py), and the member starts as usual
-    caught up   after an eviction, the old files are deleted, unless they are damaged
+1. The directory is locked and left unchanged while raft/runtime/membership/rejoining.py queries the peers.
+2. The leader commits a new member in place of the old one.
+3. The old files are moved into a subdirectory (files/set_aside.py).
+4. The new identity is written to the directory (join.py), and the member starts as usual.
+5. After an eviction, the old files are deleted once the new member has caught up, unless they are damaged.
 
-After a crash before joining, the next start queries again and replaces whichever member holds the position.
-After a later crash, it resumes.
+If the process crashes before step 4, the next start queries the peers again and replaces whichever member
+then holds this position. After a later crash, it continues where it left off.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def may_rejoin(config: ServeConfig, error: BaseException | None) -> bool:
 
 
 async def rejoin(config: ServeConfig, error: Exception, waiting: Waiting) -> None:
-    """Give the data directory a new member. Return early if the wait is ended or another directory appears.
+    """Replace the data directory's member. Return early on shutdown, or if another directory is mounted.
 
     Raises `error` if an operator must resolve it. Raises ListenError, StorageError and OSError.
     """
@@ -143,7 +143,7 @@ def _logged_labels(data_dir: str) -> _Labels:
 
 
 def _owner_to_replace(data_dir: str, error: Exception) -> bootstrap.Owner | None:
-    """Return the directory's member, or None if it must be kept regardless of the peers' responses."""
+    """Return the member that owns the directory, or None if the directory must not be quarantined."""
     if not set_aside.can_move(data_dir) or Path(data_dir, second_cluster.NAME).exists():
         return None
     if (log := Path(data_dir, "log")).is_dir() and not any(log.iterdir()):

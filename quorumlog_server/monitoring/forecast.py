@@ -1,16 +1,15 @@
 """Predicts when a member runs out of space, on its disk or under its quota.
 
-Take the peak free space on each of the last four days. The *growth* is the smallest of the three day-to-day
-decreases. The time left is the last day's minimum free space divided by the growth.
+Free space follows a sawtooth: writes use it up, and compaction and garbage collection reclaim it. To cancel
+this out, the forecast compares the peak free space of each of the last four days. The growth rate is the
+smallest of the three day-to-day decreases, which ignores a bulk load of up to a day and drops to zero as soon
+as space is freed. The time left is the last day's minimum free space divided by that rate, because the limit
+is first reached at the bottom of the sawtooth.
 
-    the daily peak            is what compaction and garbage collection leave, so their sawtooth cancels out
-    the smallest decrease     ignores a bulk load of up to a day, and vanishes as soon as space is freed
-    the minimum               is where the sawtooth first reaches the limit
+The same calculation over the last four hours catches a sudden increase. Its result is used only if it is less
+than half a day, so that a day's busy hours are not mistaken for its average.
 
-The same rule is applied to the last four hours, to catch a sudden rise. That result counts only if it is
-under half a day, so that a day's busy hours are not mistaken for its average.
-
-The samples are kept in memory. After a restart there is no forecast until they cover the four periods again.
+Samples are kept only in memory, so after a restart there is no forecast until four periods have passed.
 """
 
 from __future__ import annotations

@@ -43,24 +43,20 @@ type Page = Callable[[Query], Awaitable[Response]]
 
 
 class Monitor:
-    """Serves one member's HTTP endpoints for probes and monitors."""
+    """Serves one member's HTTP endpoints for probes and monitors. The public attributes start with
+    placeholders, which member/ports.py and member/parts.py fill in as they start the components."""
 
     def __init__(self, context: ApiContext, node: Node) -> None:
         self.context = context
         self._node = node
         self.health = Health(context)
         self.servers: list[GrpcServer] = []
-        """The gRPC servers, added by `serve` as it starts them."""
         self.certificates = Certificates({})
-        """Replaced by `serve` with its ports' certificates."""
         self.forecast = SpaceForecast()
-        """Run by `serve`."""
         self.coordinator: Coordinator | None = None
-        """Set by `serve` if this member takes part in distributed transactions."""
+        """None unless this member takes part in distributed transactions."""
         self.is_coordinator_closed: Callable[[], bool] = lambda: False
-        """Replaced together with `coordinator`."""
         self.unready = UnreadyStatus()
-        """Replaced by `serve` with the process-wide status."""
         self._metrics: Metrics | None = None
         self._pages: dict[str, Page] = {
             "/version": self._version,

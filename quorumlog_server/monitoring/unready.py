@@ -1,4 +1,4 @@
-"""Responds to probes while a member starts, shuts down, or has stopped serving.
+"""Responds to probes while a member starts, shuts down, or has *stepped aside* (member/out_of_space.py).
 
 The client ports of a member that has stopped serving speak only HTTP/1.1, so gRPC clients see it as down and
 send it nothing. That matters because etcd's clients would not retry a rejected write. Probes, monitors and

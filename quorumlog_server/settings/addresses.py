@@ -21,7 +21,7 @@ type _Parse = Callable[[str, str], tuple[str, ...]]
 CLIENT_OPTIONS: Final = (
     Option.path(
         "client-crl-file",
-        "refuse the client certificates in this revocation list. It may change while the member runs",
+        "revocation list for client certificates. The file may be updated while the member runs",
     ),
     Option(
         "client-cert-allowed-hostname",
@@ -44,12 +44,12 @@ PEER_OPTIONS: Final = (
     ),
 )
 RESTRICTION_OPTIONS: Final = (
-    Option("tls-min-version", "TLS1.2", "oldest version at all https URLs: TLS1.2 or TLS1.3", "VERSION"),
-    Option("tls-max-version", "TLS1.3", "newest version at all https URLs: TLS1.2 or TLS1.3", "VERSION"),
+    Option("tls-min-version", "TLS1.2", "minimum TLS version for https URLs: TLS1.2 or TLS1.3", "VERSION"),
+    Option("tls-max-version", "TLS1.3", "maximum TLS version for https URLs: TLS1.2 or TLS1.3", "VERSION"),
     Option(
         "cipher-suites",
         "",
-        "the only cipher suites of TLS 1.2 to use, e.g. TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,...",
+        "list of allowed TLS 1.2 cipher suites, e.g. TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,...",
         "SUITES",
     ),
     *CLIENT_OPTIONS,
@@ -113,10 +113,8 @@ class Addresses:
         self._for_peers = for_peers
         self._is_insecure = is_insecure
         self._is_peer_https: set[bool] = set()
-        """Holds True if a peer URL is https, and False if one is http."""
+        """The schemes of the peer URLs parsed so far: True for https and False for http."""
         self.warnings: list[str] = []
-
-    # For clients and monitors --------------------------------------------------------------------------
 
     def client_listen(self) -> tuple[str, ...]:
         urls = self._listen("listen-client-urls", self._parse_urls)
@@ -148,7 +146,7 @@ class Addresses:
             values["cert-file"], values["key-file"], values["trusted-ca-file"], self._for_clients
         )
         if client_cert_auth and not files.authorities:
-            errors.append("--client-cert-auth needs --trusted-ca-file: the authorities to trust")
+            errors.append("--client-cert-auth needs --trusted-ca-file to verify client certificates")
         secure = [url for url in urls if is_https(url)]
         if secure and not (files.certificate and files.key):
             errors.append(f"{secure[0]} needs --cert-file and --key-file")
@@ -160,7 +158,7 @@ class Addresses:
     def coordinator_listen(self, text: str) -> tuple[tuple[str, ...], TlsFiles | None]:
         """Return the coordinator's URLs, and the TLS files if any of them uses https.
 
-        Beyond loopback, clients must authenticate: with a token or with a certificate.
+        On an address other than loopback, clients must authenticate with a token or a certificate.
         """
         values, urls = self._values, self._parse_urls("--listen-coordinator-urls", text)
         authorities = values["coordinator-trusted-ca-file"] or values["trusted-ca-file"]
@@ -188,18 +186,18 @@ class Addresses:
                 self.warnings.append(f"no TLS at {url}: the coordinator's tokens travel unencrypted")
         return urls, files if secure else None
 
-    def requires_certificate(
+    def bypasses_store_certificate(
         self, store_urls: Sequence[str], coordinator_urls: Sequence[str], tls: TlsFiles | None
     ) -> bool:
         """Return whether a client can reach the coordinator without the certificate that the store would
-        require. `tls` is the coordinator's."""
+        require of it. `tls` holds the coordinator's TLS files."""
         plain = [url for url in store_urls if not is_https(url)]
         if not self._values["trusted-ca-file"] or len(plain) == len(store_urls):
             return False
         exposed = [url for url in coordinator_urls if not (is_https(url) and tls and tls.authorities)]
         return not plain or (all(map(is_loopback, plain)) and not all(map(is_loopback, exposed)))
 
-    # For members. Their URLs are kept as http: TLS must change neither ids nor comparisons --------------
+    # Peer URLs are normalized to http://, so that enabling TLS changes neither ids nor URL comparisons.
 
     def peer_listen(self) -> tuple[str, ...]:
         return self._listen("listen-peer-urls", self._peer_urls)
@@ -216,9 +214,11 @@ class Addresses:
         may_join: bool = False,
         may_replace: bool = False,
     ) -> dict[NodeId, InitialMember]:
-        """Return the members of --initial-cluster by id. After the first start, the list may be outdated and
-        need not name this member. With `may_join`, the list may consist entirely of other members. With
-        `may_replace` as well, one of those may have this member's name."""
+        """Parse --initial-cluster and return its members by id.
+
+        On the first start, the list must include this member, unless `may_join` is set and it lists only
+        other members. With `may_replace`, one of those may have the same name as this member. On later
+        starts the list may be outdated, so it need not include this member."""
         token = self._values["initial-cluster-token"]
         text = self._values["initial-cluster"]
         member_urls: dict[str, list[str]] = {}
@@ -244,7 +244,7 @@ class Addresses:
         if not is_first_start or (may_join and lists_others):
             return members
         if name not in member_urls:
-            self._errors.append(f"--initial-cluster has no member called {name}, which is --name")
+            self._errors.append(f"--initial-cluster has no member called {name} (the value of --name)")
         elif sorted(member_urls[name]) != sorted(advertised):
             self._errors.append(
                 f"--initial-cluster gives {name} the URLs {','.join(member_urls[name])}, but "
@@ -275,14 +275,12 @@ class Addresses:
         if self._is_peer_https == {True, False}:
             self._errors.append("some peer URLs are https and some http: either all members use TLS, or none")
 
-    # Helpers -------------------------------------------------------------------------------------------
-
     def _reject_options(self, options: Iterable[Option], needed: str) -> None:
         """Reject restrictions that would have no effect."""
         self._errors += (f"--{option.name} needs {needed}" for option in options if self._values[option.name])
 
     def _parse_urls(self, setting: str, text: str) -> tuple[str, ...]:
-        """Return URLs in the form SCHEME://host:port, which ids and comparisons use."""
+        """Parse URLs into the canonical form SCHEME://host:port, from which ids are derived."""
         urls = []
         for part in split_list(text):
             try:
@@ -311,7 +309,7 @@ class Addresses:
             return parse(f"--{name}", self._values[name])
         for url in listen:
             if _is_wildcard(url):
-                self._errors.append(f"--{name} must be given, since --{listen_name} {url} is every address")
+                self._errors.append(f"--{name} must be given, since --{listen_name} {url} is a wildcard")
         return listen
 
     def _check_loopback(self, name: str, urls: Iterable[str], reason: str) -> None:
@@ -382,21 +380,23 @@ def _protocol_restrictions(values: Mapping[str, str], errors: list[str]) -> Rest
     highest = _version(values, "tls-max-version", UNRESTRICTED.max_version, errors)
     suites = _names(values, "cipher-suites", errors)
     unknown = [suite for suite in suites if suite not in _SUITES and suite not in _TLS_1_3_SUITES]
-    errors += (f"--cipher-suites: {suite!r} is not Go's name of a cipher suite" for suite in unknown)
+    errors += (
+        f"--cipher-suites: {suite!r} is not a known cipher suite (use Go's names)" for suite in unknown
+    )
     ciphers = tuple(_SUITES[suite] for suite in suites if suite in _SUITES)
     if lowest > highest:
-        errors.append("--tls-min-version is above --tls-max-version")
+        errors.append("--tls-min-version must not exceed --tls-max-version")
     elif suites and not ciphers and not unknown:
         lowest = TLSVersion.TLSv1_3
         if lowest > highest:
-            errors.append("--cipher-suites has no suite of TLS 1.2, which is --tls-max-version")
+            errors.append("--cipher-suites must include a TLS 1.2 suite, since --tls-max-version is TLS1.2")
     return Restrictions(lowest, highest, ciphers)
 
 
 def _version(values: Mapping[str, str], name: str, default: TLSVersion, errors: list[str]) -> TLSVersion:
     text = values[name]
     if text and text.upper() not in _VERSIONS:
-        errors.append(f"--{name} {text!r}: TLS1.2 or TLS1.3")
+        errors.append(f"--{name} {text!r}: must be TLS1.2 or TLS1.3")
     return _VERSIONS.get(text.upper(), default)
 
 
@@ -404,5 +404,5 @@ def _names(values: Mapping[str, str], name: str, errors: list[str]) -> tuple[str
     """Split a list of names. Only commas are separators, since a common name may contain spaces."""
     names = tuple(filter(None, map(str.strip, values[name].split(","))))
     if values[name] and not names:
-        errors.append(f"--{name} {values[name]!r} lists nothing")
+        errors.append(f"--{name} {values[name]!r}: must list at least one name")
     return names

@@ -192,7 +192,7 @@ def with_defaults(
     values = {option.name: provided.get(option.name, option.default) for option in options}
     invalid = [option for option, text in values.items() if not _is_text(text)]
     if invalid:
-        errors += [f"--{option} {values[option]!r}: UTF-8 without a zero byte" for option in invalid]
+        errors += [f"--{option} {values[option]!r}: must be UTF-8 without a zero byte" for option in invalid]
         raise ConfigError(errors)
     return values
 

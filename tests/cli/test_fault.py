@@ -149,33 +149,33 @@ BAD = [
     (b"hello", "not a request"),
     (b"\xff\xfe{", "not a request"),
     (b"[" * 60_000, "not a request"),
-    (b"[]", "a request is a JSON object"),
-    (b"7", "a request is a JSON object"),
-    (b"{}", "no operation None"),
-    (b'{"op": "explode"}', "no operation 'explode'"),
-    (b'{"op": ["set"]}', "no operation"),
-    (b'{"op": "heal", "links": []}', "nothing is called 'links' here"),
-    (b'{"op": "set"}', "links: a list"),
-    (b'{"op": "set", "links": []}', "links: a list"),
-    (b'{"op": "set", "links": [7]}', "each is a JSON object"),
+    (b"[]", "a request must be a JSON object"),
+    (b"7", "a request must be a JSON object"),
+    (b"{}", "unknown operation None"),
+    (b'{"op": "explode"}', "unknown operation 'explode'"),
+    (b'{"op": ["set"]}', "unknown operation"),
+    (b'{"op": "heal", "links": []}', "unknown field 'links'"),
+    (b'{"op": "set"}', "links: must be"),
+    (b'{"op": "set", "links": []}', "links: must be"),
+    (b'{"op": "set", "links": [7]}', "each item must be a JSON object"),
     (b'{"op": "set", "links": [{"peers": "all"}]}', "a change needs at least one of"),
-    (b'{"op": "set", "links": [{"peers": "all", "cut": 1}]}', "cut: true or false"),
-    (b'{"op": "set", "links": [{"peers": "all", "delay_ms": true}]}', "delay_ms: a number"),
-    (b'{"op": "set", "links": [{"peers": "all", "delay_ms": 1.5}]}', "delay_ms: a number"),
+    (b'{"op": "set", "links": [{"peers": "all", "cut": 1}]}', "cut: must be true or false"),
+    (b'{"op": "set", "links": [{"peers": "all", "delay_ms": true}]}', "delay_ms: must be a number"),
+    (b'{"op": "set", "links": [{"peers": "all", "delay_ms": 1.5}]}', "delay_ms: must be a number"),
     (b'{"op": "set", "links": [{"peers": "all", "delay_ms": -1}]}', "a delay of -1 ms"),
     (b'{"op": "set", "links": [{"peers": "all", "delay_ms": 1' + b"0" * 400 + b"}]}", "from 0 to 60000"),
     (b'{"op": "set", "links": [{"peers": "all", "loss_percent": 101}]}', "a loss of 101 %"),
     (b'{"op": "set", "links": [{"peers": "all", "loss_percent": NaN}]}', "a loss of nan %"),
     (b'{"op": "set", "links": [{"peers": "all", "loss_percent": 1' + b"0" * 400 + b"}]}", "not a request"),
-    (b'{"op": "set", "links": [{"peers": "some", "cut": true}]}', "peers: a list"),
-    (b'{"op": "set", "links": [{"cut": true}]}', "peers: a list"),
-    (b'{"op": "set", "links": [{"peers": [7], "cut": true}]}', "peers: a list"),
+    (b'{"op": "set", "links": [{"peers": "some", "cut": true}]}', "peers: must be"),
+    (b'{"op": "set", "links": [{"cut": true}]}', "peers: must be"),
+    (b'{"op": "set", "links": [{"peers": [7], "cut": true}]}', "peers: must be"),
     (b'{"op": "set", "links": [{"peers": ["n9"], "cut": true}]}', "no other member is called 'n9'"),
     (b'{"op": "set", "links": [{"peers": ["n1"], "cut": true}]}', "no other member is called 'n1'"),
     (b'{"op": "set", "links": [{"peers": [""], "cut": true}]}', "no other member is called ''"),
-    (b'{"op": "set", "links": [{"peers": ["n2"], "direction": "up", "cut": true}]}', "direction: both"),
-    (b'{"op": "set", "links": [{"peers": ["n2"], "direction": [], "cut": true}]}', "direction: both"),
-    (b'{"op": "set", "links": [{"peers": ["n2"], "cut": true, "for": 7}]}', "nothing is called 'for' here"),
+    (b'{"op": "set", "links": [{"peers": ["n2"], "direction": "up", "cut": true}]}', "direction: must"),
+    (b'{"op": "set", "links": [{"peers": ["n2"], "direction": [], "cut": true}]}', "direction: must"),
+    (b'{"op": "set", "links": [{"peers": ["n2"], "cut": true, "for": 7}]}', "unknown field 'for'"),
 ]
 
 
@@ -189,7 +189,7 @@ async def test_bad_input_gets_an_error_and_changes_nothing(target: Target) -> No
 
 async def test_an_endless_line_does_not_fill_the_memory(target: Target) -> None:
     answers = await target.say(b"x" * (LINE_BYTES_MAX + 1), b'{"op": "show"}')
-    assert answers == [{"ok": False, "error": f"a request of more than {LINE_BYTES_MAX} bytes"}]
+    assert answers == [{"ok": False, "error": f"the request exceeds {LINE_BYTES_MAX} bytes"}]
     assert (await target.ask({"op": "show"}))["ok"], "others are served"
 
 
@@ -238,7 +238,7 @@ async def test_observe_adds_the_state_of_raft(target: Target) -> None:
     assert await target.ask({"op": "observe", "after": 7}) == await target.ask({"op": "show"}) | {
         "raft": {"after": 7}
     }
-    assert "after: an index" in (await target.ask({"op": "observe", "after": "7"}))["error"]
+    assert "after: must be" in (await target.ask({"op": "observe", "after": "7"}))["error"]
 
 
 async def test_members_are_named_in_three_ways(target: Target) -> None:

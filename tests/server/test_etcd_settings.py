@@ -364,11 +364,14 @@ def test_suites_of_tls_1_3_alone_leave_none_for_tls_1_2() -> None:
         (["--client-cert-allowed-hostname=a", *HTTPS_CLIENTS[:-2]], "and --trusted-ca-file"),
         (["--peer-cert-allowed-cn=a"], "needs https peer URLs"),
         (["--peer-crl-file=c"], "needs https peer URLs"),
-        (["--peer-cert-allowed-cn=,", *HTTPS_PEERS], "lists nothing"),
-        (["--cipher-suites=ALL"], "'ALL' is not Go's name"),
+        (["--peer-cert-allowed-cn=,", *HTTPS_PEERS], "at least one name"),
+        (["--cipher-suites=ALL"], "'ALL' is not a known cipher suite"),
         (["--tls-min-version=TLS1.1"], "TLS1.2 or TLS1.3"),
-        (["--tls-min-version=TLS1.3", "--tls-max-version=TLS1.2"], "is above"),
-        (["--cipher-suites=TLS_AES_128_GCM_SHA256", "--tls-max-version=TLS1.2"], "no suite of TLS 1.2"),
+        (["--tls-min-version=TLS1.3", "--tls-max-version=TLS1.2"], "must not exceed"),
+        (
+            ["--cipher-suites=TLS_AES_128_GCM_SHA256", "--tls-max-version=TLS1.2"],
+            "must include a TLS 1.2 suite",
+        ),
     ],
 )
 def test_a_restriction_that_cannot_hold_is_refused(args: list[str], fault: str) -> None:

@@ -64,14 +64,14 @@ def test_a_member_for_fault_tests_keeps_the_whole_log_for_their_check() -> None:
 def test_the_limit_of_a_disk_that_hangs_is_in_seconds() -> None:
     assert settings().log_stall_exit_s == 20
     assert settings("--log-stall-exit", "3").log_stall_exit_s == 3
-    assert faults("--log-stall-exit", "0") == ["--log-stall-exit '0': a whole number from 1 to 3600"]
+    assert faults("--log-stall-exit", "0") == ["--log-stall-exit '0': must be a whole number from 1 to 3600"]
 
 
 def test_the_target_number_of_voters() -> None:
     assert (settings().target_voters, settings().dead_voter_timeout_s) == (0, 10)
     config = settings(*THREE, "--target-voters=3", "--dead-voter-timeout=5m")
     assert (config.target_voters, config.dead_voter_timeout_s, config.warnings) == (3, 300, ())
-    assert faults("--target-voters=2") == ["--target-voters '2': a whole number from 3 to 255"]
+    assert faults("--target-voters=2") == ["--target-voters '2': must be a whole number from 3 to 255"]
     four = f"--initial-cluster=n1={N1},n2={N2},n3={N3},n4=http://localhost:4"
     [warning] = settings(*THREE, four, "--target-voters=3").warnings
     assert "lists 4 members" in warning
@@ -111,7 +111,9 @@ def test_faults_are_injected_only_where_that_was_asked_for() -> None:
     assert not settings().is_fault_injection_enabled
     assert settings("--enable-fault-injection").is_fault_injection_enabled
     assert settings(env={"QUORUMLOG_ENABLE_FAULT_INJECTION": "true"}).is_fault_injection_enabled
-    assert faults("--enable-fault-injection=maybe") == ["--enable-fault-injection 'maybe': true or false"]
+    assert faults("--enable-fault-injection=maybe") == [
+        "--enable-fault-injection 'maybe': must be true or false"
+    ]
 
 
 def test_a_member_that_was_added_is_told_of_all_others() -> None:
@@ -411,13 +413,13 @@ def test_all_errors_are_reported_at_once(tmp_path: Path) -> None:
         "--name 'a,b'",
         "--listen-client-urls: bad URL '127.0.0.1:1'",
         "https peer URLs need --peer-cert-file, --peer-key-file and --peer-trusted-ca-file",
-        "--heartbeat-interval '1': a whole number from 10",
+        "--heartbeat-interval '1': must be a whole number from 10",
         "--election-timeout '99999'",
         "--max-request-bytes 'many'",
         "--log-level 'loud'",
-        "--initial-cluster-state 'old': new or existing",
-        "--strict-reconfig-check 'maybe': true or false",
-        "--max-learners '0': a whole number from 1",
+        "--initial-cluster-state 'old': must be new or existing",
+        "--strict-reconfig-check 'maybe': must be true or false",
+        "--max-learners '0': must be a whole number from 1",
         "'x' is not NAME=URL",
     ):
         assert part in text
@@ -456,13 +458,13 @@ def test_all_errors_are_reported_at_once(tmp_path: Path) -> None:
         (["--log-segment-bytes", "2147483648"], "--log-segment-bytes"),
         (["--state-flush-bytes", "0"], "--state-flush-bytes"),
         (["--snapshot-bytes-per-second", "fast"], "--snapshot-bytes-per-second"),
-        (["--auto-compaction-mode", "daily"], "--auto-compaction-mode 'daily': periodic or revision"),
-        (["--auto-compaction-retention", "soon"], "--auto-compaction-retention 'soon': hours, or"),
+        (["--auto-compaction-mode", "daily"], "--auto-compaction-mode 'daily': must be periodic or revision"),
+        (["--auto-compaction-retention", "soon"], "--auto-compaction-retention 'soon': must be hours, or"),
         (["--auto-compaction-retention", "-1"], "--auto-compaction-retention '-1'"),
         (["--auto-compaction-retention", "10ms"], "--auto-compaction-retention '10ms'"),
         (
             ["--auto-compaction-mode", "revision", "--auto-compaction-retention", "1h"],
-            "--auto-compaction-retention '1h': a number of revisions",
+            "--auto-compaction-retention '1h': must be a number of revisions",
         ),
     ],
 )
@@ -545,5 +547,5 @@ def test_anonymous_requests_are_allowed_only_by_name() -> None:
     allowed = settings("--auth-allow-anonymous=lease-renewal, member-list").auth_allow_anonymous
     assert allowed == ("lease-renewal", "member-list")
     assert faults("--auth-allow-anonymous=all") == [
-        "--auth-allow-anonymous 'all': one of lease-renewal, member-list"
+        "--auth-allow-anonymous 'all': must be one of lease-renewal, member-list"
     ]

@@ -1,4 +1,4 @@
-"""The treatment of each etcd 3.5 to 3.7 flag. A flag that restricts access is implemented or rejected."""
+"""How quorumlog handles each flag of etcd 3.5 to 3.7. A flag that restricts access is never ignored."""
 
 from __future__ import annotations
 
