@@ -14,7 +14,7 @@ A slot is in one of three conditions:
 
 If the state is corrupt, or `active` is damaged or missing, a start leaves both as they are, and continues
 with an empty, disposable slot. The server activates that only if the log can rebuild the state. Until then,
-or until a snapshot arrives, putting the damaged file back restores everything. `Store.open_or_rebuild` does
+or until a snapshot arrives, putting the damaged file back restores everything. `store.open_or_rebuild` does
 not consult the log, and activates the empty slot immediately.
 
 Crash recovery, by operation and last completed step. The last column is what the next start finds:
