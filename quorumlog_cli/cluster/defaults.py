@@ -1,7 +1,7 @@
 """The default addresses for commands that are run without one.
 
-Requests go to the local cluster's first port, whichever process listens there. The other nodes are added only
-if that port is closed: otherwise a client could fail over from a live node and hide a partition's effects.
+Requests go to the local cluster's first port, whatever is listening there. The other nodes are added only if
+that port is closed. Otherwise a client could fail over from a live node, and hide the effects of a partition.
 """
 
 from __future__ import annotations

@@ -1,7 +1,5 @@
 """Finds free ports, and identifies the process that holds a busy port.
 
-Before a node starts, `check_ports` names any process that holds one of its ports.
-
 `port_block` finds free ports and claims them for this process. Binding port 0, closing the socket and
 passing the number on is racy: the kernel assigns ports for outgoing connections from the same range, and
 may reuse a closed port immediately. Blocks therefore lie below that range (32768 and up on Linux:

@@ -45,8 +45,8 @@ def _shadows(path: str) -> bool:
 
 
 def _shadowing_file(spec: ModuleSpec | None) -> str | None:
-    """Return the file of a module, unless it is a package of some copy of quorumlog. A directory without
-    `__init__.py` has no file, and shadows nothing."""
+    """Return the path of a module if it shadows one of our packages, or None if it is quorumlog's own. A
+    namespace package (a directory without `__init__.py`) shadows nothing."""
     if spec is None or spec.origin is None:
         return None
     file = Path(spec.origin)

@@ -353,8 +353,8 @@ async def _query_all(
 
 
 async def _find_leaderless(client: Client) -> list[str]:
-    """Return the endpoints that have no leader. `AckStatus.leader` is no use here: it identifies the source
-    of the replication view, and without a policy there is no view."""
+    """Return the endpoints that have no leader. `AckStatus.leader` cannot be used for this, since it names
+    the source of the replication progress, which is reported only while a policy is set."""
     from kvstore.client import ClientError
 
     answers = await client.status_all()

@@ -19,8 +19,8 @@ RESPONSE_BYTES_MAX: Final = INPUT_BYTES_MAX
 _PAGE_BYTES: Final = 4 * 1024 * 1024
 _PAGE_KEYS_MAX: Final = 1000
 _READ_AHEAD_KEYS: Final = 32
-"""The size of the first page. Each later page requests this many keys for every key consumed from the
-previous one, so pages grow quickly in a full scan but stay small while most keys are skipped."""
+"""The size of the first page, and the growth factor: a later page has this many keys per key consumed from
+the previous one. Pages thus grow quickly in a full scan, but stay small while most keys are skipped."""
 
 
 def add_scan_options(parser: argparse.ArgumentParser) -> None:

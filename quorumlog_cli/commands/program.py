@@ -60,9 +60,9 @@ class Interrupts:
     ) -> Exit:
         """Run a program with extra environment variables, for `quorumlog COMMAND`.
 
-        SIGTERM and SIGHUP terminate the program, which gets time to stop its own children. Leftover children
-        are terminated afterwards, as they are when a signal kills the program. If the task is cancelled, all
-        are terminated immediately, so that none runs while another client holds the lock.
+        On SIGTERM or SIGHUP, the program is sent SIGTERM and given time to stop its own children. Any that
+        remain are then terminated, as they are if a signal kills the program. If the task is cancelled, all
+        processes are terminated immediately, so that none is running when another client takes the lock.
         """
         from quorumlog_cli.commands.descendants import Descendants
 

@@ -1,4 +1,4 @@
-"""The summary and undo command that `del` prints for a range, and `del --dry-run`."""
+"""Implements `del --dry-run`, and the summary of a range delete, which includes the command to undo it."""
 
 from __future__ import annotations
 
@@ -68,8 +68,8 @@ def _describe_selection(args: argparse.Namespace) -> str:
 
 
 def _undo_command(args: argparse.Namespace, revision: int) -> str:
-    """Return an undo command for the same cluster and user, without the password. The cluster matters because
-    revisions are specific to it."""
+    """Return an undo command for the same cluster and user, without the password. The endpoints are included
+    because a revision is only meaningful in its own cluster."""
     import shlex
 
     user = args.login_user
@@ -87,14 +87,14 @@ def _undo_command(args: argparse.Namespace, revision: int) -> str:
 
 
 def _environment_endpoints(args: argparse.Namespace) -> str | None:
-    """Return QUORUMLOG_ENDPOINTS unless it is the default: it may be set for this command only."""
+    """Return a non-default QUORUMLOG_ENDPOINTS, which may no longer be set when the user runs `undo`."""
     text = plain_setting(os.environ, ENDPOINTS_VARIABLE)
     return text if text and text != ",".join(args.default_endpoints(os.environ)) else None
 
 
 def _prefix_options(args: argparse.Namespace) -> tuple[str, ...]:
-    """Return the options that limit `undo` to the deleted prefix, for a user who may not have access to all
-    keys. `undo` cannot look up a certificate's roles, or ask etcd whether a revision changed other keys."""
+    """Return the options that restrict `undo` to the deleted prefix, since the user may lack access to other
+    keys. `undo` can neither look up a certificate's roles nor ask etcd which keys a revision changed."""
     _, cert, _ = tls_files(args)
     is_needed = args.prefix if wants_login(args) else cert and not args.from_key
     if not is_needed:

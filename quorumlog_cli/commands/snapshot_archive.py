@@ -1,4 +1,8 @@
-"""snapshot follow, and the variants of snapshot save and status that read its archive."""
+"""snapshot follow, and the variants of snapshot save and status that read its archive.
+
+An archive consists of *bases* (full copies of the state) and the log entries between them. A *moment* is a
+point in time with its revision, and a `Survey` scans an archive for the *spans* of restorable moments.
+"""
 
 from __future__ import annotations
 
@@ -207,7 +211,7 @@ def save_point_in_time(args: argparse.Namespace, part: PartFile) -> SaveResult:
         archive, survey = match
         try:
             replay.save(survey, args.revision, part.scratch_directory(), part.file, progress.bar)
-        except StateFailed as error:  # report the cause: this error's own advice is about members
+        except StateFailed as error:  # report the cause, since this error's advice is meant for members
             cause = error.__cause__
             raise OSError(reason_of(cause if isinstance(cause, Exception) else error)) from None
         except (FileDamaged, StateError, ApiError, FileNotFoundError) as error:
@@ -219,7 +223,7 @@ def save_point_in_time(args: argparse.Namespace, part: PartFile) -> SaveResult:
 def _find_archive(
     archives: Sequence[Archive], target: Target, on_progress: OnProgress
 ) -> tuple[Archive, Survey] | str:
-    """Return an archive and its survey with a plan for `target`, or the reason why none can restore it."""
+    """Return the archive that can restore `target`, with its survey, or an error message if none can."""
     from quorumlog_server.archive.catalog import newest_archive
     from quorumlog_server.archive.survey import NEWEST, survey_for
 
@@ -279,20 +283,20 @@ def run_status(args: argparse.Namespace) -> Exit:
     later_entries = tail.through - tail.moment.log_index if tail and tail.passes_moment else 0
     newest_s = survey.spans[-1].last.time_ms / 1000 if survey.spans else -math.inf
     # Exclude the survey's own duration. The result is negative if the clock went backwards.
-    silent_s = max(start_s - newest_s, 0) + min(time.time() - newest_s, 0)
+    age_s = max(start_s - newest_s, 0) + min(time.time() - newest_s, 0)
     periods = list(_periods(survey))
 
     def show(output: Output) -> None:
         if output.is_json:
             fields = {"cluster_id": survey.cluster_id, "files": len(survey.files), "damage": survey.damage}
             spans = [{"restores": kind, "from": _json(a), "to": _json(b)} for kind, a, b in periods]
-            silence = round(max(silent_s, 0), 3) if survey.spans else None
+            silence = round(max(age_s, 0), 3) if survey.spans else None
             fields |= {"silent_s": silence, "spans": spans, "later_entries": later_entries}
             output.json({**fields, "archive": archive.number, "older_archives": [a.number for a in older]})
             return
         rows = [(_PERIODS[kind], *_cells(a), *_cells(b)) for kind, a, b in periods]
         output.table(("RESTORES", "FROM", "REVISION", "TO", "REVISION"), rows)
-        age = f"the newest moment is {duration(silent_s)} old" if survey.spans else "no intact base"
+        age = f"the newest moment is {duration(age_s)} old" if survey.spans else "no intact base"
         output.line(f"cluster {survey.cluster_id:x}, {len(survey.files)} files, {age}")
         if later_entries:
             output.line(f"{later_entries} later log entries can be restored too, but their times are unknown")
@@ -308,7 +312,7 @@ def run_status(args: argparse.Namespace) -> Exit:
         complain(command, _explain_unrestorable(survey, NEWEST))
     if survey.damage or survey.plan is None:
         return Exit.USAGE
-    if args.fail_if_silent and abs(silent_s) > args.fail_if_silent:  # a time in the future proves nothing
+    if args.fail_if_silent and abs(age_s) > args.fail_if_silent:  # a time in the future proves nothing
         complain(command, f"the archive has no moment from the last {duration(args.fail_if_silent)}")
         return Exit.NEGATIVE
     return status

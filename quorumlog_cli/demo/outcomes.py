@@ -1,4 +1,4 @@
-"""Runs one order with each pattern, injecting the same fault at the same step, and compares the outcomes.
+"""Places the same order with each transaction pattern, injects the same fault, and compares the outcomes.
 
 Every outcome comes from an actual run. XA, TCC, sagas and messages run on quorumlog's own coordinator
 (`shop`), and textbook two-phase and three-phase commit run in a model (`commit_protocols`).
@@ -40,6 +40,7 @@ Parts = tuple[Part, ...]
 """The states of order, stock and payment."""
 
 Verdict = Literal["torn", "locked", "half done", "reserved", "undone", "done"]
+"""The outcomes, worst first. "torn" means that some services committed the order and others never will."""
 
 
 class Outcome(NamedTuple):
@@ -47,7 +48,6 @@ class Outcome(NamedTuple):
 
     at_fault: Parts
     during: Parts
-    """The states during the fault."""
     end: Parts
     """The states after the repair, once the transaction has finished."""
 
@@ -163,7 +163,7 @@ _PROGRESS: Final[dict[State, Progress]] = {
 }
 
 
-def _play(protocol: Protocol, fault: Fault) -> Outcome:
+def _run_model(protocol: Protocol, fault: Fault) -> Outcome:
     # Between the third and the fourth operation, the model's coordinator receives three answers.
     after = fault.after if fault.after <= len(SERVICES) else fault.after + len(SERVICES)
     node = "C" if fault.node == "coordinator" else fault.node
@@ -180,8 +180,8 @@ def _play(protocol: Protocol, fault: Fault) -> Outcome:
 
 
 PATTERNS: Final = (
-    Pattern("Two-phase commit", "prepare, commit", True, partial(_play, commit_protocols.TWO_PHASE)),
-    Pattern("Three-phase commit", "one more round", True, partial(_play, commit_protocols.THREE_PHASE)),
+    Pattern("Two-phase commit", "prepare, commit", True, partial(_run_model, commit_protocols.TWO_PHASE)),
+    Pattern("Three-phase commit", "one more round", True, partial(_run_model, commit_protocols.THREE_PHASE)),
     Pattern("XA", "two-phase commit", False, partial(_run, partial(_begin_two_phase, "xa", "prepare"))),
     Pattern("TCC", "try, confirm", False, partial(_run, partial(_begin_two_phase, "tcc", "try"))),
     Pattern("Saga", "one after the other", False, partial(_run, _begin_saga)),

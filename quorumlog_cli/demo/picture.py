@@ -1,10 +1,10 @@
 """Draws the timeline of a recording as one SVG: the responses to each node's clients over time.
 
-From top to bottom: the events, the nodes that considered themselves leader, labelled periods, and a lane for
-each node. A lane has three tracks: writes as columns (taller means more were acknowledged), reads, and reads
-that may be stale. A failed call is a line as long as its client's wait. Outcomes differ in shape as well as
-colour, and the palette is colour-blind safe (after Okabe and Ito). The page defines the colours; this module
-uses only CSS class names.
+From top to bottom, it shows the events, the nodes that considered themselves leader, labelled periods, and a
+lane for each node. A lane has three tracks: writes (as a histogram of acknowledgements), linearizable reads,
+and serializable reads. A failed call is drawn as a line whose length is the time that its client waited.
+Outcomes differ in shape as well as colour, and the palette is colour-blind safe (after Okabe and Ito). The
+page defines the colours; this module uses only CSS class names.
 """
 
 from __future__ import annotations
@@ -53,19 +53,19 @@ def as_svg(recording: Recording) -> str:
     """Return the picture as an element for a page. The page must define the colours of its classes."""
     x = Scale(max(recording.end_s, 0.001))
     parts: list[str] = []
-    flags, y = _flags(recording, x)
-    leaders, y = _leaders(recording, x, y + 10)
-    policy, y = _policy(recording, x, y)
-    spans, y = _spans(recording, x, y + 8)
+    flags, y = _draw_event_labels(recording, x)
+    leaders, y = _draw_leaders(recording, x, y + 10)
+    policy, y = _draw_policy(recording, x, y)
+    spans, y = _draw_spans(recording, x, y + 8)
     lanes_y = y + LANE_GAP
     bottom = lanes_y + len(recording.nodes) * (LANE + LANE_GAP) - LANE_GAP + 12
     height = bottom + 34
-    parts += _axis(x, lanes_y - LANE_GAP, bottom)
+    parts += _draw_axis(x, lanes_y - LANE_GAP, bottom)
     for number, node in enumerate(recording.nodes):
-        parts += _lane(recording, node, x, lanes_y + number * (LANE + LANE_GAP))
+        parts += _draw_lane(recording, node, x, lanes_y + number * (LANE + LANE_GAP))
     for cut in recording.cuts:
-        parts += _cut(recording, cut, x, lanes_y)
-    for moment, top in zip(recording.moments, _flag_rows(recording, x)[0], strict=True):
+        parts += _draw_partition(recording, cut, x, lanes_y)
+    for moment, top in zip(recording.moments, _event_label_rows(recording, x)[0], strict=True):
         kind = "fault" if moment.is_fault else "step"
         parts.append(_line(x(moment.at_s), 8 + top * ROW, x(moment.at_s), bottom, f"moment {kind}"))
     title = escape(recording.title)
@@ -87,13 +87,13 @@ def as_svg(recording: Recording) -> str:
 # --- the rows above the lanes -------------------------------------------------------------------------------
 
 
-def _flag_rows(recording: Recording, x: Scale) -> tuple[list[int], int]:
+def _event_label_rows(recording: Recording, x: Scale) -> tuple[list[int], int]:
     """Return a row for the label of each moment, so that no two overlap, and the number of rows."""
-    ends = [(_label_begin(moment.text, x(moment.at_s)), moment.text) for moment in recording.moments]
+    ends = [(_label_left(moment.text, x(moment.at_s)), moment.text) for moment in recording.moments]
     return _assign_rows([(begin, begin + len(text) * CHAR_PX + 14) for begin, text in ends])
 
 
-def _label_begin(text: str, at: float) -> float:
+def _label_left(text: str, at: float) -> float:
     """Return a label's left edge: to the right of its line, or to the left if it would not fit."""
     return at + 6 if at + 6 + len(text) * CHAR_PX < WIDTH else at - 6 - len(text) * CHAR_PX
 
@@ -109,19 +109,19 @@ def _assign_rows(intervals: Sequence[tuple[float, float]]) -> tuple[list[int], i
     return rows, len(ends)
 
 
-def _flags(recording: Recording, x: Scale) -> tuple[list[str], float]:
-    rows, count = _flag_rows(recording, x)
+def _draw_event_labels(recording: Recording, x: Scale) -> tuple[list[str], float]:
+    rows, count = _event_label_rows(recording, x)
     parts = []
     for moment, row in zip(recording.moments, rows, strict=True):
         at, y = x(moment.at_s), 18 + row * ROW
         kind = "fault" if moment.is_fault else "step"
-        is_left = _label_begin(moment.text, at) < at
+        is_left = _label_left(moment.text, at) < at
         parts.append(_text(at - 6 if is_left else at + 6, y, moment.text, f"flag {kind}", is_end=is_left))
         parts.append(f'<circle cx="{at:.1f}" cy="{y - 4}" r="3.5" class="dot {kind}"/>')
     return parts, 8.0 + count * ROW
 
 
-def _leaders(recording: Recording, x: Scale, y: float) -> tuple[list[str], float]:
+def _draw_leaders(recording: Recording, x: Scale, y: float) -> tuple[list[str], float]:
     """Draw a bar for each leader. Overlapping leaderships get separate rows."""
     periods = sorted(leaderships(recording.samples), key=lambda period: period.begin_s)
     rows, count = _assign_rows([(period.begin_s, period.end_s) for period in periods])
@@ -138,7 +138,7 @@ def _leaders(recording: Recording, x: Scale, y: float) -> tuple[list[str], float
     return parts, y + max(count, 1) * (ROW + 2)
 
 
-def _policy(recording: Recording, x: Scale, y: float) -> tuple[list[str], float]:
+def _draw_policy(recording: Recording, x: Scale, y: float) -> tuple[list[str], float]:
     if not recording.policy:
         return [], y
     parts = [_text(LEFT - 12, y + 14, "ack policy", "side", is_end=True)]
@@ -153,17 +153,19 @@ def _policy(recording: Recording, x: Scale, y: float) -> tuple[list[str], float]
     return parts, y + ROW + 2
 
 
-def _spans(recording: Recording, x: Scale, y: float) -> tuple[list[str], float]:
+def _draw_spans(recording: Recording, x: Scale, y: float) -> tuple[list[str], float]:
     """Draw brackets with their labels."""
     intervals = []
     for span in recording.spans:
         left, right = x(span.begin_s), x(span.end_s)
-        intervals.append((left, max(right, _span_label(left, right, span.text) + len(span.text) * CHAR_PX)))
+        intervals.append(
+            (left, max(right, _span_label_left(left, right, span.text) + len(span.text) * CHAR_PX))
+        )
     rows, count = _assign_rows(intervals)
     parts = []
     for span, row in zip(recording.spans, rows, strict=True):
         left, right, top = x(span.begin_s), x(span.end_s), y + row * ROW + 12
-        at = _span_label(left, right, span.text)
+        at = _span_label_left(left, right, span.text)
         parts.append(f'<path d="M{left:.1f} {top - 5:.1f}v10m0 -5H{right:.1f}m0 -5v10" class="bracket"/>')
         width = len(span.text) * CHAR_PX + 10
         if at < right:
@@ -174,7 +176,7 @@ def _spans(recording: Recording, x: Scale, y: float) -> tuple[list[str], float]:
     return parts, y + count * ROW + (4 if count else 0)
 
 
-def _span_label(left: float, right: float, text: str) -> float:
+def _span_label_left(left: float, right: float, text: str) -> float:
     """Return a label's left edge: centred in the bracket, or beside it if it does not fit."""
     width = len(text) * CHAR_PX + 10
     if right - left > width + 16:
@@ -187,7 +189,7 @@ def _span_label(left: float, right: float, text: str) -> float:
 # --- lanes --------------------------------------------------------------------------------------------------
 
 
-def _lane(recording: Recording, node: str, x: Scale, y: float) -> list[str]:
+def _draw_lane(recording: Recording, node: str, x: Scale, y: float) -> list[str]:
     parts = [_text(16, y + 24, node, "node")]
     for absence in recording.absences:
         if absence.node == node:
@@ -214,7 +216,7 @@ def _lane(recording: Recording, node: str, x: Scale, y: float) -> list[str]:
                 parts.append(_columns(times_s, x, top, height, BINS_WRITE, full_count, outcome))
         else:
             parts.append(_columns(done_s, x, top, height, BINS_READ, 1, "acknowledged"))
-        parts += _failures(answers, x, top + height / 2)
+        parts += _draw_failures(answers, x, top + height / 2)
     return parts
 
 
@@ -254,7 +256,7 @@ def _columns(
     return f'<path d="{"".join(steps)}" class="{name}"/>' if steps or name == "acknowledged" else ""
 
 
-def _failures(answers: Iterable[Answer], x: Scale, y: float) -> list[str]:
+def _draw_failures(answers: Iterable[Answer], x: Scale, y: float) -> list[str]:
     """Draw a line for each wait, with a cross at its end for a refusal, or a ring for an unknown outcome."""
     parts = []
     last = -math.inf
@@ -286,7 +288,7 @@ def _marker(answer: Answer, at: float, y: float) -> str:
     return f'<circle cx="{at:.1f}" cy="{y:.1f}" r="1.3" class="sign"/>'
 
 
-def _cut(recording: Recording, cut: Cut, x: Scale, lanes_y: float) -> list[str]:
+def _draw_partition(recording: Recording, cut: Cut, x: Scale, lanes_y: float) -> list[str]:
     """Label the two sides. If their lanes are adjacent, also draw the cut between them."""
     left, right = x(cut.begin_s), x(cut.end_s)
     parts = []
@@ -302,7 +304,7 @@ def _cut(recording: Recording, cut: Cut, x: Scale, lanes_y: float) -> list[str]:
     return parts
 
 
-def _axis(x: Scale, top: float, bottom: float) -> list[str]:
+def _draw_axis(x: Scale, top: float, bottom: float) -> list[str]:
     step = next(step for step in (1, 2, 5, 10, 20, 60) if x.end_s / step <= 24 or step == 60)
     parts = []
     for second in range(0, int(x.end_s) + 1, step):

@@ -21,9 +21,8 @@ KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
 Outcome = Literal["acknowledged", "degraded", "unmet", "refused", "unknown", "unreached"]
 OUTCOMES: Final[tuple[Outcome, ...]] = get_args(Outcome)
 """acknowledged: the call succeeded. degraded: the write succeeded, but its response says that it did not meet
-the ack policy. unmet: the write is committed, but failed with an error because it did not meet the policy.
-refused: certainly not applied. unknown: the write may have been applied. unreached: no listener, so
-nothing was sent."""
+the ack policy. unmet: the write is committed, but returned an error because it did not meet the policy.
+refused: it had no effect. unknown: the write may have been applied. unreached: nothing was listening."""
 
 Role = Literal["leader", "follower", "no leader", "silent"]
 
@@ -50,7 +49,7 @@ class RoleSample(NamedTuple):
 
 
 class Moment(NamedTuple):
-    """An action taken on the cluster."""
+    """An event on the timeline, at which the scenario acted on the cluster."""
 
     at_s: float
     text: str
@@ -59,7 +58,7 @@ class Moment(NamedTuple):
 
 
 class Cut(NamedTuple):
-    """A period in which these groups of nodes could not reach each other."""
+    """A network partition: a period in which the groups of nodes in `sides` could not reach each other."""
 
     begin_s: float
     end_s: float

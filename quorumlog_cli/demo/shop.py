@@ -43,7 +43,7 @@ Outage = Literal["", "down", "cut off"]
 
 
 class Part(NamedTuple):
-    """The state of a service at one moment: its progress (`has`), and any outage (`trouble`)."""
+    """A service's progress on the order (`has`) and its outage, if any (`trouble`). Both are JSON keys."""
 
     has: Progress
     trouble: Outage
@@ -76,7 +76,7 @@ class Service:
         Barrier(gid, model, branch_id, "action" if op == "prepare" else op).call(self._database, work)
 
     def has_committed(self, gid: str) -> bool:
-        """Answer the check-back of a message."""
+        """Answer the coordinator's check-back: return whether the message's local transaction committed."""
         return Barrier(gid, "msg", "00", "msg").was_committed(self._database)
 
 
@@ -125,7 +125,7 @@ class Shop(cluster.Cluster):
     async def ask(
         self, name: str, gid: str, model: str, branch_id: str, op: str, *, by: str = "client"
     ) -> Result:
-        """Call a service. `by` is the caller's name."""
+        """Simulate a call to the service `name` from the client or coordinator node named `by`."""
         await asyncio.sleep(CALL_S[name])
         if self.unreachable in (name, by):
             return Result.UNREACHABLE

@@ -43,10 +43,10 @@ def _from_der(certificates: Iterable[bytes]) -> list[Certificate]:
 
 
 def time_left(
-    chain: Sequence[Certificate], metrics: str, numbers: Mapping[str, float], now_s: float
+    chain: Sequence[Certificate], metrics: str, totals: Mapping[str, float], now_s: float
 ) -> tuple[dict[str, float], dict[Authority, float]]:
     """Return the time left for a member's certificates and for their CAs. `chain` comes from
-    `presented_chain`, and `numbers` holds the values of `metrics` without labels."""
+    `presented_chain`, `metrics` is the member's metrics page, and `totals` has each metric's total."""
     leaves = {CLIENTS: chain[0].expires_s} if chain else {}
     authorities = {Authority(ca.common_name, CLIENTS, False): ca.expires_s for ca in chain[1:]}
     for sample in samples(metrics, EXPIRY_METRIC, "port", "role", "common_name"):
@@ -56,7 +56,7 @@ def time_left(
         else:
             authority = Authority(sample.labels["common_name"], audience, role == Role.TRUSTED)
             authorities.setdefault(authority, sample.value)
-    peer_s = numbers.get(PEER_METRIC)
+    peer_s = totals.get(PEER_METRIC)
     if peer_s is not None and (PEERS not in leaves or not peer_s):  # unlisted or rejected certificate
         leaves[PEERS] = peer_s
     return (

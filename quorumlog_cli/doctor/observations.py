@@ -32,7 +32,7 @@ class Authority:
 
     name: str
     audience: str
-    """The other end of these connections, such as CLIENTS or PEERS."""
+    """Who is at the other end of these connections, such as CLIENTS or PEERS."""
     is_trusted: bool
     """True if the member verifies the other end against this CA; False if it is in the member's own chain."""
 
@@ -87,7 +87,7 @@ class ClusterState:
     """The number of distributed transactions whose own calls keep failing. The metrics of members that run a
     coordinator also count transactions waiting for a failing service."""
     is_paused: bool = False
-    """Whether distributed transactions wait because they came from a backup."""
+    """Whether distributed transactions are paused because they were restored from a backup."""
     failing: Sequence[FailingService] = ()
     unreadable: Mapping[str, str] = field(default_factory=dict)
     """The keys of the coordinator's damaged records, with their problems."""
@@ -107,7 +107,7 @@ class ClusterState:
 
 
 def samples(metrics: str, name: str, *labels: str) -> list[Sample]:
-    """Return the series of one metric that have these labels. Ignore the rest: a proxy may have answered."""
+    """Return the series of one metric that have these labels. Other text, as from a proxy, is ignored."""
     lines = [line for line in metrics.splitlines() if line.startswith(name + "{")]
     try:
         series = [

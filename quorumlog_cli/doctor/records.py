@@ -27,7 +27,7 @@ REPORTED_KEYS_MAX: Final = 20
 
 _METRIC: Final = "quorumlog_transactions_unreadable_record"
 _LARGE_PREFIXES: Final = (keys.GROUP, keys.STATUS, *keys.SEARCH_INDEXES)
-"""Prefixes that may hold many keys. Each is scanned as a separate range, so it cannot crowd out others."""
+"""Prefixes that may hold many keys. Each is scanned separately, so that it has its own scan limit."""
 _BOUNDS: Final = sorted(
     {bound for prefix in (keys.PREFIX, *_LARGE_PREFIXES) for bound in (prefix, prefix_end(prefix))}
 )
@@ -61,7 +61,7 @@ async def _scan(client: Client, start: str, end: str, problems: dict[str, str]) 
 
 
 def _missing_request(key: str, value: bytes, last_request: str) -> str | None:
-    """Return a problem if the record is a state whose required request record is missing, or else None."""
+    """Return a problem if this is the state record of an unfinished transaction without a request record."""
     gid = keys.gid_in(key)
     lacks_request = gid is not None and key == keys.state_key(gid) and last_request != keys.request_key(gid)
     if not lacks_request or packing.is_packed(value) or b'"calls":' not in value:  # a tombstone has no calls

@@ -1,5 +1,5 @@
-"""Computes which failures a running cluster survives, and suggests better voter placement. Neither is a
-finding: every cluster has limits."""
+"""Computes a running cluster's fault tolerance, and suggests better voter placement. The results are not
+reported as problems, since every cluster has limits."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from raft import AckPolicy, AckRequirement, LabelRule, Membership, bootstrap
 
 @dataclass(frozen=True, slots=True)
 class SurvivedLosses:
-    """The losses that a majority or an ack policy can survive."""
+    """The member and zone failures that the majority, or the ack policy, can tolerate."""
 
     members: int
-    """The number of further members, chosen arbitrarily, that can fail. Negative if too many are down."""
+    """How many more members can fail, whichever they are. Negative if too many are already down."""
     zones: Mapping[str, Mapping[str, bool]]
     """Whether each zone can fail, keyed by label name and then by label value."""
 
@@ -80,7 +80,7 @@ def describe_tolerance(tolerance: Tolerance) -> str:
 
 
 def _apply_ack_status(membership: Membership, acks: AckStatus) -> Membership:
-    """Add the labels and the ack policy."""
+    """Return `membership` with the members' labels and the ack policy filled in from `acks`."""
     settings = acks.settings
     required = AckRequirement(
         replicas=settings.replicas or 0,

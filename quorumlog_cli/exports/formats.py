@@ -8,16 +8,16 @@ An export is JSON Lines, with keys and values as in `quorumlog_cli.console.outpu
     {"key":"token","value":"x","lease":"694d8123abcd","ttl_s":600,"cluster":"cdf818194e3a8c32","revision":40}
     {"end":true}
 
-A header line requires an end line, so truncation is detected. There is no count or checksum, since any edit
-would break it. A file with neither line, such as one written by hand or by `grep`, is also valid, so each
-key's line holds everything that an import needs. A file may also give `lease`, `ttl_s` and `cluster` on a
-separate line, as `{"header":{...}}`. That form is read but never written.
+A file with a header line must also have an end line, so that truncation is detected. There is no count or
+checksum, because users may edit the file. A file with neither line, such as the output of `grep`, is valid
+too, so each key's line is self-contained. `lease`, `ttl_s` and `cluster` are also accepted on a separate
+line, as `{"header":{...}}`, although exports are never written that way. The other two formats are:
 
     {"header":{...},"kvs":[{"key":BASE64,"value":BASE64,...}],"count":1}    etcdctl get -w json
     [{"key":TEXT,"flags":0,"value":BASE64}]                                 consul kv export
 
-A word can be valid base64, so the content of a value never decides how it is decoded: only the fields around
-it do. An unknown field is an error.
+Plain text can happen to be valid base64, so the encoding of a value is determined by the surrounding fields,
+and never guessed from its content. An unknown field is an error.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ def first_line(revision: int) -> str:
 def entry_line(kv: KeyValue, ttl_s: int, cluster_id: int, restored_from: int = 0) -> str:
     """Return a key's export line. The other arguments matter only if the key has a lease: see `FileLease`.
 
-    The line has the key's revision and not the export's, so that it changes only if the key does.
+    The line records the key's revision rather than the export's, so an unchanged key yields the same line.
     """
     fields: dict[str, object] = {"key": kv.key, "value": kv.value}
     if kv.lease:

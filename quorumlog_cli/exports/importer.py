@@ -1,11 +1,11 @@
-"""Writes checked entries to the store, in as few txns as the server accepts.
+"""Validates the entries of an import, and writes them to the store in as few txns as the server allows.
 
-The txns are sent sequentially, in file order. However an import ends, the store therefore has the entries up
-to some line, and since puts are idempotent, importing the file again finishes the job.
+The txns are sent sequentially, in file order, so an interrupted import has written a prefix of the file. Puts
+are idempotent, so importing the file again finishes the job.
 
-A first pass writes nothing. It probes the server with the largest entry, and with every key if any could be
-rejected, and plans every lease. An oversized value, a missing permission or a missing lease thus stops the
-import before it starts.
+The validation pass writes nothing. It asks the server whether it would accept the largest entry, and each key
+if access control could reject some, and it decides how to handle each lease. An oversized value, a missing
+permission or a missing lease therefore fails the import before the first write.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class Importer:
         await self._for_each_batch(self._write_batch, on_progress)
 
     async def preview(self, on_change: Callable[[Change, bytes], None], on_progress: OnProgress) -> None:
-        """Count as `write` would, and report each key that is absent, or has a different value or lease."""
+        """Do a dry run: update the counters, and report each key that `write` would create or change."""
         await self._for_each_batch(lambda batch: self._preview_batch(batch, on_change), on_progress)
 
     async def _for_each_batch(self, step: _Step, on_progress: OnProgress) -> None:
@@ -130,7 +130,7 @@ class Importer:
             except RequestRefused as error:
                 if is_too_large(error) or not await self.leases.skip_ended(kept):
                     raise
-        self._count(batch, kept)
+        self._update_counters(batch, kept)
 
     async def _preview_batch(self, batch: list[Entry], on_change: Callable[[Change, bytes], None]) -> None:
         kept = self.leases.importable(batch)
@@ -142,9 +142,9 @@ class Importer:
             elif (kv.value, kv.lease) != (entry.value, entry.lease):
                 on_change("change", entry.key)
         self.existing += sum(entry.key in stored for entry in kept)
-        self._count(batch, kept)
+        self._update_counters(batch, kept)
 
-    def _count(self, batch: list[Entry], kept: list[Entry]) -> None:
+    def _update_counters(self, batch: list[Entry], kept: list[Entry]) -> None:
         self.written += len(kept)
         self.skipped += len(batch) - len(kept)
 

@@ -1,7 +1,7 @@
-"""Provides the leases for imported keys.
+"""Grants, renews or reuses the leases of imported keys.
 
-A key keeps its lease: without it, a lock or the address of a dead service would stay forever. A lease keeps
-its id, so keys that shared a lease still share it, and a repeated import adds no lease.
+An imported key stays attached to its lease. Otherwise a lock or a dead service's address would never expire.
+Lease ids are preserved, so keys that shared a lease still do, and repeating an import creates no new leases.
 
 A lease is *local* if it comes from the target cluster: see `quorumlog_cli.exports.origin`.
 
@@ -10,7 +10,7 @@ A lease is *local* if it comes from the target cluster: see `quorumlog_cli.expor
     any other, with a TTL in the file      renew it              grant it
     any other                              use it                reject the import
 
-A lease is granted or renewed just before its first key is written. If the import stops there, it expires.
+A lease is granted or renewed just before its first key is written, and expires if the import stops there.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import batched
 from typing import Final, Literal
 
 from kvstore.client import Client, PolicyUnmet, RequestRefused
@@ -47,7 +47,7 @@ class ImportLeases:
         """The number of leases that the import has to grant."""
 
     async def plan(self, batch: Sequence[Entry]) -> Entry | None:
-        """Plan each lease in `batch`. Return the first entry whose lease cannot be provided."""
+        """Choose an action for each lease in `batch`. Return the first entry that must be rejected."""
         keys = {entry.lease: entry.key for entry in reversed(batch) if entry.lease not in self._actions}
         actions = await for_each_lease(lambda lease: self._choose_action(lease, keys[lease]), keys)
         self._actions |= actions
@@ -64,7 +64,7 @@ class ImportLeases:
         await for_each_lease(self._grant_or_renew, due)
 
     async def skip_ended(self, batch: Sequence[Entry]) -> bool:
-        """Skip the keys of provided leases that have since ended. Return whether any lease ended."""
+        """Skip the keys whose leases have expired during the import. Return whether there were any."""
         used = {entry.lease for entry in batch if entry.lease and self._actions[entry.lease] == "use"}
         statuses = await for_each_lease(self._client.lease_status, used)
         ended = [lease for lease, status in statuses.items() if status is None]
@@ -98,8 +98,7 @@ class ImportLeases:
 async def for_each_lease[T](request: Callable[[int], Awaitable[T]], leases: Iterable[int]) -> dict[int, T]:
     """Return the result of `request` for each lease. The requests run concurrently."""
     results: dict[int, T] = {}
-    remaining = iter(leases)
-    while group := list(islice(remaining, _CONCURRENT_REQUESTS)):
+    for group in batched(leases, _CONCURRENT_REQUESTS, strict=False):
         outcomes = await asyncio.gather(*map(request, group), return_exceptions=True)
         for lease, outcome in zip(group, outcomes, strict=True):
             if isinstance(outcome, BaseException):

@@ -1,18 +1,20 @@
 """Decides whether a lease in a file is *local*, meaning that it comes from the import's target cluster.
 
-The best evidence is the cluster's history: some key had that lease at the file's revision. Any key that the
-user can read counts, since keys can be renamed in the file. If that revision cannot be read, the cluster id
-decides. The id is weaker evidence, since clusters started with the same settings share it. If a file has
-neither a cluster id nor a TTL, its lease counts as local, so that such a backup can be imported.
+The best evidence is the cluster's history: the lease is local if a key had it at the revision of the export.
+Any key that the user can read will do, since keys may have been renamed in the file. If that revision cannot
+be read, the cluster ids are compared instead. This is weaker evidence, since clusters that were started with
+the same settings have the same id. If the file has neither a cluster id nor a TTL, the lease is assumed to be
+local, so that such a backup can be imported.
 
-Each line also records its key's put revision. Only a put at that revision counts as evidence, since an
-earlier import may have made any other. The history is also read at the put revision if the file lost its
-header, or was exported from a restored copy, whose history matches the original's only up to the backup.
-For keys that came from the backup, a restored cluster also accepts the original's cluster id. If a file has
-no revision at all, the whole history is searched.
+Each line also records the revision at which its key was put (its *put revision*). Only a put at that revision
+counts as evidence, because any other could come from an earlier import. An earlier import could even have
+hit that revision by chance. So if the file names another cluster, the put must also lie in the part of the
+history that this cluster restored from a backup.
 
-An earlier import may happen to have written the key at its put revision. So if the file names another
-cluster, a put counts only if it is in the part of the history that this cluster restored from a backup.
+The key is also read at its put revision if the file has lost its header, or was exported from a restored copy
+of this cluster, since the two histories agree only up to the backup. For keys that came from a backup, a
+restored cluster also accepts the original cluster's id. If the file has no revisions at all, the whole
+history is searched.
 """
 
 from __future__ import annotations
@@ -58,20 +60,22 @@ class Origin:
 
     async def is_local(self, lease: int, key: bytes) -> bool:
         """Return whether the lease of `key` in the file comes from this cluster. Raises ClientError."""
-        record = self._file_leases[lease]
-        if record.cluster_id and not self._cluster_id:
+        file_lease = self._file_leases[lease]
+        if file_lease.cluster_id and not self._cluster_id:
             self._source = await fetch_source(self._client._calls)
             self._cluster_id = (await self._client.member_list(linearizable=False)).header.cluster_id
-        is_foreign = bool(record.cluster_id) and not self._matches_cluster_id(record)
-        may_be_imported = is_foreign and record.ttl_s is not None  # no import grants a lease without a TTL
-        revisions, scan_revision = record.revisions, next(iter(record.revisions), None)
-        if record.put_revision and (not revisions or record.cluster_id not in (0, self._cluster_id)):
-            revisions, scan_revision = (*revisions, record.put_revision), None
+        is_foreign = bool(file_lease.cluster_id) and not self._matches_cluster_id(file_lease)
+        may_be_imported = (
+            is_foreign and file_lease.ttl_s is not None
+        )  # no import grants a lease without a TTL
+        revisions, scan_revision = file_lease.revisions, next(iter(file_lease.revisions), None)
+        if file_lease.put_revision and (not revisions or file_lease.cluster_id not in (0, self._cluster_id)):
+            revisions, scan_revision = (*revisions, file_lease.put_revision), None
         for revision in revisions or (_FIRST_REVISION,):
             try:
                 kv = await self._client.get(key, revision=revision)
             except RequestRefused as error:
-                if error.message != FUTURE_REVISION_TEXT and self._matches_cluster_id(record):
+                if error.message != FUTURE_REVISION_TEXT and self._matches_cluster_id(file_lease):
                     return True
             else:
                 if kv is not None and kv.lease == lease and self._is_exported_put(kv):
@@ -81,15 +85,17 @@ class Origin:
 
     def _is_exported_put(self, kv: KeyValue) -> bool:
         """Return whether `kv` has one of the file's leases, and was put at the revision given in the file."""
-        record = self._file_leases.get(kv.lease)
-        return record is not None and record.put_revision in (0, kv.mod_revision)
+        file_lease = self._file_leases.get(kv.lease)
+        return file_lease is not None and file_lease.put_revision in (0, kv.mod_revision)
 
-    def _matches_cluster_id(self, record: FileLease) -> bool:
-        if not record.cluster_id:
-            return record.ttl_s is None
+    def _matches_cluster_id(self, file_lease: FileLease) -> bool:
+        if not file_lease.cluster_id:
+            return file_lease.ttl_s is None
         # etcdctl prints the id as a JSON number, which jq 1.6 and JavaScript round to a float.
-        local_ids = {float(self._cluster_id), float(self._source.cluster_at(record.put_revision))}
-        return any(float(id_) in local_ids for id_ in (record.cluster_id, record.restored_from) if id_)
+        local_ids = {float(self._cluster_id), float(self._source.cluster_at(file_lease.put_revision))}
+        return any(
+            float(id_) in local_ids for id_ in (file_lease.cluster_id, file_lease.restored_from) if id_
+        )
 
     async def _was_attached_to_any_key(self, lease: int, key: bytes, revision: int | None) -> bool:
         async with self._scan_lock:

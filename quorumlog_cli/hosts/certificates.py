@@ -61,7 +61,7 @@ class Authority:
         return KeyPair(self._certificate.public_bytes(serialization.Encoding.PEM), _key_pem(self._key))
 
     def issue_for_member(self, name: str, addresses: Sequence[str]) -> KeyPair:
-        """Issue a server and client certificate, since peers dial each other. The host's address is first."""
+        """Issue a certificate for both server and client use. `addresses` starts with the host's own."""
         purposes = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
         return self._issue(name, [purposes, _alternative_names(addresses)])
 

@@ -8,13 +8,13 @@
 Members and clients have different CAs, so that a client cannot pose as a member. The hosts of the first run
 form the cluster; later hosts can only join it.
 
-A folder is written once, and then belongs to the user. Later runs edit only the relevant lines (contents.py).
-Renewing a certificate keeps its key, so the two always match.
+Users may edit a folder after it is created, so later runs change only the relevant lines (see contents.py).
+Renewing a certificate keeps its private key, so the two files always match.
 
-A run first computes all changes, so bad input changes nothing. Then it writes each new folder or changed file
-under `.partial`, syncs it, and renames it, beginning with ca/. After a crash, each is therefore either
-complete or unchanged, and repeating the command finishes the job. A host's certificate records its address,
-so a move replaces the certificate last. A lock serializes concurrent runs.
+A run computes all changes before it writes any, so bad input changes nothing. Each new folder or changed file
+is staged in `.partial`, synced and renamed into place, beginning with ca/. After a crash, each is therefore
+either complete or unchanged, and repeating the command finishes the job. A host's certificate is the record
+of its address, so `move` replaces the certificate last. A lock serializes concurrent runs.
 """
 
 from __future__ import annotations
@@ -163,7 +163,7 @@ def configure(
                 changes.append(
                     updated.get(name) or _plan_client(directory, cluster, name, members, host_files)
                 )
-        # Write the hosts last. A rerun adds only hosts without a folder to the clients' endpoints.
+        # Write the hosts last: once a host has a folder, a rerun no longer adds it to the clients' endpoints.
         _write(directory, sorted(changes, key=lambda change: change.folder.parent == directory / "hosts"))
         return changes
 

@@ -87,7 +87,7 @@ class ClientLink(Relay):
             for sent in piece.completed:
                 conversation.losses[sent] = [loss for loss in self._losses if loss.matches(sent)]
                 await self._interceptor().before_request(Exchange(conversation, sent))
-        # Nothing is awaited from here on, so a release cannot overtake the headers of its request.
+        # Do not await below: a held request could be released, and be sent before its own headers.
         forwarded = bytearray()
         for piece in pieces:
             held = None if piece.stream is None else conversation.held.get(piece.stream)

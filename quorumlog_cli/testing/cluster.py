@@ -132,7 +132,7 @@ class LocalCluster:
         self._peer_links = PeerLinks()
         self._interceptor = Interceptor()
         self._losses: list[tuple[Loss, FrameSummary]] = []
-        """The losses not yet checked for having occurred, each with the frame that requested it."""
+        """The `lose_response` rules that have not been verified yet, each with its caller's stack frame."""
         self._recorder = Recorder()
         self._clients: list[SyncClient] = []
         self._events: list[str] = []

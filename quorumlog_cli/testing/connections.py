@@ -1,10 +1,10 @@
 """Parses the bytes of an HTTP/1.1 or HTTP/2 connection into requests and responses, without doing I/O.
 
-A node acts only on complete requests, so to lose or delay a request, a proxy need only withhold the `Piece`
+A node acts only on complete requests, so to drop or delay a request, a proxy need only withhold the `Piece`
 that completes it. In HTTP/2, this leaves the connection's other streams undisturbed.
 
-In HTTP/2, a response cannot be lost by dropping whatever the server sends next. That could be a setting, a
-ping or part of another stream, and the connection would break before the request took effect.
+To drop an HTTP/2 response, the proxy must also parse the server's frames. The server's next bytes could be a
+setting, a ping or part of another stream. Dropping those would break the connection before the request ran.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _STREAMING: Final = ("watch", "lease_keep_alive", "observe")
 
 @dataclass(frozen=True, eq=False)
 class Sent:
-    """A request as it was sent."""
+    """A parsed request, together with its raw bytes."""
 
     request: Request
     stream: int
@@ -63,7 +63,7 @@ class Sent:
 
 
 class Piece(NamedTuple):
-    """Bytes from the client."""
+    """A chunk of the client's bytes, with the requests that it completes."""
 
     data: bytes
     stream: int | None = None
@@ -104,7 +104,7 @@ class _Stream:
         """The request that the next message answers, unless the message belongs to an earlier watch."""
         return self._pending[0] if self._pending else self._current
 
-    def attribute(self, body: bytes, status: str = "") -> Iterator[tuple[Sent, Response]]:
+    def match_to_request(self, body: bytes, status: str = "") -> Iterator[tuple[Sent, Response]]:
         """Yield a message with the request that it answers, if there is one."""
         if (sent := self.next) is None:
             return
@@ -184,7 +184,7 @@ class _Http1:
         if data == _CONTINUE:
             return Received([], [])
         started, self.streams[0].unanswered = self.streams[0].unanswered, []
-        return Received(started, self._responses.take(data))
+        return Received(started, self._responses.feed(data))
 
     # The parser's callbacks
 
@@ -208,7 +208,7 @@ class _Http1Responses:
         self._completed: list[tuple[Sent, Response]] = []
         self._operation = OTHER
 
-    def take(self, data: bytes) -> list[tuple[Sent, Response]]:
+    def feed(self, data: bytes) -> list[tuple[Sent, Response]]:
         """Return the messages that end in these bytes."""
         self._completed = []
         with suppress(httptools.HttpParserError, httptools.HttpParserUpgrade):
@@ -219,7 +219,7 @@ class _Http1Responses:
         stream, code = self._stream, self._parser.get_status_code()
         if code >= HTTPStatus.OK:
             status = f"HTTP status {code}" if code >= HTTPStatus.BAD_REQUEST else ""
-            self._completed += stream.attribute(bytes(stream.received[:length]), status)
+            self._completed += stream.match_to_request(bytes(stream.received[:length]), status)
         del stream.received[:length]
 
     # The parser's callbacks
@@ -257,7 +257,7 @@ class _Http2:
                 stream.add(completed)
                 yield Piece(bytes(frame), frame.stream, completed)
                 continue
-            if headers := self._client_headers.take(frame):
+            if headers := self._client_headers.feed(frame):
                 self.streams.setdefault(frame.stream, _Stream(headers))
             elif frame.kind == _RST_STREAM:
                 self.streams.pop(frame.stream, None)
@@ -269,7 +269,7 @@ class _Http2:
         for frame in _take_frames(self._received):
             headers: dict[bytes, bytes] = {}
             with suppress(hpack.HPACKError):
-                headers.update(self._server_headers.take(frame))
+                headers.update(self._server_headers.feed(frame))
             is_last = frame.kind == _HEADERS and frame.flags & _END_STREAM
             if (frame.kind == _DATA or is_last) and (stream := self.streams.get(frame.stream)):
                 result.begun.extend(stream.unanswered)
@@ -277,10 +277,10 @@ class _Http2:
                 if not is_last:
                     stream.received += frame.content
                     for _, body in _take_messages(stream.received):
-                        result.completed.extend(stream.attribute(body))
+                        result.completed.extend(stream.match_to_request(body))
                 elif (code := headers.get(b"grpc-status", b"0")) != b"0":
                     status = unquote(headers.get(b"grpc-message") or b"gRPC status " + code)
-                    result.completed.extend(stream.attribute(b"", status))
+                    result.completed.extend(stream.match_to_request(b"", status))
             if is_last or frame.kind == _RST_STREAM:
                 self.streams.pop(frame.stream, None)
         return result
@@ -293,7 +293,7 @@ class _Headers:
         self._block = b""
         self._decoder = hpack.Decoder()
 
-    def take(self, frame: _Frame) -> list[tuple[bytes, bytes]]:
+    def feed(self, frame: _Frame) -> list[tuple[bytes, bytes]]:
         """Return the headers that end in this frame, if any. Raises HPACKError."""
         if frame.kind in (_HEADERS, _CONTINUATION):
             self._block += frame.content

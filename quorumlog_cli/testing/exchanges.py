@@ -1,4 +1,4 @@
-"""A request on its way through a client link, and the interceptor that may lose or delay it."""
+"""Requests in transit through a client link (a proxy in front of a node), and hooks to drop or delay them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from quorumlog_cli.testing.responses import Response
 LATE_RESPONSE_S_MAX: Final = 2.0
 """The timeout for a request whose client has disconnected. A lock request could wait forever."""
 WITHOUT_FAULTS_DEPTH: Final = ContextVar("without_faults", default=0)
-"""The `without_faults` nesting depth, which distinguishes a block's own calls from a worker's."""
+"""The `without_faults` nesting depth. It tells calls made inside the block from those of background tasks."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -53,7 +53,7 @@ class Conversation:
         self.node_port = node_port
         self.connection = Connection()
         self.losses: WeakKeyDictionary[Sent, list[Loss]] = WeakKeyDictionary()
-        """The matching losses that were registered before each request was sent."""
+        """The `Loss` rules that matched each request when it was sent."""
         self.held: dict[int, bytearray] = {}
         """The bytes that the client sent since a request was held, by stream."""
 
@@ -113,7 +113,7 @@ class Exchange:
 
 
 class Interceptor:
-    """Hooks into all of a cluster's proxy traffic, run on its event loop. The base class changes nothing."""
+    """Hooks for all of a cluster's proxied traffic. They run on its event loop, and do nothing by default."""
 
     async def pause(self, *, blocks_loop: bool) -> None:
         """Enter a `without_faults` block. `blocks_loop` is true if entering blocks the test's event loop."""

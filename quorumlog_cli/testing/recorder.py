@@ -37,7 +37,7 @@ class Recorder:
         self._lock = threading.Lock()
         self._operations: list[Operation] = []
         self.omissions: set[str] = set()
-        """The kinds of calls that were made, but that the history cannot express."""
+        """Descriptions of the calls that could not be recorded, because the checker does not support them."""
         self.exempt: dict[object, Any] = {}
         """The in-flight messages of calls made inside `without_faults`."""
 

@@ -1,9 +1,9 @@
 """Checks the recorded calls for linearizability, with `kvstore.checking.revision_checker`.
 
-The checker must account for every revision, but the recorded clients are not the only writers. The store's
-own history supplies three kinds of changes: the coordinator's writes, lease endings, and writes to keys that
-no recorded call touches. Any other change must come from a recorded call. If no call explains it, there is no
-verdict: another client's write looks just like a write that was applied twice.
+The checker must account for every revision, but the recorded clients are not the only writers. Three kinds of
+changes are taken from the store's own history: the coordinator's writes, deletions by expired or revoked
+leases, and writes to keys that no recorded call uses. Any other change must come from a recorded call, or the
+check is inconclusive: another client's write cannot be told apart from a write that was applied twice.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ type Changes = Mapping[int, Sequence[WatchEvent]]
 
 
 class NotLinearizable(AssertionError):
-    """No order of the recorded calls agrees with their times and their responses."""
+    """No sequential order of the recorded calls is consistent with their timing and their responses."""
 
 
 class Inconclusive(AssertionError):
@@ -161,8 +161,8 @@ class _UsedKeys:
 def _fill_in_results(calls: Sequence[Operation], changes: Changes) -> Sequence[Operation]:
     """Fill in the results of the writes whose error reported only the revision at which they applied.
 
-    Such a write either made that revision, or ran after it and changed nothing. Replaying the history shows
-    which. The checker verifies the result like any other, and so finds a write that did neither.
+    Such a write either created that revision, or ran later as a no-op. Replaying the history shows which is
+    the case. The checker then verifies the result like any other, so it detects a write that did neither.
     """
     ok_calls = [call for call in calls if call.outcome == "ok"]
     pending: dict[int, list[Operation]] = defaultdict(list)
@@ -199,7 +199,8 @@ def _began_after_its_revision(call: Operation, ok_calls: Iterable[Operation]) ->
 
 
 def _find_lease_ends(calls: Iterable[Operation], changes: Changes, live_leases: Collection[int]) -> set[int]:
-    """Return the revisions that only delete keys of one lease, which is gone and was not seen afterwards."""
+    """Return the revisions at which a lease expired or was revoked. Such a revision only deletes keys of one
+    lease, which no longer exists and which no later call saw."""
     last_seen: dict[int, int] = defaultdict(int)
     for call in calls:
         for part in (call.request, *result_kvs(call.result)):

@@ -101,10 +101,10 @@ class CoordinatorClient:
     """Sends requests with failover between the nodes. Threads may share it. Methods raise RequestError.
 
     Any node can serve any request, so the first response suffices. Reads and idempotent changes are hedged. A
-    change is sent first to a node that passed a health check, and nowhere else unless it is idempotent.
+    change first goes to a node that passed a health check, and is resent only if it is idempotent.
 
     A hung node may execute its copy of a request long after another node responded. A change that overwrites
-    a setting therefore does not count as idempotent: the late copy would undo a newer change.
+    a setting is therefore not treated as idempotent, since the late copy could undo a newer change.
     """
 
     def __init__(self, urls: str, *, token: str, timeout_s: float, tls_files: Sequence[str] = ()) -> None:

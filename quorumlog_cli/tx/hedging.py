@@ -26,9 +26,9 @@ def hedged[Node](
 ) -> Generator[tuple[Node, Future[HTTPResponse]]]:
     """Yield each attempt when it completes. Close the generator once a response is good enough.
 
-    The next node is tried when the caller asks for more, or after `delay_s`. A node is retried if it stays
-    silent, or if `should_retry` returns true after its attempt was yielded. If `delay_s` is None, each node
-    gets one attempt, and attempts never overlap.
+    The next node is tried after `delay_s`, or as soon as the caller asks for another attempt. A node is
+    retried if it does not respond, or if `should_retry` returns true after its attempt was yielded. If
+    `delay_s` is None, there is no hedging: each node gets one attempt, and attempts never overlap.
 
     Only the first attempt may start after the deadline. `send` runs in a daemon thread, and must have a
     timeout.

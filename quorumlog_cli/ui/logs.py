@@ -1,4 +1,7 @@
-"""Tracks the recent entries of each node's log, and lays them out side by side as table rows."""
+"""Tracks the recent entries of each node's log, and lays them out side by side as table rows.
+
+Runs of internal (bookkeeping) entries and of the background load's writes are *folded* into a single row.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,6 @@ from typing import Final, Literal, NamedTuple
 from quorumlog_cli.ui.states import Entry, Json, NodeState
 
 LOAD_PREFIX: Final = "ui-load/"
-"""The background load's key prefix. Its entries are folded, like bookkeeping entries."""
 
 SPANS_MAX: Final = 256
 """The number of spans kept per log, so that memory does not grow with the load."""
@@ -22,7 +24,7 @@ NODE_ROWS_MAX: Final = 3
 
 
 type Fold = Literal["", "bookkeeping", "load"]
-"""The reason for folding entries. Bookkeeping between load entries counts as load."""
+"""The kind of a folded run, or "" for an ordinary entry. A run that mixes both kinds counts as "load"."""
 
 
 class Span(NamedTuple):
@@ -36,14 +38,14 @@ class Span(NamedTuple):
 
 
 class Configurations:
-    """The committed configurations from all logs. A node that joined later is missing the earlier ones, but
-    an entry must look the same in every log."""
+    """The committed configuration entries of all logs. They are shared so that an entry is classified the
+    same way for every node, even for one that joined later and lacks the earlier entries."""
 
     def __init__(self) -> None:
         self._entries: dict[int, Entry] = {}
 
     def mark_if_repeated(self, entry: Entry) -> Entry:
-        """Mark a repeated configuration as bookkeeping, as when a member only adds labels."""
+        """Mark a configuration entry as bookkeeping if it reads like the previous one, as for new labels."""
         if not entry.text.startswith("config: "):
             return entry
         if entry.index not in self._entries:
@@ -136,8 +138,8 @@ def rows(
 
 
 def _row_starts(spans: Sequence[Span], tail: LogTail) -> set[int]:
-    """Return the indexes at which this log needs a new row. A trailing fold needs no row after it, since the
-    same fold may be longer on another node."""
+    """Return the indexes at which this log starts a new row. A folded run at the end of the log does not end
+    its row, since the run may continue in another node's log."""
     starts = {span.first for span in spans}
     starts.update(span.last + 1 for span in spans if not span.fold or span is not spans[-1])
     for index, old in tail.replaced.items():

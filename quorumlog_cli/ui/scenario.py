@@ -8,9 +8,9 @@ by its page. A scenario ends
 * when the page stops renewing its lease, for example after a browser crash;
 * when another scenario starts, or this process is interrupted.
 
-The cleanup waits for a command in flight, but not for the saga, and later steps are rejected. A failed
-cleanup is retried before the next scenario and on exit. If this process is killed, no cleanup runs, so before
-changing the ack policy it prints the command that restores it.
+The cleanup waits for a running command, but not for the saga. Any later steps are rejected. A failed cleanup
+is retried before the next scenario and on exit. No cleanup runs if this process is killed, so before it
+changes the ack policy, it prints the command that restores the old one.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from quorumlog_cli.ui.sampler import Sampler
 from quorumlog_cli.ui.states import Json
 
 WAIT_TIMEOUT_MS: Final = 1000
-"""Long enough for a slowed node, and short enough to watch it expire."""
+"""The ack timeout: long enough for a slowed node to respond, and short enough for a viewer to wait out."""
 RECOVER_HOLD_MS: Final = 5000
 READ_TIMEOUT_S: Final = 15.0
 """Long enough for an election."""
@@ -44,7 +44,7 @@ type Flags = dict[str, list[str]]
 """The flags of `ack set`, keyed by setting name."""
 RENEW_INTERVAL_S: Final = 0.5
 LEASE_INTERVALS: Final = 30
-"""The lease is counted in intervals, so that it does not run out while this process is suspended."""
+"""The lease duration, counted in intervals so that it cannot expire while this process is suspended."""
 
 
 class TemporaryPolicy:

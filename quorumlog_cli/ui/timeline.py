@@ -1,8 +1,8 @@
-"""Turns samples of the nodes into events, each with the frame that shows the cluster just after it.
+"""Derives events from samples of the nodes' states. Each event has a *frame*: the cluster's state after it.
 
-Several events may occur between two samples. They are ordered by cause and effect: faults, then role changes
-by the nodes' timestamps, then changes to the logs and the ack policy. Frames for faults and role changes show
-the logs from the earlier sample.
+Several events may occur between two samples. They are put in causal order: first faults, then role changes in
+the order of the nodes' timestamps, then changes to the logs and the ack policy. The frames of faults and role
+changes still show the logs from the earlier sample.
 """
 
 from __future__ import annotations
@@ -50,8 +50,8 @@ class Timeline:
 
     def add(self, states: Mapping[str, NodeState], reports: Sequence[Report], now_s: float) -> None:
         """Add a sample: the states of all nodes, and the reports received since the previous sample."""
-        is_first, policy = self._started_s is None, current_policy([*self.states.values()])
-        if not is_first:
+        is_first_sample, policy = self._started_s is None, current_policy([*self.states.values()])
+        if not is_first_sample:
             self._add_faults(states)
             self._add_role_changes(change for report in reports for change in report.role_changes)
         previous, self.states, self._sampled_s = self.states, dict(states), now_s
@@ -60,7 +60,7 @@ class Timeline:
             for report in reports
         }
         self._rows = logs.rows([*states.values()], self.tails)
-        if is_first:
+        if is_first_sample:
             self._started_s = now_s
             self._add_event(now_s, "watching")
         elif (new_policy := current_policy([*states.values()])) != policy:
@@ -70,7 +70,7 @@ class Timeline:
                 rows = logs.rows([*states.values()], self.tails, pinned=[entry.index for entry in shown])
                 texts = [entry.text for entry in shown]
                 self._add_event(now_s, "replaced", rows, node=name, count=len(entries), texts=texts)
-        for name in () if is_first else sorted(previous.keys() & states.keys()):
+        for name in () if is_first_sample else sorted(previous.keys() & states.keys()):
             self._add_compaction(previous[name], states[name])
 
     def _add_compaction(self, old: NodeState, new: NodeState) -> None:
@@ -162,7 +162,7 @@ def link_faults(states: Iterable[NodeState]) -> list[LinkFault]:
 def sides(states: Sequence[NodeState]) -> list[list[str]]:
     """Return the groups of nodes that are connected by links which work in both directions.
 
-    A stopped node has lost its faults, so it cannot bridge groups: it joins a side that has not cut it off.
+    A stopped node reports no faults, so it must not merge two groups. It joins one that has not cut it off.
     """
     cut = {frozenset(fault[:2]) for fault in link_faults(states) if fault.is_cut}
     groups: list[list[str]] = []

@@ -314,7 +314,7 @@ def test_a_link_that_fails_in_one_direction(reason: str, advice: str) -> None:
         ("ack policy degraded", Section.ACKS),
         ("slow disk: a sync of the log takes 2 s", Section.SLOW),
         ("slow member recovering-2: it has a write on its disk after 2 s", Section.SLOW),
-        (f"recovering-2: {OUTPACED}", Section.THIN_LINK),
+        (f"recovering-2: {OUTPACED}", Section.LOW_BANDWIDTH),
         ("recovering-2: no space for new writes", Section.NO_SPACE),
         ("8378625e483b2a95: no space for new writes", Section.NO_SPACE),
         (f"recovering-2: {Differences(frozenset({2}), frozenset()).describe(2)}", Section.DIFFERS),

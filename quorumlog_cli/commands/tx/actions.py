@@ -31,8 +31,8 @@ def _warning(workflow: Json) -> Iterator[str]:
 
 
 def _reject_if_restored(workflow: Json) -> Json:
-    """Reject a workflow that is held after a restore. Accepting it could repeat its work, so it must not be
-    selected by a filter that was meant for workflows halted by a code change."""
+    """Reject a workflow that is held after a restore. Accepting it could repeat its work, so a filter
+    that is meant for workflows halted by a code change must not select it by accident."""
     if not (workflow["attention"] or "").startswith((OTHER_STEP, OTHER_END)):
         return workflow
     return {**workflow, "refusal": "it could repeat or undo work from before a restore. Accept it by its id"}

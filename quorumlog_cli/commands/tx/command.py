@@ -184,8 +184,8 @@ all transactions that were unfinished in the backup, even if they have ended sin
 of a cluster that is still running: it would repeat payments, for example. The command asks for
 confirmation.
 
-Workflows have lost what came after the backup. One is held if its databases or an outbox show that it went
-on, and before it is rolled back. `tx list --attention` lists these, and `tx show` says what to do with each.
+Workflows have lost all progress since the backup. A workflow is held if its databases or an outbox show later
+progress, and before any rollback. `tx list --attention` lists them, and `tx show` says what to do with each.
 """
 
 _RESUME_EXAMPLES = """\
@@ -263,7 +263,7 @@ workflows in each state:
 
   running   in a live worker. It may be retrying a step, or in the first seconds of a wait
   waiting   suspended until its timer, event, message, lock or child wakes it
-  queued    it could go on, but lacks a worker, or a slot of at_once or per_minute
+  queued    ready to run, but waiting for a worker, or limited by at_once or per_minute
   halted    no worker can resume it until you retry it, or correct its code
 """
 
@@ -404,7 +404,7 @@ def _add_actions(commands: Any) -> None:
     summary = "release workflows that are held after a restore"
     texts = options.RELEASE_HELP, options.RELEASE_EXAMPLES
     options.add_selection(_command(commands, "release", run_action, summary, *texts))
-    summary = "let workflows go on whose replay has other data"
+    summary = "resume workflows whose replay has different data"
     texts = options.ACCEPT_HELP, options.ACCEPT_EXAMPLES
     options.add_selection(_command(commands, "accept", run_action, summary, *texts))
 

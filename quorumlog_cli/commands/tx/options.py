@@ -37,8 +37,8 @@ happen to how many, asks for confirmation, and acts on only those. Without a ter
 timeline of each workflow records who ran the command, with the reason."""
 
 SEND_HELP: Final = f"""\
-Send workflows an event, for which they wait with run.event, or a message, which they get from run.receive.
-A workflow that does not wait for it yet keeps it.
+Send workflows an event (which they await with run.event) or a message (which they get from run.receive).
+If a workflow is not waiting for it yet, it is kept until then.
 
 Sending the same event again changes nothing. A message is delivered each time, unless you give --message-id.
 
@@ -52,13 +52,13 @@ examples:
 """
 
 RERUN_HELP: Final = f"""\
-Run unfinished workflows again from a step. Each goes back to the moment at which it began that step: its
-worker undoes the step and all later ones in reverse order, and then executes them again. Use it if a step has
-returned a wrong result, after you have repaired the cause.
+Rerun unfinished workflows from a given step. Each is rewound to the start of that step: its worker undoes the
+step and all later ones in reverse order, and then executes them again. Use it if a step returned a wrong
+result, after you have fixed the cause.
 
-A step without an undo keeps its effect, and may have it again. Messages that the later steps have received
-are received again, and their timers begin anew. The command refuses if one of them has run another workflow.
-It lists the steps and asks for confirmation. It is not idempotent: each run of it takes the workflow back.
+A step without an undo keeps its effect, and may repeat it. Messages that the later steps received are
+delivered again, and their timers restart. The command fails if one of these steps ran another workflow. It
+lists the steps and asks for confirmation. It is not idempotent: each invocation rewinds the workflow again.
 
 {_MANY_HELP}
 """
@@ -70,12 +70,12 @@ examples:
 """
 
 RELEASE_HELP: Final = f"""\
-Let workflows go on that are held after a restore from a backup. A workflow may have got further after the
-backup, so check in your own data what became of it first. If an outbox has sent it again, or its databases
-show that it went on, its steps without a barrier may repeat. A rollback undoes an order that may be complete.
+Resume workflows that are on hold after a restore from a backup. A workflow may have made progress after the
+backup, so first check its outcome in your own data. If an outbox has resent it, or its databases show later
+progress, its steps without a barrier may run twice. A rollback could undo an order that was in fact complete.
 
-The command lifts the hold that stops a workflow. If none does, it allows a later rollback. It leaves all
-other workflows alone.
+The command lifts the hold that currently blocks a workflow. If none blocks it yet, the command permits a
+later rollback. All other workflows are unaffected.
 
 {_MANY_HELP}
 """
@@ -88,15 +88,15 @@ examples:
 """
 
 ACCEPT_HELP: Final = f"""\
-Let workflows go on that have halted with "nondeterminism: other data": a replay has given a step, a child or
-a message other data than the first run did. Read the reason in `tx show`, and check that the difference is
-harmless. `tx retry` and `tx release` never accept one.
+Resume workflows that halted with "nondeterminism: other data", which means that a replay passed different
+data to a step, a child or a message than the first run did. Read the reason in `tx show`, and check that the
+difference is harmless. `tx retry` and `tx release` never accept such a difference.
 
-From then on, no replay compares the steps and calls that the workflow has recorded so far. Finished ones keep
-their results. New steps and undos get the new data, and a child or a message with a new id is a second one.
+Replays then stop checking the steps and calls recorded so far, and finished ones keep their results. New
+steps and undos get the new data. A child or a message whose id has changed is started or sent a second time.
 
-After a restore, it also lets a workflow run one step, or end, although its databases have other steps that
-its journal lacks. That needs its id: filters leave such a workflow alone, as the command does all others.
+After a restore, this also lets a workflow run one step, or finish, even though its databases record other
+steps that its journal lacks. Such a workflow must be named by id; filters skip it. All others are unaffected.
 
 {_MANY_HELP}
 """

@@ -1,10 +1,10 @@
-"""The search for faults: runs a test once for each of its requests and each kind of fault.
+"""The fault search, which reruns a test for every combination of a request and a kind of fault.
 
-The first run has no faults, and records the requests. A second run shows which of their keys are not random.
-A *case* is one kind of fault at one request, identified by operation, key and count, such as the second txn
-on "balance". Watch events, the first renewal of each lease, and calls to participants also get cases. The
-kinds are tried round-robin. The search stops once its budget is spent and each kind has been tried, or by
-default at the first failing case.
+The first run injects no faults, and records the test's requests. A second run reveals which keys are the same
+in every run. A *case* is one kind of fault injected at one request. It identifies the request by operation,
+key and ordinal, such as the second txn on "balance". Faults are also injected at watch events, at the first
+renewal of each lease, and at calls to participants. The kinds are tried round-robin. The search stops once
+its time budget is spent and each kind has been tried, or by default at the first failing case.
 
 All runs share the nodes, whose store is emptied between runs. If a run changed more than keys and leases, or
 the store cannot be emptied, the next run gets new nodes.

@@ -1,4 +1,4 @@
-"""The faults at a call to a participant: "lost response", "late action", "lost action" and "slow call".
+"""Faults injected into calls to participants: "lost response", "late action", "lost action" and "slow call".
 
 The caller gets the error that a gateway would send, and decides what happens next: the search never forges a
 call or rolls back a transaction (ADR 0052).
@@ -24,7 +24,7 @@ _INJECTED: Final = b"injected by the search for faults"
 
 
 class CallFault(Fault):
-    """Fails one call, and delays the test's checks until the transaction has reacted, at most for `limit_s`.
+    """Fails one call, and delays the test's checks by up to `limit_s` while the transaction recovers.
 
     The wait ends once the service has answered another call for that branch, and the transaction has then
     made no calls for `GRACE_S`.
@@ -72,7 +72,7 @@ class CallFault(Fault):
         """Handle the call at which the fault is injected."""
 
     async def _follow_up(self, call: Call, forward: Forward) -> Reply:
-        """Handle a later call of its branch: a retry, a check-back or a compensation."""
+        """Handle a later call for the failed call's branch: a retry, a check-back or a compensation."""
         self._has_follow_up, self.skip_reason = True, None
         return await forward()
 
@@ -99,7 +99,7 @@ class LostAction(CallFault):
     )
 
     def __init__(self, call: Call, timeline: Timeline, limit_s: float, hold_s: float) -> None:
-        """Lose the call, and its retries for `hold_s`, so that the caller gives up."""
+        """Drop the call, and keep dropping its retries for `hold_s`, so that the caller gives up."""
         super().__init__(call, timeline, limit_s)
         self._drop_retries_until_s = time.monotonic() + hold_s
 
@@ -115,8 +115,8 @@ class LostAction(CallFault):
 
 
 class LateAction(LostAction):
-    """Holds an action, and delivers it after its compensation has run but before the caller gets that
-    reply, so the transaction cannot have ended yet."""
+    """Holds an action, and delivers it after its compensation has run. The compensation's reply is withheld
+    until then, so that the transaction cannot end first."""
 
     _held: Forward | None = None
 
@@ -158,10 +158,10 @@ class SlowCall(CallFault):
 
 
 class CallsInOrder(CallFault):
-    """The control run of a slow call: the same delay, but nothing overtakes or overlaps the call.
+    """The control run for a slow call. It causes the same delay, but neither reorders nor overlaps calls.
 
-    The call is lost, and its retry arrives `GRACE_S` later than the slow call got its result. The other calls
-    follow one at a time. A test that still fails simply does not wait long enough.
+    The call is dropped, and its retry is delayed by `delay_s` plus `GRACE_S`. The other calls follow one at a
+    time. If the test fails in this run too, it merely does not wait long enough.
     """
 
     def __init__(self, call: Call, timeline: Timeline, limit_s: float, delay_s: float) -> None:

@@ -1,4 +1,4 @@
-"""The kinds of faults, and the cases derived from the first run's requests."""
+"""Defines the kinds of faults, and generates the cases: one per kind and request of the fault-free run."""
 
 from __future__ import annotations
 
@@ -50,14 +50,14 @@ _SOURCES: Final[dict[Kind, tuple[Source, ...]]] = {
     "slow call": ("call",),
     "partition": ("request", "renewal"),
 }
-"""The other kinds are injected only at ordinary requests."""
+"""The traffic at which each kind is injected. Unlisted kinds are injected only at ordinary requests."""
 
 GRACE_S: Final = 1.0
 """How long a fault lasts after the election or the expiry that it causes, so that other clients can act."""
 
 ATTACHED: Final = b"attached"
-"""A pseudo-key for renewals, which numbers leases in the order in which they got their first keys. This
-puts a lock's holder first, whereas the order of the holder's and waiters' renewals is random."""
+"""A pseudo-key that identifies a renewal by the order in which leases had their first key attached. The lease
+of a lock's holder is then always number 1, whereas the renewals themselves arrive in random order."""
 
 TTL_TOO_LONG: Final = "the leases would take over half of timeout_s to expire"
 LEASES_HIDDEN: Final = "authentication hides the leases"
@@ -66,17 +66,17 @@ ENDED_TOO_SOON: Final = "the test ended before the failed call was repeated or c
 
 
 class Event(NamedTuple):
-    """A request, an event of the watch that it created, or a call, at which a fault can be injected."""
+    """A fault injection point: a request, a lease renewal, a watch event, or a call to a participant."""
 
     request: Request
     numbers: Mapping[bytes, int]
     """The request's ordinal among those with the same operation and key, for each key. b"" means any key."""
     lease_ttl_s: int | None = 0
-    """The time that the client's leases would take to expire, measured in a run without faults. None if the
-    search is not authorized to see them."""
+    """The sum of the TTLs of the client's leases in the fault-free run, or None if the search is not
+    authorized to list them."""
     source: Source = "request"
     step: Step = Step()
-    """A call's step, filled in when the run ends, since a workflow may record a step only after its call."""
+    """A call's transaction step, set when the run ends, since a workflow may record it after the call."""
 
     def supports(self, kind: Kind) -> bool:
         if kind == "abandoned write" and not self.request.written_keys:
@@ -96,15 +96,17 @@ class Case(NamedTuple):
     side: tuple[str, ...] = ()
     """The names of the nodes that a partition cuts off."""
     delay_s: float = 0.0
-    """If set, this is the control run of a slow call, with that delay."""
+    """If nonzero, this is the control run for a slow call (`CallsInOrder`), and uses this delay."""
 
     @property
     def fault(self) -> str:
         return f"{self.kind} of {' '.join(self.side)}" if self.side else self.kind
 
     def matches(self, event: Event) -> bool:
-        is_named = event.request.operation == self.operation and event.numbers.get(self.key) == self.number
-        return is_named and event.supports(self.kind)
+        is_same_request = (
+            event.request.operation == self.operation and event.numbers.get(self.key) == self.number
+        )
+        return is_same_request and event.supports(self.kind)
 
     def __str__(self) -> str:
         parts = self.operation, quote(self.key), str(self.number), self.fault.replace(" ", "-")
@@ -115,11 +117,11 @@ class Case(NamedTuple):
         """Parse the text that `str` returns. Raises ValueError."""
         match = re.fullmatch(r"(\w+):(?:(.+):)?([1-9][0-9]{0,8}):([^:]+)", text)
         if match and match[1] in (*OPERATIONS, OTHER, CALL):
-            place = match[1], unquote_to_bytes(match[2] or ""), int(match[3])
+            position = match[1], unquote_to_bytes(match[2] or ""), int(match[3])
             if match[4] in KINDS_BY_NAME:
-                return cls(*place, KINDS_BY_NAME[match[4]])
+                return cls(*position, KINDS_BY_NAME[match[4]])
             if side := re.fullmatch(r"partition-of-(n[1-9](?:-n[1-9])*)", match[4]):
-                return cls(*place, "partition", tuple(side[1].split("-")))
+                return cls(*position, "partition", tuple(side[1].split("-")))
         raise ValueError(
             f"{text!r} is not a case. One is an operation, optionally a key, a number and a fault, such "
             f"as txn:balance:2:lost-response. The faults are {', '.join(KINDS_BY_NAME)}, "
@@ -128,7 +130,7 @@ class Case(NamedTuple):
 
 
 def is_searched(request: Request) -> bool:
-    """Return False for a client's background requests, whose number depends on timing, not on the test."""
+    """Return whether to inject faults at a request. Background requests are exempt: their number varies."""
     return not (request.is_probe or request.controls_watch or request.operation == "lease_keep_alive")
 
 
@@ -162,9 +164,10 @@ def generate_cases(
     kinds: Collection[Kind] = DEFAULT_KINDS,
     zones: Sequence[str] = (),
 ) -> Iterator[tuple[Case, str | None]]:
-    """Yield each fault at each event, with the reason for skipping it, or None.
+    """Yield a case for each kind of fault at each event, paired with the reason to skip it, if any.
 
-    `second_events` holds another run's events. Cases use only keys common to both runs, never random ones.
+    `second_events` comes from a second run. Cases refer only to keys that occur in both runs, since the other
+    keys are random.
     """
     recurring = {(event.request.operation, key) for event in second_events for key in event.numbers}
     for kind in kinds:
@@ -189,7 +192,7 @@ def generate_cases(
 
 
 def _partition_sides(size: int, zones: Sequence[str]) -> list[tuple[str, ...]]:
-    """Return each node and each zone as a side, omitting sides that split the cluster identically."""
+    """Return the groups of nodes to cut off: each node and each zone, without equivalent partitions."""
     names = [f"n{number + 1}" for number in range(size)]
     groups: list[tuple[str, ...]] = [(name,) for name in names]
     if len(set(zones)) > 1:

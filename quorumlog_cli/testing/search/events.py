@@ -3,9 +3,9 @@
 How often a client renews a lease or probes a node depends on timing, not on the test, so only the first
 renewal of each lease is counted, and probes never are.
 
-A `without_faults` block hides all requests sent while it is open. Watch events and calls to participants
-arrive at unpredictable times, so hiding them by arrival time would make the cases random. They are hidden
-only if their watch or transaction began inside the block.
+Requests that are sent while a `without_faults` block is open are *hidden*: no faults are injected at them.
+Watch events and calls to participants arrive at unpredictable times, so they are hidden only if their watch
+or transaction began inside the block. Hiding them by arrival time would make the search nondeterministic.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ EVENTS_MAX: Final = 10_000
 
 
 class Hidden(NamedTuple):
-    """A request that got no case because of `without_faults`."""
+    """A request that `without_faults` excluded from fault injection."""
 
     request: Request
     may_be_app_write: bool
-    """Whether this is a write after the test's setup that is not known to come from the block itself."""
+    """True for a write that follows the test's setup, and may come from the application, not the block."""
 
 
 class Events:
@@ -58,7 +58,7 @@ class Events:
             self._hidden_watches.clear()
 
     def on_request(self, sent: Sent, *, is_from_block: bool) -> Event | None:
-        """Count a request if it gets cases. `is_from_block` means that a `without_faults` block sent it."""
+        """Return a request's injection point, if any. `is_from_block` is true if `without_faults` sent it."""
         request = sent.request
         if request.operation == "lease_keep_alive":
             return self._on_renewal(request)
@@ -76,23 +76,23 @@ class Events:
         return None
 
     def on_response(self, response: Response) -> None:
-        """Record the leases to which the response's request attached keys."""
+        """Record the revision at which a lease first has a key attached."""
         request = response.request
         if response.revision and (response.written_keys or request.operation in ("lock", "campaign")):
             for lease in request.leases:
                 self._attached_at.setdefault(lease, response.revision)
 
     def on_watch_event(self, watch: Sent) -> Event | None:
-        """Count a response with events, if it gets cases."""
+        """Return the injection point for a watch response with events, or None if the watch is hidden."""
         return None if watch in self._hidden_watches else self._count(watch.request, "watch event")
 
     def on_transaction(self, gid: str) -> None:
-        """Record that a request or a call names a transaction."""
+        """Enable fault injection for a transaction, unless a `without_faults` block is open."""
         if not self.pauses:
             self._searched_gids.add(gid)
 
     def on_call(self, call: Call) -> Event | None:
-        """Count a call to a participant, if it gets cases."""
+        """Return the injection point for a call to a participant, or None if its transaction is hidden."""
         self.on_transaction(call.gid)
         if call.gid in self._searched_gids:
             return self._count(call, "call")

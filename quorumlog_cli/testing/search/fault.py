@@ -15,7 +15,7 @@ class Fault(ABC):
     remark: str | None = None
     """A note for the summary, if the fault had less effect than its name suggests."""
     skip_reason: str | None = None
-    """The reason, if any, why a passing run does not show that the test withstands the fault."""
+    """If set, the case counts as skipped for this reason, because a passing run would prove nothing."""
     delay_s = 0.0
     """For a slow call, the delay until its caller got a result, or 0 if it got none."""
 
@@ -24,7 +24,7 @@ class Fault(ABC):
         """Run until the fault ends. This is cancelled if the test function returns first."""
 
     def begin_checks(self) -> None:
-        """Record that the test is waiting for the fault to end, in order to enter `without_faults`."""
+        """Called when the test enters `without_faults`, which waits for the fault to end."""
         return
 
     async def before_request(self, exchange: Exchange) -> None:

@@ -29,7 +29,7 @@ from quorumlog_cli.testing.search.timeline import Timeline
 from quorumlog_cli.testing.search.transactions import Transactions
 
 SCRATCH_KEY: Final = "~quorumlog-search"
-"""A key that is put and deleted to advance the revision: only events before the latest can be compacted."""
+"""A key that is put and deleted to advance the revision, since compaction keeps the latest revision."""
 
 _DISCOVERY_PATHS: Final = ("/Status", "/status", "/MemberList", "/member/list")
 """The path suffixes of the requests that etcd clients use for discovery."""
@@ -44,7 +44,8 @@ class Injector(Interceptor):
         options: Options,
         stalls_s: Sequence[float],
     ) -> None:
-        """Prepare one run. `store` bypasses the client links. `stalls_s` lists loop stalls to reproduce."""
+        """Prepare one run. `store` is a client that bypasses the proxies. `stalls_s` lists how long each
+        `with without_faults()` should block the test's event loop, to reproduce an earlier run."""
         self.cluster = cluster
         self._store = store
         self._case = case
@@ -57,13 +58,13 @@ class Injector(Interceptor):
         self.events = Events()
         self.transactions = Transactions()
         self.plain_requests = 0
-        """The number of requests to services that got no case because they belong to no transaction."""
+        """The number of requests to services outside any transaction. No faults are injected into them."""
         self.injected_at: Event | None = None
         self.skip_reason: str | None = None
         """The reason why the fault could not be injected."""
         self.fault: Fault | None = None
         self.has_lasting_effects = False
-        """Whether emptying the store would not be enough for another run."""
+        """Whether the run changed state that emptying the store does not reset."""
         self.is_armed = False
         """Whether the test function is running. No faults are injected into its fixtures."""
         nodes = cluster._members()
@@ -80,7 +81,7 @@ class Injector(Interceptor):
         self._fault_task: asyncio.Task[None] | None = None
         """The task that runs a long-lasting fault."""
         self._lease_lookup = asyncio.Lock()
-        """Held while a late request or an expired lease looks up the leases that it will let expire."""
+        """Locked while a "late request" or "expired lease" fault looks up the leases to expire."""
 
     async def end(self) -> None:
         """End the fault early, and attach each call's step to its event."""
@@ -213,7 +214,7 @@ class Injector(Interceptor):
             fault_type = LateAction if case.kind == "late action" else LostAction
             hold_s = self._hold_s if self.transactions.get_step(call).can_give_up else 0
             self.fault = fault_type(call, self._timeline, self._limit_s, hold_s)
-        self._start(event, self.fault.run())
+        self._start_fault(event, self.fault.run())
 
     async def _inject(self, case: Case, event: Event, exchange: Exchange) -> None:
         self._announce(case, event)
@@ -228,7 +229,7 @@ class Injector(Interceptor):
                 self.injected_at = event
                 exchange.conversation.reset()
             case "compacted watch":
-                await asyncio.wait([self._start(event, self._compact())])
+                await asyncio.wait([self._start_fault(event, self._compact())])
                 if self.is_armed and not self.skip_reason:
                     exchange.conversation.reset()
             case "late request" | "expired lease":
@@ -237,11 +238,13 @@ class Injector(Interceptor):
             case "slow request" | "abandoned write":
                 fault_type = SlowRequest if case.kind == "slow request" else AbandonedWrite
                 self.fault = fault_type(exchange, self._hold_s, self._timeline)
-                self._start(event, self.fault.run())
+                self._start_fault(event, self.fault.run())
             case "isolated leader":
-                await self._cut(event, IsolatedLeader(self.cluster, self._timeline))
+                await self._start_network_fault(event, IsolatedLeader(self.cluster, self._timeline))
             case "partition" if set(case.side) < {node.name for node in self.cluster.nodes}:
-                await self._cut(event, Partition(self.cluster, self._timeline, case.side, self._partition_s))
+                await self._start_network_fault(
+                    event, Partition(self.cluster, self._timeline, case.side, self._partition_s)
+                )
             case "partition":
                 self.skip_reason = "the cluster has too few nodes for this partition"
 
@@ -253,14 +256,14 @@ class Injector(Interceptor):
                 if case.kind == "late request"
                 else ExpiredLease(self._store, exchange, leases[0], self._timeline, self._renewed_s)
             )
-            self._start(event, self.fault.run())
+            self._start_fault(event, self.fault.run())
 
-    async def _cut(self, event: Event, fault: NetworkFault) -> None:
+    async def _start_network_fault(self, event: Event, fault: NetworkFault) -> None:
         self.fault = fault
-        self._start(event, fault.run())
+        self._start_fault(event, fault.run())
         await fault.has_begun.wait()
 
-    def _start(self, event: Event, fault: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _start_fault(self, event: Event, fault: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         self.injected_at = event
         self._fault_task = asyncio.create_task(fault)
         return self._fault_task

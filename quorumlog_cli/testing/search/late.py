@@ -1,16 +1,16 @@
 """The fault "late request": a request is held until the leases of its client have expired.
 
-A client's leases are those that were named on its gRPC connection. If none was named, or the connection is
-not gRPC and so does not identify a client, all leases count.
+A client's leases are the ones that its gRPC connection has referred to. If there are none, or if the client
+uses JSON, whose connections do not identify it, all leases are treated as the client's.
 
-The leases expire one by one, because their renewals are held too. The lease with the oldest key expires
-first. It belongs to the lock's holder, so the next waiter keeps its own lease long enough to take over.
+The fault makes the leases expire one at a time by holding their renewals. It starts with the lease that has
+the oldest key, which is the lock holder's, so the next waiter keeps its lease long enough to take over.
 
-After an expiry, the request arrives at the worst moment: just after another write to one of its keys. If
-there is no such write, it arrives `GRACE_S` after the last expiry.
+After an expiry, the request is delivered at the worst possible moment: just after another write to one of its
+keys. If no such write occurs, it is delivered `GRACE_S` after the last expiry.
 
-The fault "expired lease" does the same to a renewal, and lets only that lease expire. The store may randomly
-overrun the TTL by a second, which would hide a bug, so the fault revokes the lease once its TTL elapses.
+The fault "expired lease" holds a renewal instead, until that one lease has expired. The store may keep a
+lease for up to a second beyond its TTL, which could mask a bug, so the fault revokes it when the TTL elapses.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _NO_OP = Txn().when(Compare("VERSION", "any", "=", 0)).then(Delete("any"))
 async def leases_of_client(store: Client, named: Collection[int]) -> list[LeaseStatus] | None:
     """Return the client's leases, in the order in which they are to expire. None if access is denied."""
 
-    async def first_revision(lease: LeaseStatus) -> float:
+    async def first_key_revision(lease: LeaseStatus) -> float:
         kvs = [await store.get(key) for key in lease.keys[:1]]
         return min((kv.create_revision for kv in kvs if kv), default=math.inf)
 
@@ -47,7 +47,7 @@ async def leases_of_client(store: Client, named: Collection[int]) -> list[LeaseS
         alive = await store.lease_list()
         lease_ids = [lease_id for lease_id in alive if lease_id in named] or alive
         leases = [lease for lease_id in lease_ids if (lease := await store.lease_status(lease_id, keys=True))]
-        revisions = {lease.id: await first_revision(lease) for lease in leases}
+        revisions = {lease.id: await first_key_revision(lease) for lease in leases}
     except RequestRefused:
         return None
     except ClientError:  # the test injected a fault of its own

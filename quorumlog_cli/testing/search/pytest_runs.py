@@ -107,7 +107,7 @@ class PytestRuns:
     """The runs of one test. The plugin calls `cluster`, `calling` and `note` during each."""
 
     def __init__(self, item: pytest.Item, options: Options, timer: Any) -> None:
-        """Prepare the runs. `timer` holds pytest-timeout's settings, if its limit includes fixtures."""
+        """Prepare the runs. `timer` is pytest-timeout's settings if its timeout also covers fixtures."""
         self._timer = timer
         self._item = item
         self._options = options
@@ -121,7 +121,7 @@ class PytestRuns:
         return not self._is_first or self._current.case is not None
 
     def search(self, only: Case | None, nextitem: pytest.Item | None) -> Reports:
-        """Perform all runs, and return one set of reports that represents them."""
+        """Perform all runs, and combine their results into one setup, call and teardown report."""
         start_s = time.monotonic()
         search = Search(self._options, self._run)
         keep_going = self._item.config.getoption("quorumlog_keep_going")
@@ -169,9 +169,9 @@ class PytestRuns:
     def note(self, call: pytest.CallInfo[None]) -> None:
         """Record the outcome of the setup, the call or the teardown."""
         if self._current.error is None and call.excinfo is not None:
-            self._fail(call.excinfo.value)
+            self._record_failure(call.excinfo.value)
 
-    def _fail(self, error: BaseException) -> None:
+    def _record_failure(self, error: BaseException) -> None:
         current = self._current
         current.error = error
         if current.injector is not None and current.injector.injected_at is not None:
@@ -191,7 +191,7 @@ class PytestRuns:
         self._is_first = False
         for report in reports:  # a plugin for soft assertions fails a test without an exception
             if current.error is None and report.failed and not report.longreprtext.startswith("[XPASS"):
-                self._fail(AssertionError(report.longreprtext))
+                self._record_failure(AssertionError(report.longreprtext))
         injector = current.injector
         if injector is None:
             return Run(reports, case, (), None, current.error, 0)
@@ -275,7 +275,7 @@ class PytestRuns:
         return lines
 
     def _tear_down_wider_fixtures(self, nextitem: pytest.Item | None) -> pytest.TestReport:
-        """Tear down the wider-scoped fixtures, which every run kept in case another run followed."""
+        """Tear down the fixtures with class, module or session scope, which were kept between the runs."""
         item = self._item
         capture: Any = item.config.pluginmanager.getplugin("capturemanager")
         capturing = capture.item_capture("teardown", item) if capture else nullcontext()

@@ -29,8 +29,8 @@ from quorumlog_cli.testing.search.events import Hidden
 from quorumlog_cli.testing.verdict import Inconclusive
 
 STALL_FACTOR: Final = 1.5
-"""The margin with which a stall is reproduced. Depending on its last renewal, a lease is lost after a stall
-of anywhere from two thirds of its TTL to the full TTL."""
+"""The factor by which an event loop stall is lengthened when it is reproduced. Depending on when a lease was
+last renewed, it takes a stall of between two thirds of its TTL and the full TTL to lose it."""
 
 _NO_BUDGET: Final = "the budget was spent"
 _NOT_REACHED: Final = "the fault did not occur, since the requests differed from those of the first run"
@@ -186,7 +186,7 @@ class Search[Report]:
         if run.error is None and (run.injected_at is None or run.skip_reason):
             self._skipped[run.skip_reason or _NOT_REACHED] = [case]
         else:
-            self._count(run)
+            self._tally_run(run)
         if run.injected_at is not None and run.error is not None and not self.allows(run):
             self.failures.append(run)
         return run
@@ -199,7 +199,7 @@ class Search[Report]:
         )
 
     def _record_gaps(self, first: Run[Report]) -> None:
-        """Record the kinds of faults and the requests that get no cases."""
+        """Record the coverage gaps: the kinds of faults and the requests that the search will not try."""
         self._hidden = first.hidden
         for kind in KINDS:
             if kind in CALL_KINDS and not first.has_transactions:
@@ -238,12 +238,12 @@ class Search[Report]:
                 return _STALLED
             else:
                 self.failures.append(run)
-        self._count(run)
+        self._tally_run(run)
         return None
 
     def _check_slow_call(self, case: Case, run: Run[Report]) -> str | None:
-        """Return why a slow call's run does not count, or None. The call is retried only after a backoff,
-        and a test that does not wait that long is not at fault."""
+        """Return the reason to skip a slow call's case, or None. The call is retried only after a backoff, so
+        a failure counts only if the test passes a control run with the same delay."""
         if not run.delay_s:
             return _NOT_REPEATED
         if run.error is None or self.allows(run):
@@ -256,7 +256,7 @@ class Search[Report]:
     def _fails_without_fault(self, stalls_s: Sequence[float]) -> bool:
         return self._run(None, [STALL_FACTOR * stall_s for stall_s in stalls_s]).error is not None
 
-    def _count(self, run: Run[Report]) -> None:
+    def _tally_run(self, run: Run[Report]) -> None:
         self._cases_run += 1
         if self.allows(run):
             self._raised[type(run.error).__name__] += 1
@@ -287,7 +287,7 @@ class Search[Report]:
         return lines
 
     def coverage_warning(self) -> str | None:
-        """Return why a search without a failure proves less than it seems to; None if it does not."""
+        """Return a warning if the search passed, but with a significant gap in its coverage."""
         for reason, remedy in _REMEDIES.items():
             if cases := self._skipped.get(reason):
                 return f"the search left out {_cases(len(cases))}: {remedy}"

@@ -2,10 +2,10 @@
 
 A client has given up when its call is cancelled, has passed its deadline, or has lost its connection.
 
-                                        a slow request   an abandoned write
-    another write changes its keys      arrives          arrives, if its client has given up
-    its client gives up                 arrives          is lost `GRACE_S` later
-    its client has waited for `hold_s`  arrives          arrives
+    when                                  a slow request is   an abandoned write is
+    another write changes its keys        delivered           delivered, if the client has given up
+    the client gives up                   delivered           dropped `GRACE_S` later
+    the client has waited for `hold_s`    delivered           delivered
 
 An application thus sees every outcome of a timeout: applied, not applied, and applied after its retry.
 """

@@ -14,7 +14,7 @@ _URL_FIELDS: Final = ("confirm", "cancel", "url")
 
 
 class Step(NamedTuple):
-    """The ways in which a failed action can be followed up. The defaults describe a try."""
+    """How a transaction recovers when a step's action fails. The defaults describe a TCC try."""
 
     has_compensation: bool = True
     has_check_back: bool = False
