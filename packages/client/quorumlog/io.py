@@ -137,8 +137,6 @@ class BlockingIo:
 
 
 class _BlockingStream:
-    """A `Stream` over a blocking socket."""
-
     def __init__(self, sock: socket.socket) -> None:
         self._socket = sock
         self._unsent = b""
@@ -247,8 +245,6 @@ class DaemonThread(Executor):
 
 
 class _AsyncioStream:
-    """A `Stream` over an asyncio reader and writer."""
-
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
         self._writer = writer

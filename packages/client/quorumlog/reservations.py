@@ -94,8 +94,6 @@ class _Reservation(NamedTuple):
 
 
 class _Request(NamedTuple):
-    """A validated payload."""
-
     key: Key
     amount: int
     reservation: str

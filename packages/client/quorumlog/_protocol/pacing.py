@@ -75,7 +75,6 @@ class Pacer:
         return round(max(self._last_sent_s + interval_s - now_s, 0.0), 3)  # timers count milliseconds
 
     def begin(self, now_s: float, writes: int) -> Round:
-        """Record that a batch is sent."""
         self.in_flight_batches += 1
         self._in_flight_writes += writes
         self._last_sent_s = now_s

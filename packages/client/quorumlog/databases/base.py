@@ -241,7 +241,6 @@ class Database(ABC):
         await self.execute("RELEASE SAVEPOINT work_must_not_commit")
 
     async def renew_savepoint(self) -> None:
-        """Release the savepoint, and set the next one."""
         await self.release_savepoint()
         await self.set_savepoint()
 

@@ -38,8 +38,6 @@ class Roles(NamedTuple):
 
 
 class Function:
-    """A participant's function, and its parameters."""
-
     def __init__(self, work: Callable[..., Any], local_names: Mapping[str, Any]) -> None:
         """Inspect `work`, whose annotations may use the variables in `local_names`."""
         self.work = work

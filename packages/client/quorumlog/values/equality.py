@@ -32,7 +32,6 @@ class Difference(NamedTuple):
 
     @property
     def remedy(self) -> str:
-        """Advice for the sender."""
         sent, received = type(self.sent), type(self.received)
         if hasattr(sent, "get_secret_value"):
             return MASKED_REMEDY

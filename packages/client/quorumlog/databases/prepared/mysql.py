@@ -57,8 +57,6 @@ class _Xid(NamedTuple):
 
 
 class MysqlPrepared(Prepared):
-    """An XA transaction in MySQL or MariaDB."""
-
     name_bytes_max = 64
     _is_read_only = "IF(@@GLOBAL.innodb_read_only, 1, @@GLOBAL.read_only)"  # Aurora sets only the first
 

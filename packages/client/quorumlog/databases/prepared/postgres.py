@@ -11,8 +11,6 @@ from .base import InDoubt, NotPrepared, Prepared, Unsupported
 
 
 class PostgresPrepared(Prepared):
-    """A prepared transaction in PostgreSQL."""
-
     name_bytes_max = 199
     _is_read_only = "current_setting('transaction_read_only')"
 

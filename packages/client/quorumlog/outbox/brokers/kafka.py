@@ -176,7 +176,6 @@ class _Producer:
         return errors
 
     def result(self, message: Message, error: Any) -> AttemptResult:
-        """Return the result for a delivery report."""
         from confluent_kafka import KafkaError
 
         if error is None:

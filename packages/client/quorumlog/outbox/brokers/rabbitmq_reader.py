@@ -210,9 +210,8 @@ def _as_bytes(value: object) -> bytes:
 
 
 class PrefetchedMessage(NamedTuple):
-    """A message that the broker has delivered, with the tag that acknowledges it."""
-
     tag: int
+    """The delivery tag, by which the message is acknowledged."""
     properties: Any
     body: bytes
 

@@ -101,8 +101,6 @@ async def _run_isolated[Result](coroutine: Coroutine[Any, Any, Result], timeout_
 
 
 class Credentials(PrefixHeaders):
-    """A relay's headers, and its signing keys."""
-
     def __init__(self, headers: Headers | None, signing_secret: Secrets = None) -> None:
         """Read the credentials, by default from the environment. Raises ValueError without quoting them."""
         self.signing_keys = configured_keys(signing_secret)

@@ -96,8 +96,6 @@ class Receiver(NamedTuple):
 
 
 class Scanner:
-    """Fills a queue from the table."""
-
     def __init__(
         self, queue: FairQueue, poll_s: float, receiver: Receiver, offer: Callable[[str, int], None]
     ) -> None:
