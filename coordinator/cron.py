@@ -1,8 +1,8 @@
-"""Cron expressions: when a schedule is due. Pure functions, on whole seconds of Unix time.
+"""Parses cron expressions and computes when a schedule is due. All times are whole seconds of Unix time.
 
     30 3 * * mon-fri    minute, hour, day of the month, month, day of the week, as in crontab(5)
     @daily              or @hourly, @midnight, @weekly, @monthly, @yearly, @annually
-    @every 10m          when Unix time is a multiple of that
+    @every 10m          whenever Unix time is a multiple of the interval
 
 With daylight saving time, the clocks skip an hour once a year, and repeat one once a year. A schedule that
 names specific hours is still due exactly once: after the skipped hour, or in the first of the two repeated
@@ -49,7 +49,7 @@ _FIELDS: Final = {
     "day of the week": "0 to 7, or sun to sat",
 }
 _TERM: Final = re.compile(r"(\*|(\d\d?|[a-z]{3})(-(\d\d?|[a-z]{3}))?)(/\d+)?")
-"""What crontab(5) allows between two commas. cronsim also takes `L` and `#`, which are refused."""
+"""One comma-separated item of a crontab(5) field. It excludes `L` and `#`, which cronsim would accept."""
 _RANGE_ENDING_SUNDAY: Final = re.compile(r"\b(0?[1-7]|mon|tue|wed|thu|fri|sat)-(00?|sun)\b", re.I)
 _EPOCH: Final = datetime(1970, 1, 1)
 
@@ -64,7 +64,7 @@ def normalize(text: str) -> str:
 
 @lru_cache(maxsize=1_000)
 def parse(text: str, zone: str) -> Times:
-    """Return the times that an expression means in a time zone. Raises ValueError with a user-facing text."""
+    """Parse an expression in the given time zone. Raises ValueError with a user-facing message."""
     try:
         time_zone = ZoneInfo(zone)
     except LookupError, OSError, ValueError:
@@ -88,7 +88,7 @@ def parse(text: str, zone: str) -> Times:
 
 
 def _check_field_count(text: str, fields: Sequence[str]) -> None:
-    """Raise ValueError unless there are five fields. A line of a crontab may have more than the times."""
+    """Raise ValueError unless there are five fields. A line copied from a crontab may have extra ones."""
     first = fields[0] if fields else ""
     if first.startswith(("tz=", "cron_tz=")):
         raise ValueError(f"{text!r} begins with a time zone: pass that as `zone`")
@@ -104,7 +104,7 @@ def _check_field_count(text: str, fields: Sequence[str]) -> None:
 
 
 def _check_term(term: str, name: str) -> None:
-    """Raise ValueError unless `term` is valid in the field of this name."""
+    """Raise ValueError unless `term` is valid in the field called `name`."""
     if _is_valid(term, name):
         return
     span, _, step = term.partition("/")
@@ -180,7 +180,7 @@ def _occurrences(times: Iterable[datetime], zone: ZoneInfo) -> Iterator[int]:
 
 
 type Times = _Interval | _Cron
-"""The times of a schedule. `after(t)` returns the first one after t, and `until(t)` the last one up to t."""
+"""A schedule's run times. `after(t)` returns the first one after t, and `until(t)` the last one up to t."""
 
 
 class Firing(NamedTuple):

@@ -1,14 +1,14 @@
 """Substitutes results of earlier steps into payloads: `{"$result": "01/order/id"}` stands for a part of the
 response of step 01.
 
-The text after `$result` is the id of a branch, followed by the path to a value in its response, which must be
-JSON. The path consists of field names and list indexes; without one, the whole response is meant. Only sagas
-that opt in (`"results": true` in custom_data) have such references; elsewhere this is ordinary text.
+A reference consists of a branch id and a path into that branch's JSON response. The path is a sequence of
+field names and list indexes, and an empty path selects the whole response. References are expanded only in
+sagas that opt in (`"results": true` in custom_data). Elsewhere they are ordinary text.
 
-A step has one payload for its action and its compensation. It may refer to the response of the action itself,
-which only the compensation gets; for the action it is null.
+A step's action and compensation share one payload, which may refer to the response of that same action. The
+compensation then receives the value, and the action receives null.
 
-A binary payload has no references, and the response of a gRPC method has no values to refer to.
+Binary payloads cannot contain references, and the responses of gRPC methods cannot be referenced.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _REFERENCE: Final = re.compile(r'\{\s*"\$result"\s*:\s*("(?:[^"\\]|\\.)*")\s*\}'
 
 
 class MissingResult(ValueError):
-    """A payload refers to a value that is in no step's response, or that cannot be passed on."""
+    """A payload refers to a value that is missing from the response, or that cannot be substituted."""
 
 
 def check(transaction: Transaction) -> None:

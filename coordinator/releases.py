@@ -1,4 +1,4 @@
-"""Applies the release rule (`raft.release`) to workers, and to the executors of other nodes."""
+"""Checks that workers and other nodes' executors run a compatible release, as defined by `raft.release`."""
 
 from __future__ import annotations
 
@@ -16,8 +16,7 @@ from raft.release import OUTDATED, RELEASE, why_incompatible
 logger = logging.getLogger(__name__)
 
 UNNUMBERED_FORMAT: Final = 6
-"""The journal format of the release `raft.release.UNNUMBERED`. A process that reports a lower format is
-older."""
+"""The journal format of release `raft.release.UNNUMBERED`. A lower format indicates an older release."""
 ALIVE_S: Final = 3.0
 """An executor counts as alive for this long after a heartbeat. While there is work, it sends one every
 0.4 s."""
@@ -44,13 +43,11 @@ class Releases:
         """Set once this node has caught up. Before that, heartbeats may be replayed from the log, long after
         their senders have exited."""
         self._incompatible: dict[int, tuple[int, float]] = {}
-        """The release of each incompatible executor and the time of its last heartbeat, by executor
-        number."""
+        """Maps each incompatible executor's number to its release and the time of its last heartbeat."""
         self._next_log_s = -inf
 
     def check_worker(self, worker: str, release: int, journal_format: int) -> None:
-        """Raise BadRequest if a worker must not get a lease. `worker` is a description for the
-        error message."""
+        """Raise BadRequest if a worker is incompatible. `worker` describes it in the error message."""
         if why := why_refused(worker, release, journal_format):
             text = f"{why}. It gets no workflows: install quorumlog-client 0.{RELEASE} there, and restart it"
             self._log(text)

@@ -28,7 +28,7 @@ from quorumlog._protocol.refusals import Refusal
 
 _FOLLOW_UPS: Final = ("then", "instead")
 _LISTED_CALLS_MAX: Final = 5
-"""The most calls that a sentence names."""
+"""The maximum number of calls listed in one sentence."""
 _RETRY_HINT: Final = "Once it works, a retry skips the backoff."
 _ROLLBACK_SUMMARIES: Final = {
     "tcc": "every reservation was cancelled",
@@ -83,7 +83,7 @@ class Situation(NamedTuple):
         return self.to_unix_ms(at) if at < NEVER else 0
 
     def has_reason(self, *reasons: str) -> bool:
-        """Return whether the stored reason for attention, which may join several, has one of these."""
+        """Return whether the stored reason for attention, which may join several, contains any of these."""
         return any(reason in self.attention for reason in reasons)
 
 

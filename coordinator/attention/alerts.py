@@ -2,12 +2,8 @@
 
 Thousands of transactions may wait for the same participant, so they are grouped by cause
 (`failure_cause`). For each cause, the store records when it was first seen and who has been notified.
-Delivery is at least once:
-
-    the executor dies                      what happens
-    -------------------------------------  -------------------------------------------------------------
-    before a notice is sent                the next primary executor sends it
-    after that, before it is recorded      the next one sends it again, with the same id
+Delivery is at least once. If the primary executor dies before it sends a notice, the next primary sends it.
+If it dies after sending but before recording the delivery, the next primary resends it with the same id.
 
 A notice that was not delivered is retried with exponential backoff for as long as its cause lasts. Backoffs
 are only in memory, so a new primary executor makes one attempt immediately.
@@ -41,7 +37,7 @@ SCAN_TRANSACTIONS_MAX: Final = 500
 """The limit on transactions read per scan. If more need attention, a scan reads the newest ones plus the next
 page of the rest."""
 CAUSES_MAX: Final = 50
-"""Further causes in one scan are notified together, as `OTHER_CAUSES`."""
+"""Any further causes in a scan are reported together, as `OTHER_CAUSES`."""
 OTHER_CAUSES: Final = "other causes"
 BACKOFF_S_MAX: Final = 900.0
 """Notices call for action, so a recipient that recovers must get them soon."""

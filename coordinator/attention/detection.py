@@ -1,15 +1,12 @@
 """Finds the transactions that need attention, that is, an operator's intervention.
 
-There are two reasons:
+A transaction needs attention in two cases:
 
-    its own calls keep failing      `Transaction.attention` derives this from the transaction's state, and
-                                    the store has an index of these transactions
-    it waits for a participant      this follows from the executors' reports, so each node computes it in
-    that has been failing for long  memory. Thousands may wait for the same participant, and a write for
-                                    each of them would only add load during the outage
-
-An open circuit breaker lets few calls through. So most transactions that wait for a failing participant have
-no failures of their own.
+* Its own calls keep failing. `Transaction.attention` derives this from the transaction's state, and the store
+  keeps an index of such transactions.
+* It is blocked by a participant that has been failing for a long time. An open circuit breaker lets few calls
+  through, so most blocked transactions have no failures of their own. Each node computes this set in memory
+  from the executors' reports, because thousands of extra writes would only add load during the outage.
 """
 
 from __future__ import annotations
@@ -32,7 +29,7 @@ FAILURE_THRESHOLD_MS: Final = 300_000
 """A participant needs attention after failing this long. A transaction whose own calls fail needs attention
 after about the same time."""
 CHECK_INTERVAL_S: Final = 1.0
-"""The interval between two checks of changed transactions. Most of them have finished by then."""
+"""The delay before changed transactions are checked. Most of them finish within this time."""
 TIME_SLICE_S: Final = 0.002
 """The longest that a check runs without sleeping."""
 SLEEP_S: Final = 0.01
@@ -57,7 +54,7 @@ def waits_for(
 
 
 def why(transaction: Transaction, participant: Participant | None, unix_ms: int) -> str:
-    """Return why a transaction needs attention, or "" if it does not. `participant` is its blocker."""
+    """Return why a transaction needs attention, or "" if it does not. `participant` is blocking it."""
     if reason := transaction.attention():
         return reason
     if participant is None or not participant.failing_since_unix_ms:

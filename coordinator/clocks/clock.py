@@ -8,8 +8,8 @@ thus stops when there is no quorum or no work.
 During an outage, some nodes extrapolate further than others. A node that ends up ahead pauses its clock until
 the stored clock catches up. Otherwise every transaction that it takes over would time out early.
 
-A partitioned or lagging node has a stale value, so its clock may be far behind. It detects this with the
-steady clock, and catches up before it starts a deadline.
+A partitioned or lagging node has a stale value, so its clock may be far behind. The node detects this with
+`SteadyClock`, which keeps running during an outage, and catches up with the store before it sets a deadline.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ LEAD_MS_MAX: Final = 500
 """How far a node's clock may stay ahead of the stored clock after an outage. This allows for the time that a
 stored value takes to reach the node."""
 FRESH_AGE_MS_MAX: Final = 1_000
-"""While there is work, the last stored value that an up-to-date node has seen is younger than this."""
+"""The maximum age of the stored value on an up-to-date node, as long as the cluster has work."""
 PAUSE_MS_MIN: Final = 100
 """A smaller change in the offset from the steady clock counts as jitter, not as a pause."""
 
@@ -31,8 +31,8 @@ TOLERANCE_MS: Final = 1_000
 """Clocks that differ by less than this count as equal, since a reading takes time to arrive."""
 LIVE_INTERVAL_MS_MIN: Final = 200
 LIVE_JITTER_MS_MAX: Final = 100
-"""Readings are live if they arrive at the rate at which they were taken. A node that is catching up on the
-log receives old readings much faster."""
+"""Steady clock readings are *live* if they arrive at the same rate at which the primary took them. A node
+that is catching up on the log receives old readings in a much faster burst."""
 POLL_MS: Final = 500
 """The longest wait between deadline checks while the steady time is uncertain."""
 
@@ -45,12 +45,12 @@ class Clock:
         self.steady = SteadyClock(monotonic_s)
         """The clock for waits that an outage must not extend."""
         self.last_stored = 0
-        """The last clock value read from the store. Nodes' clocks differ slightly, but any node that reads a
-        write that this node makes now has a clock of at least this value."""
+        """The last clock value read from the store. Although the nodes' clocks differ slightly, this is a
+        lower bound for the clock of any node that later sees a write from this node."""
         self._base = self._floor = 0
         self._observed_s = monotonic_s()
         self._stored_stopped_ms = 0
-        """How far the last value from the store was behind the steady clock of its writer."""
+        """How far the last stored value was behind the steady clock of the node that wrote it."""
         self._written_steady_ms: int | None = None
         """The steady time at which the last value was written, if a steady reading arrived with it."""
 
@@ -83,9 +83,9 @@ class Clock:
         return int((self.monotonic_s() - self._observed_s) * 1000)
 
     def stopped_ms(self, since: int, since_steady_ms: int) -> int:
-        """Return how long this clock has been stopped since the moment when it read `since` and the steady
-        clock read `since_steady_ms`. Negative if this node has extrapolated further than the node that took
-        those readings."""
+        """Return how long this clock has been stopped since an earlier moment, given as the time on this
+        clock (`since`) and on the steady clock (`since_steady_ms`). The result is negative if this node has
+        extrapolated further than the node that recorded those times."""
         elapsed_ms = self.steady.at_least() - since_steady_ms
         return max(elapsed_ms - (self.now() - since), -EXTRAPOLATION_MS_MAX)
 
@@ -98,9 +98,9 @@ class Clock:
     def observe_steady(self, steady_ms: int) -> None:
         """Record the steady clock reading that was stored together with the last clock value.
 
-        If the stored clock has fallen further behind the steady clock, it was stopped, and this node pauses
-        its own clock until the stored one catches up. If not, a value that seems to lag was only delivered
-        late.
+        If the stored clock has fallen further behind the steady clock, the stored clock must have stopped, so
+        this node pauses its own clock until the stored one catches up. Otherwise, a value that appears to lag
+        was merely delivered late.
         """
         self._written_steady_ms = steady_ms
         previous_ms, self._stored_stopped_ms = self._stored_stopped_ms, steady_ms - self.last_stored
@@ -127,16 +127,17 @@ class SteadyClock:
     running node measures it with its monotonic clock. The primary executor stores its reading with each
     heartbeat, and the other nodes follow that.
 
-    At startup, a node has only the stored reading, whose age it estimates with its wall clock. It is not
-    *synchronized*, and expires nothing based on that estimate, until it receives live readings or becomes the
-    primary. In the latter case no executor has kept running, so no better clock exists.
+    At startup, a node has only the stored reading, and estimates its age with the wall clock. No deadline
+    expires based on that estimate until the node is *synchronized*, which happens when it receives live
+    readings or becomes the primary. A new primary can trust its estimate, because no other executor has kept
+    running with a better clock.
     """
 
     def __init__(self, monotonic_s: Callable[[], float]) -> None:
         self._monotonic_s = monotonic_s
         self._is_started = self.is_synchronized = False
         self._offset = self._min_offset = 0
-        """What to add to the monotonic clock for `now`, and for `at_least`."""
+        """The offsets from the monotonic clock that `now` and `at_least` use, respectively."""
         self._previous: tuple[int, int] | None = None
         """When the last reading arrived, and the offset that it implied."""
 
@@ -173,7 +174,7 @@ class SteadyClock:
             self._offset, self._min_offset = max(self._offset, offset), max(self._min_offset, offset)
 
     def lead(self) -> None:
-        """Make this node's estimate the time of the cluster, because it is the primary."""
+        """Adopt this node's estimate as the cluster's time. Called when this node is the primary."""
         self._min_offset, self.is_synchronized = self._offset, True
 
     def _monotonic_ms(self) -> int:

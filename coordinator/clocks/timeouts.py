@@ -21,7 +21,7 @@ class Timeouts:
         self._running: set[Timeout] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_s = inf
-        """When the timer fires: never after the earliest deadline, but before it if that block has exited."""
+        """When the timer fires. This is never later than the earliest deadline, but may be earlier."""
 
     def within(self, seconds: float) -> Timeout:
         """Return a context that raises TimeoutError if its block takes longer."""

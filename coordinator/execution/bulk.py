@@ -1,7 +1,7 @@
 """Batches many small, independent writes, such as the removals of old transactions.
 
-A busy coordinator has a thousand of them a second, on top of its other work. So they are combined into
-groups, and several groups are in flight at a time.
+A busy coordinator makes a thousand such writes per second, on top of its other work. They are therefore
+combined into groups, each written as one store transaction (txn), and the groups are written concurrently.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ OPERATIONS_MAX: Final = 64
 """The size limit of a group. The store is fastest with txns up to this size, and etcd accepts 128
 operations."""
 VALUES_BYTES_MAX: Final = 64 << 10
-"""The limit on the values in a group, far below the size of a request that the store accepts. A larger write
-is sent alone."""
+"""The maximum total size of the values in a group, which is well below the store's request size limit. A
+write that exceeds it is sent in a txn of its own."""
 
 
 async def write_all(writes: Iterable[Write], kv: KV, epoch: Epoch | None) -> list[Write]:
     """Apply each write whose conditions hold. No write is applied if the executor of `epoch` has been fenced.
 
-    Returns the writes that the store rejected while available, such as oversized ones. They do not block the
-    others.
+    Returns the writes that the store rejected even though it was available, such as oversized ones. A
+    rejected write does not prevent the others from being applied.
     """
     rejected = await asyncio.gather(*(_write(group, kv, epoch) for group in groups(writes)))
     return [write for group_rejected in rejected for write in group_rejected]

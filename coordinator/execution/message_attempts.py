@@ -1,28 +1,25 @@
 """Ensures that a message is delivered with the payloads of the attempt that committed (ADR 0048).
 
-A sender may prepare a message several times, with the same fingerprint but different payloads. Its barrier
-lets one attempt commit, and records that attempt's digest. The message stores the steps of only one attempt,
-but lists each attempt's digest before the attempt can commit. It is delivered once the stored steps are known
-to be the committed ones:
+A sender may prepare a message several times, with the same fingerprint but different payloads. Each prepare
+is an *attempt*. The barrier in the sender's database lets only one attempt commit, and records its digest.
+The message stores the steps of only one attempt, but registers every attempt's digest before it can commit.
+The message is delivered once the stored steps are known to belong to the attempt that committed.
 
-    the submit names as committed       the message
-    ----------------------------------  -----------------------------------------------------------------
-    the stored attempt                  is submitted
-    its own attempt                     gets its steps, and is submitted in the same write
-    another listed attempt              waits for that attempt's submit
-    an attempt that the cluster lost    is submitted, but only looked up (`redeliveries.py`)
-    nothing                             is checked back now. If the stored attempt has not committed,
-                                        it gets the steps of the submit, and is checked back again
+The effect of a submit depends on which attempt it reports as committed:
 
-Without a submit, the coordinator sends three check-backs, which any barrier can answer with yes or no:
+* The stored attempt: the message is submitted.
+* The submitter's own attempt: its steps replace the stored ones, and the same write submits the message.
+* Another registered attempt: the message waits for that attempt's submit.
+* An attempt that the cluster lost: the message is submitted, but only looked up (`redeliveries.py`).
+* None: the coordinator sends its check-backs now. If the stored attempt did not commit, it adopts the
+  submitter's steps and checks again.
 
-    has ... committed?          is asked with                       after the wrong answer, the message
-    --------------------------  ----------------------------------  -----------------------------------
-    any attempt                 the fingerprint                     no: is rolled back
-    one that was never made     a digest that is not listed         yes: needs attention, since the
-                                                                    handler compares no digests
-    the stored attempt          its digest                          no: needs attention, since only the
-                                                                    sender has the right payloads
+Without a submit, the coordinator sends the sender three yes-or-no queries (check-backs):
+
+1. Did any attempt commit? This query carries the fingerprint. If not, the message is rolled back.
+2. Did an attempt with a made-up digest commit? If so, the sender's handler does not compare digests, and the
+   message needs an operator's attention.
+3. Did the stored attempt commit? If not, only the sender has the right payloads, so it also needs attention.
 
 A message that needs attention stays prepared, so the committed attempt can still submit it.
 """
@@ -103,9 +100,8 @@ def must_resubmit(message: Transaction, request: Transaction) -> bool:
     return message.status is Status.PREPARED and is_checking_back and request.digest != message.digest
 
 
-def address(request: Request) -> None:
-    """Set the digest and the fingerprint of a check-back request, which select the attempt that it asks
-    about."""
+def select_attempt(request: Request) -> None:
+    """Set the digest and fingerprint that tell the sender which attempt a check-back asks about."""
     key = CallKey(request.branch_id, request.op)
     if key in FURTHER_CHECK_BACKS:
         request.fingerprint_hash = ""

@@ -1,11 +1,11 @@
-"""Records in a transaction how calls to participants begin and end, and computes the backoff for retries.
+"""Records the start and the outcome of each call to a participant, and computes the backoff for retries.
 
 The *intent* to make a call is stored before the call, and the outcome after it. In between, the attempt
 counts as running.
 
-A write takes longer than a quick call. So each write also stores *write-ahead intents*: those of the calls
-that come next if the current ones succeed. The executor can then make those calls without another write, and
-store all outcomes together.
+Because a write takes longer than a quick call, each write also stores *write-ahead intents* for the calls
+that will follow if the current ones succeed. The executor can then make those calls without another write,
+and store all the outcomes together.
 """
 
 from __future__ import annotations
@@ -145,8 +145,7 @@ def record(
 
 
 def _describe_conflict(transaction: Transaction, key: CallKey) -> str:
-    """Describe for an operator that a participant already applied the opposite decision, and how to
-    recover."""
+    """Return the error and recovery steps for a participant that already applied the opposite decision."""
     [opposite] = {*TWO_PHASE[transaction.model]} - {key.op}
     done = tx_command("done", "ID", str(key), options="--reason TEXT")
     return (
@@ -157,8 +156,7 @@ def _describe_conflict(transaction: Transaction, key: CallKey) -> str:
 
 
 def _describe_loss(transaction: Transaction, key: CallKey) -> str:
-    """Describe for an operator that a participant's database lost a branch's first phase, and how
-    to recover."""
+    """Return the error and recovery steps for a participant whose database lost a branch's first phase."""
     first_phase = "try" if transaction.model == "tcc" else "prepared transaction"
     done = tx_command("done", "ID", str(key), options="--reason TEXT")
     return (

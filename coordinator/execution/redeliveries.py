@@ -1,9 +1,10 @@
 """Keeps a saga or message from mixing its payloads with those of an earlier attempt (ADR 0048).
 
-Once a barrier reports an earlier attempt, the remaining steps are only looked up, not executed. If that
-attempt completed them all, the transaction succeeds. Otherwise it needs attention
-(`coordinator.execution.reused_ids`). The report is stored with its call's outcome, so if a crash loses both,
-the retried call gets the report again.
+A participant's barrier may report that an earlier attempt with other payloads has already run a step. The
+remaining steps are then only *looked up*: participants are asked whether that attempt completed them, and
+execute nothing. If it completed them all, the transaction succeeds. Otherwise it needs attention
+(`coordinator.execution.reused_ids`). The report is stored together with the outcome of its call, so if a
+crash loses both, the retried call receives the report again.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from quorumlog._protocol.refusals import Refusal
 def add_parameters(request: Request, transaction: Transaction) -> None:
     """Add the parameters that a request's barrier needs to recognize an earlier attempt."""
     if transaction.attempt_digests:
-        message_attempts.address(request)
+        message_attempts.select_attempt(request)
         return
     if transaction.earlier_digest:
         request.fingerprint_hash = ""  # so that the barrier compares the digests
@@ -58,9 +59,9 @@ def receive(transaction: Transaction, key: CallKey, answer: Answer) -> Result:
 
 
 def _has_concurrent_success(transaction: Transaction, key: CallKey) -> bool:
-    """Return whether a call that may run concurrently with `key` has succeeded. The earlier attempt need not
-    have made such a call before it made `key`."""
-    step = key.branch_id.partition("-")[0]  # the subscribers of a topic share it
+    """Return whether a call that may run concurrently with `key` has succeeded. If so, the earlier attempt
+    could have reached `key` without making that call."""
+    step = key.branch_id.partition("-")[0]  # the same for all subscribers of a topic
     are_concurrent = transaction.options.concurrent or key.op != "action"
     return any(
         other.op == key.op and (are_concurrent or other.branch_id.partition("-")[0] == step)
@@ -70,7 +71,7 @@ def _has_concurrent_success(transaction: Transaction, key: CallKey) -> bool:
 
 
 def _undoes_all(saga: Transaction) -> bool:
-    """Return whether a rollback compensates every step, however far an earlier attempt got.
+    """Return whether a rollback compensates every step, regardless of an earlier attempt's progress.
 
     This requires a response to every action, since only a response proves that the earlier attempt had the
     same step.

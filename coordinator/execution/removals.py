@@ -1,12 +1,13 @@
 """Replaces finished transactions with tombstones.
 
-A tombstone keeps the id and the outcome, so that a late retry gets the original response. It is stored in a
-segment (`coordinator.storage.tombstones`), or under the key `state` until the cluster has switched to packed
-transactions. `coordinator.execution.retention` decides when transactions and tombstones expire.
+A tombstone keeps the id and the outcome, so that a late retry gets the original response. Tombstones are
+stored in batches called segments, and are found through hash buckets (`coordinator.storage.tombstones`).
+Until the cluster has switched to the packed format, a tombstone overwrites the transaction's `state` key
+instead. `coordinator.execution.retention` decides when transactions and tombstones expire.
 
-Each write deletes some transactions and stores their tombstones, provided that the transactions and their
-buckets are unchanged. Any node may therefore remove any finished transaction at any time, and removal is
-atomic. Concurrent writes use different buckets.
+Each write atomically deletes some transactions and stores their tombstones, provided that the transactions
+and their buckets are unchanged. Any node may therefore remove any finished transaction at any time.
+Concurrent writes use different buckets.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class _Removal(NamedTuple):
 
 
 async def remove(deps: Dependencies, finished: Iterable[Stored], epoch: Epoch | None = None) -> int:
-    """Remove transactions that `records.read` returned, and return how many are gone.
+    """Remove transactions that `records.read` returned, and return how many were removed.
 
     Unfinished, corrupt and since-modified transactions are skipped. An executor passes its `epoch`. Raises
     KVUnavailable.
@@ -115,7 +116,7 @@ async def _remove(deps: Dependencies, removals: Sequence[_Removal], epoch: Epoch
 async def _move_to_segments(
     deps: Dependencies, removals: Sequence[_Removal], forget_ms: int, epoch: Epoch | None
 ) -> tuple[int, list[_Removal]]:
-    """Return how many transactions were removed, and those whose writes the store has rejected."""
+    """Store the tombstones in segments. Return the number removed, and the removals that were rejected."""
     kv, reader = deps.kv, tombstones.Reader(deps.kv)
 
     async def write(segment: Sequence[_Removal], buckets: Mapping[str, Bucket]) -> bool | None:
@@ -240,10 +241,9 @@ class Purge(NamedTuple):
     """The result of purging one page of a search."""
 
     purged: list[str]
-    """The ids of the transactions that are gone, or would be after a dry run."""
+    """The ids of the transactions that were removed or, in a dry run, would have been."""
     kept: list[str]
-    """The ids of the transactions that match, but are still needed, have just changed, or cannot be
-    removed."""
+    """The ids of matching transactions that are still needed, have just changed, or cannot be removed."""
     next_cursor: str
 
 

@@ -1,15 +1,15 @@
-"""Removes finished transactions after a while, so that a busy coordinator does not fill the store.
+"""Removes finished transactions after their retention period, so that they do not fill the store.
 
     finished     kept in full for the retention period that the operator has set, and while a parent needs it
     removed      a tombstone keeps the id and the outcome for a further period, to answer late retries
     forgotten    the tombstone is deleted, and the id can be used again
 
-The primary executor does this. The steady clock (`clocks/clock.py`) decides when, so a jump of a
-wall clock removes nothing early. The wall clock only finds the candidates: the indexes are in Unix time.
+Retention runs on the primary executor. Expiry is measured on the steady clock (`clocks/clock.py`), so a wall
+clock jump cannot remove anything early. The wall clock only selects candidates, as the indexes use Unix time.
 
-The index of finished transactions is ordered by creation time, and most finish soon after they are created.
-So the usual scan covers only those that have just become old enough. An occasional full scan finds those that
-ran for longer, and those that a wrong wall clock has dated in the future.
+The index of finished transactions is ordered by creation time, and most transactions finish quickly. A normal
+scan therefore covers only the entries that have just passed the retention period. An occasional full scan
+finds long-running transactions, and those whose timestamps are in the future because a wall clock was wrong.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ from coordinator.transaction import Status
 logger = logging.getLogger(__name__)
 
 SCAN_INTERVAL_S: Final = 5.0
-"""The time between two scans. It is shorter if the retention period is."""
+"""The interval between scans, unless the retention period is shorter."""
 SCAN_OVERLAP_MS: Final = 10_000
-"""Consecutive scans overlap by this much, so they find every transaction that ran for less time."""
+"""Consecutive scans overlap by this much, so they miss no transaction that finished within this time."""
 FULL_SCAN_DUTY_CYCLE: Final = 0.01
 """Full scans take at most this fraction of the time, even with millions of retained transactions."""
 BATCH: Final = 64

@@ -104,8 +104,7 @@ def _describe_reuse(refusal: Refusal) -> str:
 
 
 def _has_operator_decided(saga: Transaction, key: CallKey) -> bool:
-    """Return whether the saga was already flagged for this step. Only an operator can roll back
-    such a saga."""
+    """Return whether the saga is rolling back after being flagged for this step, which takes an operator."""
     action = saga.call(CallKey(key.branch_id, "action"))
     was_flagged = action.last_result is Result.REFUSED and action.status is not CallStatus.FAILED
     return was_flagged and saga.status is Status.ABORTING

@@ -46,12 +46,12 @@ class TimerQueue:
         self.on_drop: Callable[[str], None] = lambda gid: None
         """Called when a transaction that is not taken finishes, or turns out to belong to another node."""
         self.on_inconsistent: Callable[[str], None] = lambda gid: None
-        """Called when the entry of a transaction, or its absence, may not agree with its state."""
+        """Called when a transaction's index entry may be missing, or inconsistent with its state."""
         self.is_owned_locally: Callable[[str, int], bool] = lambda gid, owner: True
         """Whether this node executes a transaction, given its owner."""
         self._kv = kv
         self._owners: dict[str, int] = {}
-        """The owner of each transaction that has one."""
+        """The number of the executor that owns each transaction, if any."""
         self._entries: dict[str, _Entry] = {}
         self._next_run: dict[str, int] = {}
         """When to run each transaction next. This is later than its stored due time if its last runner found
@@ -63,8 +63,7 @@ class TimerQueue:
         self._stale: set[str] = set()
         """The transactions that `reschedule` skipped because they were taken."""
         self.updates = 0
-        """The number of entry updates so far. It shows that there was activity even if the queue is empty
-        again."""
+        """Counts entry updates, so that activity can be detected even after the queue has emptied."""
         self.changed = asyncio.Event()
         """Set when one of this node's transactions is scheduled, or the queue stops being empty."""
 
@@ -167,7 +166,7 @@ class TimerQueue:
             self.on_drop(gid)
 
     def next_at(self) -> int | None:
-        """Return when the next transaction is due that this node owns and has not taken."""
+        """Return the earliest due time among this node's transactions that are not taken."""
         while self._heap:
             at, gid = self._heap[0]
             is_current = self._next_run.get(gid) == at and gid not in self._taken
@@ -186,7 +185,7 @@ class TimerQueue:
         return gid
 
     def take_early(self, gid: str) -> None:
-        """Take a transaction that is not taken, whether or not it is due. The caller must `release` it."""
+        """Take an available transaction, even if it is not due yet. The caller must `release` it."""
         self._taken[gid] = self._entries[gid].revision
 
     def reserve(self, gid: str) -> bool:
@@ -211,10 +210,10 @@ class TimerQueue:
                 self._schedule(gid, now)
 
     def release(self, gid: str, revision: int, at: int) -> None:
-        """Release a taken transaction. It is due again at `at` or at its stored time, whichever is later.
+        """Release a taken transaction, to run again at `at` or at its stored due time, whichever is later.
 
-        `revision` is that of the last state that the runner saw, or 0 if it saw none. If the transaction has
-        changed since then, `at` is ignored.
+        `revision` is the revision of the last state that the runner saw, or 0 if it saw none. If the
+        transaction has changed since then, `at` is ignored.
         """
         revision = max(revision, self._taken.pop(gid))
         if gid in self._entries:

@@ -1,17 +1,16 @@
 """Frees space in a full store that may accept nothing but unconditional deletes, as etcd does.
 
-Retention (`coordinator.execution.retention`) cannot run there: it writes tombstones, and needs an executor,
-which must register. So, while the store is full, every node deletes what it can without a write:
+Normal retention (`coordinator.execution.retention`) cannot run in such a store, because it has to write
+tombstones and register an executor. While the store is full, every node therefore frees space with deletes:
 
-    a transaction past its retention    is *trimmed*: one delete removes its request, branches and journal.
-                                        Its state then reads as a tombstone, and retention replaces it by
-                                        one when there is space
-    an expired segment of tombstones    is deleted
-    an expired tombstone under `state`  is deleted, and then its index entry
+* A transaction past its retention period is *trimmed*: a range delete removes its request, branches and
+  journal. Its `state` key then acts as a tombstone, until retention has the space to write a real one.
+* An expired segment (a batch of tombstones) is deleted.
+* An expired tombstone in a `state` key is deleted, followed by its index entry.
 
 These deletes are not fenced. Trimming is safe because a finished transaction never runs again, and its id
-stays taken. The delete of a tombstone under `state` could hit a new transaction only if, between the read and
-the delete, another node deleted that tombstone, space became available, and a client reused the id.
+stays in use. Deleting a `state` tombstone could affect a new transaction only if, between the read and the
+delete, another node deleted that tombstone, space became available, and a client reused the id.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""A message to other services that is sent if, and only if, the initiator's own transaction is committed.
+"""The transactional message model: a message is sent if and only if its initiator's transaction commits.
 
-    prepared  -> submitted  the initiator submits it, or answers when asked that it has committed
-    prepared  -> failed     the initiator aborts it, or answers when asked that it has not committed
+    prepared  -> submitted  the initiator submits it, or reports a commit when asked
+    prepared  -> failed     the initiator aborts it, or reports no commit when asked
     submitted -> succeed    every action is done
 
 If the initiator has not decided in time, the coordinator asks it (the check-back), and retries until the

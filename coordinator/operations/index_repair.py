@@ -1,14 +1,14 @@
 """Repairs a transaction's index entries after an operator has edited records by hand.
 
-The coordinator updates a state and its index entries atomically, but a manual edit changes single keys:
+The coordinator updates a transaction's state and index entries atomically, but an operator edits single keys:
 
-    the operator                       without a repair                       the repair
-    ---------------------------------  -------------------------------------  ------------------------------
-    deletes the entry of pending work  the transaction would never run        writes the entry again
-    changes the status, adds an entry  a runner would find no work, forever   writes the right entries
-    deletes the state                  the same, and workers would ask for it deletes the remaining records
+* If a pending-work entry was deleted, the transaction would never run. The repair restores the entry.
+* If the status was changed or an entry was added, a runner would keep waking up without finding any work.
+  The repair writes the correct entries.
+* If the state was deleted, the same would happen, and workers would keep requesting the transaction. The
+  repair deletes its remaining records.
 
-Every node repairs the inconsistencies it notices. Races are safe: the writes are conditional on the state.
+Every node repairs the inconsistencies it notices. Races are safe, as each write is conditional on the state.
 """
 
 from __future__ import annotations

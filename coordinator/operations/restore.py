@@ -7,7 +7,7 @@ therefore recorded as lost, meaning that they may have run.
 The original cluster's decisions are also unknown. A participant's barrier rejects the opposite decision, and
 the transaction then needs attention (`coordinator.execution.outcomes`).
 
-A rollback cannot undo a block's later branches, a saga's follow-up calls, or a workflow's later steps. Such
+A rollback cannot undo later TCC or XA branches, a saga's follow-up calls, or a workflow's later steps. Such
 transactions are marked as possibly committed, even if they roll back.
 
 Only a workflow's worker can query its barriers, so workflows are put on hold (`quorumlog._protocol.holds`).

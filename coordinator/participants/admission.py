@@ -4,21 +4,19 @@ A call needs a slot at three levels: this process, the address, and the route (`
 every route has a circuit breaker and a concurrency limit (`circuit_breaker.py`).
 A failure to connect counts against the address. A timeout or a bad response counts against the route.
 
-The levels are bulkheads. A route may start a call only while it has fewer in flight than its address has free
-slots, and an address only while it has fewer than this process has free. A slow route or address thus leaves
-room for the others.
+The levels act as bulkheads, so that a slow route or address leaves capacity for the others. A route may start
+a call only while its calls in flight are fewer than the free slots of its address. The same rule applies
+between an address and this process. The caller owns a slot until it calls `Slot.release`.
 
-A transaction whose call gets no slot joins the wait queue of that route. The queue holds only its id, and no
-task or payload. When the transaction is dequeued, a slot is reserved for it and `on_dequeue` is called; it
-then asks again. The backlog behind an open breaker drains only as fast as this process keeps up
-(`Throttle`). Each new arrival lets one more transaction bypass that throttle, so the queue shrinks however
-busy the process is.
+A transaction that gets no slot joins the wait queue of the route, which holds only ids, not tasks or
+payloads. When the transaction is dequeued, a slot is reserved for it and `on_dequeue` is called, after which
+it calls `admit` again. It can also leave the queue by calling `admit` with other URLs, or with none.
+
+When a breaker closes, its backlog drains only as fast as this process can keep up (`Throttle`). Each new
+arrival lets one more transaction bypass the throttle, so the queue shrinks even if the process is busy.
 
 Other executors call the same participants, and report their state twice a second (`receive_reports`). The
-executors that are calling an address divide its limits equally, and all follow each other's open breakers.
-
-    a slot          belongs to its caller, until `Slot.release`
-    a queue entry   belongs to a transaction, until it is dequeued, or calls `admit` for other URLs or none
+executors that call an address share its limits equally, and each respects the others' open breakers.
 """
 
 from __future__ import annotations
@@ -136,7 +134,7 @@ class _Route:
 
     @property
     def is_saturated(self) -> bool:
-        """Whether there is a queue that can only be waiting for a slot, since no breaker was ever open."""
+        """Whether transactions are queued purely for lack of slots, as no breaker has ever opened."""
         return bool(self.queue) and not (self.breaker.has_opened or self.address.breaker.has_opened)
 
     def open_for_s(self) -> float:
@@ -209,14 +207,14 @@ class Admission:
         """Routes whose queue waits for the next interval of the throttle."""
         self._throttle = Throttle(now, self._serve_throttled)
         self.on_dequeue: Callable[[str], None] = lambda gid: None
-        """Called with the id of a transaction when a slot is reserved for it. It should then ask again."""
+        """Called with the id of a transaction when a slot is reserved for it. It must then call `admit`."""
 
     def admit(self, gid: str, urls: Sequence[str], *, are_decisions: bool = False) -> list[Slot | None]:
         """Return a slot for each call that may start now, and None for the others. The transaction is queued
         for those others, and leaves every other queue.
 
-        `are_decisions` means that the calls release what the participant holds for this transaction, such as
-        locks. Other calls may fail until then, so these are dequeued first.
+        `are_decisions` marks commit or rollback calls, which release resources such as locks at the
+        participant. They are dequeued first, because other calls may fail until those resources are free.
         """
         previous = self._queued_at.pop(gid, {})
         waits: dict[_Route, None] = {}

@@ -29,7 +29,7 @@ RESPONSE_BYTES_MAX: Final = 4 << 20
 """The default of gRPC, and hence of DTM. The status follows the response, so the response must be read in
 full."""
 IDLE_CHANNELS_MAX: Final = 64
-"""Beyond this many channels, opening one closes idle ones. Admission control limits those in use."""
+"""Above this many channels, idle ones are closed to make room. Admission control limits the busy ones."""
 IDLE_CHANNEL_S: Final = 30.0
 """A channel without calls is closed after at most twice this time."""
 DEADLINE_MARGIN_S: Final = 0.1
@@ -39,7 +39,7 @@ _OPTIONS: Final = (
     ("grpc.max_receive_message_length", RESPONSE_BYTES_MAX),
     ("grpc.max_metadata_size", TRAILER_BYTES_MAX),
     ("grpc.primary_user_agent", "quorumlog"),
-    # Where grpcio stands in for ngrpc: a proxy would bypass the allow list, and a new channel must not
+    # These apply if grpcio replaces ngrpc. A proxy would bypass the allow list, and a new channel must not
     # inherit the reconnect backoff of another.
     ("grpc.enable_http_proxy", 0),
     ("grpc.use_local_subchannel_pool", 1),

@@ -102,7 +102,7 @@ class Answer:
     digest: str = ""
     """The request's digest, which distinguishes a look-up from an ordinary call."""
     was_stale: bool = False
-    """A reused connection broke at once, so the request probably did not arrive. It was not sent again."""
+    """Whether a reused connection broke at once. The request probably did not arrive, and was not resent."""
     is_unclear: bool = False
     """Whether the response is ambiguous between success and refusal. The result is then BAD_ANSWER."""
 

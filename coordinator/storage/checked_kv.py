@@ -1,12 +1,9 @@
 """Shields the coordinator from corrupt records, and tracks their keys for the operator.
 
 All reads go through `CheckedKV`, so every record that the coordinator sees matches
-`coordinator.storage.schema`. Invalid records are handled as follows:
-
-    the reader asks for                  an essential record             any other
-    -----------------------------------  ------------------------------  ------------------------------
-    the key, or keys of its transaction  raises Unreadable               its fallback; else left out
-    a wider range, or all changes        its fallback; else left out     the same
+`coordinator.storage.schema`. A corrupt record is replaced by the schema's fallback value, or omitted if there
+is none. However, if the schema marks the record as essential, reading its key or a range of its transaction's
+keys raises Unreadable. Wider ranges and the change feed never raise it.
 
 A fallback has the corrupt record's revision, so the next write replaces the record as usual. An omitted
 change is delivered as a deletion. Changes under `keys.GROUP` are not validated: they are the bulk of all
@@ -166,8 +163,7 @@ def incomplete(kv: KV, gid: str, revision: int) -> Unreadable:
 
 @contextmanager
 def serializable_reads() -> Iterator[None]:
-    """Make `CheckedKV.catch_up` a no-op in this task, so that reads need no quorum. Do not write in the
-    block.
+    """Make `CheckedKV.catch_up` a no-op, so that reads need no quorum. The block must not write.
 
     The setting is a context variable, so it covers every read of the request.
     """

@@ -9,9 +9,7 @@ from hashlib import sha256
 from typing import Final
 
 from coordinator.storage.encoding import encode
-from coordinator.transaction import (
-    Transaction,
-)
+from coordinator.transaction import Transaction
 from quorumlog._protocol.identity import Identity, Match
 from quorumlog._protocol.payloads import write_payload
 

@@ -1,16 +1,16 @@
-"""The values that are stored for a transaction: JSON with the fields in design/coordinator.md.
+"""Encodes and decodes the stored records of a transaction. design/coordinator.md lists their JSON fields.
 
-Nodes of two releases share these values during a rolling upgrade, so the names of the fields never change.
-Most are short forms of the attributes in `coordinator.transaction`. These differ:
+Nodes of two releases share these values during a rolling upgrade, so field names never change. Most are
+abbreviations of the attributes in `coordinator.transaction`. The exceptions are:
 
     trouble    `Transaction.last_error`
     moved      `Transaction.redirects`
     ahead      `Call.is_write_ahead`
-    branches   in a state: the ids of all branches, by which a reader finds their keys without a range
-    listed     in a request: its transaction was created with an entry in the model index
+    branches   in a state record: all branch ids, so that a reader can fetch their keys without a range scan
+    listed     in a request record: the transaction was created with an entry in the model index
 
-Each state has a format version, `v`: the lowest that can express it. A node leaves a transaction alone if its
-version is too high. `coordinator.migrations.records` derives the fields that old records lack.
+Each state record carries the lowest format version, `v`, that can represent it. A node does not touch a
+transaction whose version is newer than its own. `coordinator.migrations.records` fills in missing fields.
 """
 
 from __future__ import annotations
@@ -66,15 +66,14 @@ V_GRPC: Final = 8
 of packing.)"""
 
 WORKFLOW: Final = "workflow"
-"""The name under which the result of a whole workflow is stored, beside those of branches."""
+"""The pseudo branch id under which the result of a whole workflow is stored."""
 
 CACHED_VALUES_MAX: Final = 1_024
 CACHED_BYTES_MAX: Final = 512
 """The limits of the caches of decoded values. Caching pays off because a node reads a value when it changes
 and again for the next request, and many workflows have identical states."""
 BRANCH_IDS_MAX: Final = 8
-"""The state of an unfinished TCC or XA transaction lists up to this many branch ids, or none if it
-has more."""
+"""An unfinished TCC or XA transaction lists its branch ids in its state only if it has at most this many."""
 
 _OWNER: Final = re.compile(rb'\{"owner":([0-9]{1,14}),')
 _OWNER_BYTES_MAX: Final = 24
@@ -419,7 +418,7 @@ def reading_from(value: bytes) -> Reading:
 
 
 def tombstone_from(gid: str, fields: Mapping[str, Any]) -> Transaction:
-    """Build what is known of a removed or trimmed transaction: its outcome, without branches or timeline."""
+    """Build a removed or trimmed transaction, which has an outcome but no branches or timeline."""
     return Transaction(
         gid=gid,
         model=fields["model"],

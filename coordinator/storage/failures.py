@@ -25,8 +25,7 @@ FIRST_KEPT: Final = 5
 LAST_KEPT: Final = 5
 """How many of the first and the last failures are kept, for each step and each compensation."""
 KEYS_MAX: Final = 2_000
-"""Once a workflow has this many keys, a step gets at most one more: its last failure, without the
-traceback."""
+"""Beyond this many failure keys in a workflow, each step stores only its last failure, with no traceback."""
 
 FUNCTION: Final = CallKey("", "action")
 """Stands for the workflow's function, whose failure halts the workflow."""
@@ -106,8 +105,7 @@ async def error_puts(kv: KV, gid: str, worker: str, entries: Iterable[Entry]) ->
 
 
 def _next_failure(step: CallKey, entry: Entry, worker: str, earlier: list[Failure]) -> Failure:
-    """Return the failure that an entry reports. An entry covers `attempts` failures and describes
-    the last."""
+    """Return the failure that an entry reports, which is the last of `entry.attempts` failed attempts."""
     traceback = entry.traceback[-TRACEBACK_CHARACTERS_MAX:]
     same = (each.number for each in earlier if each.number <= FIRST_KEPT and each.traceback == traceback)
     duplicate_of = next(same, 0) if traceback else 0

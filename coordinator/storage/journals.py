@@ -29,8 +29,7 @@ from quorumlog._protocol.rewinds import without_void
 
 
 def chunk_key(gid: str, position: int) -> str:
-    """Return the key of the entries that begin at `position`. Keys sort by position, also beyond eight
-    digits."""
+    """Return the key of the chunk that begins at `position`. Keys sort correctly even beyond eight digits."""
     return (
         f"{keys.group(gid)}journal/{position:08}"
         if position < 99_999_999
@@ -101,8 +100,7 @@ async def parent_of(kv: KV, gid: str) -> str:
 
 
 class Parents:
-    """Determines which finished transactions in a batch are still needed by a parent. Reads each journal
-    once.
+    """Determines which finished transactions are still needed by a parent, reading each journal only once.
 
     A parent that has stopped waiting for a child requests the child's outcome only during a rollback, which
     may happen at any later time. A parent without a worker requests it when it is resumed. Until then, the

@@ -30,9 +30,8 @@
 GID is the id of a transaction. AGE is its creation time, inverted so that the newest sort first. `AGE/GID` is
 its *position*, which is the same in every index.
 
-Each step rewrites `state`. The indexes are a function of it, and the same write updates those that have
-changed. A reader must treat an index as a hint, because the state may have changed since: read it before
-acting.
+Each step rewrites `state`. The indexes are derived from it, and are updated in the same write. Treat an index
+entry as a hint, and read the state before acting, since it may have changed in the meantime.
 
 Every member writes every key, so a transaction uses few keys: a saga of two quick steps makes eight changes.
 Once a transaction has finished, all its records are packed into `state` (`coordinator.storage.packed_kv`).
@@ -45,10 +44,7 @@ from typing import Final
 from urllib.parse import quote, unquote
 
 from coordinator import RECORDS_PREFIX
-from coordinator.transaction import (
-    Status,
-    Transaction,
-)
+from coordinator.transaction import Status, Transaction
 
 PREFIX: Final = RECORDS_PREFIX
 FORMAT: Final = PREFIX + "format"

@@ -2,11 +2,12 @@
 
 `store_kv.py` implements it on the store of this process, and the package `etcd` on an etcd cluster.
 
-**The feed comes first.** When a call returns, followers have received every change up to the revision that
-the call observed: the revision of its write, of the change that failed its condition, of the value it read,
-or that `catch_up` waited for. Reads do not lag the feed either. The coordinator combines reads with state
-built from the feed, so a lagging feed would make it miss a workflow that it just created, or conclude that
-its own registration was lost. The only exception is a feed that has reported lost changes.
+Implementations must keep the change feed (`KV.follow`) and reads consistent. When a call returns, subscribers
+have received every change up to the revision that the call observed: that of its write, of the change that
+failed its condition, of the value it read, or the one `catch_up` waited for. Reads never lag the feed either.
+The coordinator combines reads with state built from the feed, so a lagging feed would make it miss a workflow
+that it just created, or conclude that its own registration was lost. The only exception is a feed that has
+reported lost changes.
 """
 
 from __future__ import annotations

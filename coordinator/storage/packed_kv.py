@@ -1,15 +1,14 @@
 """Transparently packs transactions as they finish (ADR 0049).
 
-Above this layer, a transaction always has the keys that `coordinator.storage.keys` lists:
+Packing compresses all the records of a transaction into one value. Callers still see the individual keys that
+`coordinator.storage.keys` lists:
 
-    the caller                          this layer
-    ----------------------------------  ----------------------------------------------------------------------
-    writes the last state               packs all records of the transaction into that write, and deletes them
-    reads keys of one transaction       unpacks them. Their revisions only give the order of their writes
-    reads the state of a removed one    returns its tombstone (`coordinator.storage.tombstones`)
-    requires that a state is missing    also requires that the id has no tombstone
+* The write of a final state also packs the transaction's records, and deletes their individual keys.
+* Reads within one transaction unpack the records. Their revisions then indicate only the write order.
+* Reading the state of a removed transaction returns its tombstone (`coordinator.storage.tombstones`).
+* A write that requires a state key to be absent also requires that the id has no tombstone.
 
-Wider ranges and the feed show the records as they are stored.
+Wider ranges and the change feed show the records as they are stored.
 
 The final write is conditional on the state that this node read, so the node has every earlier record. Records
 are deleted by name, so a record that a concurrent write adds keeps its key and is read as usual.
@@ -135,8 +134,7 @@ class PackedKV(CheckedKV):
                 return revision
 
     async def _no_tombstone_conditions(self, gids: Iterable[str]) -> dict[str, int] | None:
-        """Return conditions asserting that the ids have no tombstones; None if one of them has a
-        tombstone."""
+        """Return conditions asserting that the ids have no tombstones; None if any of them has one."""
         conditions = {}
         for gid in gids:
             bucket = await self._tombstones.bucket(gid)
@@ -201,8 +199,7 @@ class PackedKV(CheckedKV):
             start = page[-1].key + "\0"
 
     async def _may_retry_unpacked(self, refused: Write) -> bool:
-        """Return whether to retry a rejected write without packing, because packing may have made it too
-        large."""
+        """Return whether packing may have made a rejected write too large, so it can be retried unpacked."""
         if sum(map(len, (*refused.puts.values(), *refused.deletes))) <= ACCEPTED_BYTES:
             return False
         previous = [await self._kv.get(key) for key in refused.puts if _is_state(key)]

@@ -1,8 +1,8 @@
 """Stores the tombstones of removed transactions in shared records (ADR 0049).
 
-    quorumlog/tx/removed/TIME/NUMBER    a *segment*: the tombstones of one write, packed. They expire at TIME
-    quorumlog/tx/ids/BITS               a *bucket*: for each id whose hash begins with BITS, the hash and its
-                                        segment. An empty value marks a split: descend by one more bit
+    quorumlog/tx/removed/TIME/NUMBER    a *segment*: a packed batch of tombstones that expire at TIME
+    quorumlog/tx/ids/BITS               a *bucket*: maps the id hashes that begin with BITS to their segments.
+                                        An empty value means that it was split into BITS0 and BITS1
 
 The buckets form a binary trie. A missing bucket has no ids, and a split is permanent. Adding a tombstone for
 an id therefore always changes the bucket that any reader last saw for that id. A write that is conditional on
@@ -27,7 +27,7 @@ from coordinator.storage.kv import KV, Item, Write, prefix_end
 from quorumlog.cancellation import shield
 
 SEGMENT_IDS_MAX: Final = 48
-"""A write has two conditions for each id, and etcd accepts about a hundred."""
+"""A write needs two conditions per id, and etcd accepts only about a hundred conditions."""
 SEGMENT_BYTES_MAX: Final = 256 << 10
 """The size limit of a segment before compression. A larger tombstone has a segment to itself."""
 BUCKET_IDS_MAX: Final = 128
@@ -142,8 +142,7 @@ class Reader:
 def segment_write(
     tombstones: Mapping[str, bytes], buckets: Mapping[str, Bucket], forget_steady_ms: int, now_steady_ms: int
 ) -> Write:
-    """Return the write that stores tombstones in a new segment. `tombstones` and `buckets` are
-    keyed by id."""
+    """Return the write that stores tombstones in a new segment. Both mappings are keyed by id."""
     segment, value = _segment(tombstones, forget_steady_ms)
     added: dict[Bucket, list[_Entry]] = {}
     for gid in tombstones:

@@ -298,7 +298,7 @@ async def is_hidden(kv: KV, service: str, function: str | None) -> bool:
 async def hide_values_write(kv: KV, service: str, announced: Mapping[str, bool]) -> Write | None:
     """Return the write that stores a worker's `hide_values` settings; None if they are unchanged.
 
-        quorumlog/tx/hidden/SERVICE    true or false for each function; for "", the default of the others
+        quorumlog/tx/hidden/SERVICE    maps each function name to true or false. The key "" is the default
 
     The setting belongs to the function and outlives the workers that announced it. It therefore also covers
     finished workflows, and workflows that no worker has seen yet.

@@ -56,8 +56,7 @@ class Actions:
         return await self._describe_delivery("message", name, is_new=is_new)
 
     async def _describe_delivery(self, kind: str, name: str, *, is_new: bool) -> list[str]:
-        """Describe a delivery. A dry run also warns if the workflow awaits a different name, to
-        catch typos."""
+        """Describe a delivery. To catch typos, a dry run warns if the workflow awaits a different name."""
         if not is_new:
             return [f"Nothing changes: it has got the {kind} {name} already."]
         effects = [f"It gets the {kind} {name}."]

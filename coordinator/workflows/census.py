@@ -1,8 +1,8 @@
 """The operator's view of a service: its workers, and its workflow counts by function and state.
 
-States are not stored. They are derived from a workflow's place in the node's index (`index.py`), which keeps
-all but the waiting workflows in small groups. There may be millions of waiting workflows, so they are never
-read: their count is the function's total minus the other states.
+States are not stored, but derived from the node's index (`index.py`), which groups the running, queued and
+halted workflows. There may be millions of waiting workflows, so they are never enumerated: their count is the
+function's total minus the counts of the other states.
 """
 
 from __future__ import annotations

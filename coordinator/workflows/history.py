@@ -63,10 +63,9 @@ class Step:
     worker: str = ""
     claim: int = 1
     attempts: int = 0
-    """The attempt count that the outcome reports. It excludes earlier workers, unless the step has an attempt
-    limit."""
+    """The attempt count in the outcome entry. It covers earlier workers only if attempts are limited."""
     last_began: int = 0
-    """When the attempt with the outcome began."""
+    """When the final attempt began."""
     result: str | None = None
     reason: str = ""
     """Why the step was refused or failed."""
@@ -103,7 +102,7 @@ class History(NamedTuple):
     """The steps, in the order in which they were first recorded."""
     children: list[str]
     unreceived: list[Entry]
-    """The events and messages for which no step has waited."""
+    """The events and messages that no step has received."""
     failures: list[Failure]
     """The failures of the workflow's function itself."""
 
@@ -160,8 +159,7 @@ class _Reader:
         self._fired: dict[str, tuple[int, int]] = {}
         """The timers that have fired, each with its position and its time."""
         self._waits: defaultdict[tuple[str, str], dict[str, str]] = defaultdict(dict)
-        """The open waits for events and messages, by type and name. Each maps a wait's id to its timer's
-        id."""
+        """The open waits for events and messages, by type and name. Each maps wait ids to timer ids."""
         self._wait_by_timer: dict[str, tuple[str, str]] = {}
         self._inbox: defaultdict[tuple[str, str], list[tuple[int, int, Entry]]] = defaultdict(list)
         """By type and name: a heap of events or messages, each with its number and its position."""
@@ -257,8 +255,7 @@ class _Reader:
             step.state, step.worker = State.RETRYING, failure.worker
 
     def close(self, scope: str) -> None:
-        """Cancel the steps that the function has stopped waiting for. A running step may still get an
-        outcome.
+        """Cancel the steps that the function no longer awaits. A running step may still get an outcome.
 
         A scope is a single step, or a set of concurrent branches identified by the first branch's prefix,
         such as `03.`. The other branches have the following numbers, and the journal does not record their
@@ -284,7 +281,7 @@ class _Reader:
         ]
 
     def _begin(self, entry: Entry, state: State, op: str = "action") -> Step:
-        """Return the step of an entry, which is new unless an earlier entry has begun it."""
+        """Return the step that an entry belongs to, creating it if necessary."""
         key = CallKey(entry.id, op)
         if key not in self.steps:
             step = Step(key, entry.type, entry.name, state, entry.began)

@@ -22,16 +22,15 @@ class Heartbeat(NamedTuple):
     """None if the worker announced no functions, in which case it may get any workflow."""
     host: str = ""
     format: int = 0
-    """The newest format of journals that it reads; 0 if it has announced none."""
+    """The newest journal format that the worker can read; 0 if it did not report one."""
 
     @property
     def is_outdated(self) -> bool:
-        """Whether this node would have rejected the worker. A node of the previous release granted
-        the lease."""
+        """Whether the worker is too old for this release. Only an older node can have granted its lease."""
         return 0 < self.format < UNNUMBERED_FORMAT
 
     def is_overdue(self, now_s: float) -> bool:
-        """Return whether the lease has expired in real time. The clock of leases stops in an idle cluster."""
+        """Return whether the lease has expired in real time, since `LeaseClock` stops in an idle cluster."""
         return (now_s - self.seen_s) * 1000 >= self.timeout_ms
 
 

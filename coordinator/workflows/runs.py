@@ -1,5 +1,4 @@
-"""The in-memory states of a service's unfinished workflows. Most may be suspended, so those are
-kept compact."""
+"""The in-memory states of a service's unfinished workflows, with the many suspended ones stored compactly."""
 
 from __future__ import annotations
 

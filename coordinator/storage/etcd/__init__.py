@@ -12,12 +12,11 @@ the marker's revision identifies the latest write by any process:
 
 Neither needs etcd's progress notifications, which can overtake events before 3.5.13.
 
-    failure                           consequence
-    --------------------------------  ------------------------------------------------------------------------
-    the watch breaks or stalls        it resumes at the mirror's revision, on a responsive member
-    that revision has been compacted  the mirror is reloaded, and followers are notified to reload their state
-    etcd has no majority              writes fail. Reads from the mirror continue
-    etcd is full                      the same, but `delete_range` works
-    etcd was restored from a backup   its revisions no longer match the mirror's: the process must restart
-    the process dies                  the mirror is lost. All durable state is in etcd
+Failures are handled as follows:
+
+* If the watch breaks or stalls, it resumes at the mirror's revision on a responsive member. If that revision
+  has been compacted, the mirror is reloaded, and the feed's subscribers are told to reload their state.
+* If etcd has no majority or is full, writes fail but reads continue. A full etcd still allows `delete_range`.
+* If etcd is restored from a backup, its revisions no longer match the mirror's, and the process must restart.
+* If the process dies, only the mirror is lost. All durable state is in etcd.
 """

@@ -1,12 +1,12 @@
 """The key-value interface on etcd: reads from the mirror, and writes with group commit.
 
 Writes that arrive while a txn is in flight share the next txn. `quorumlog._protocol.pacing` decides how long
-a txn waits for its predecessor. Each txn puts the marker and nests one txn per write, so that every write has
-its own conditions.
+a txn waits for its predecessor. Each txn puts the `marker` key (see the package docstring), and has one
+nested txn per write, so that every write has its own conditions.
 
 etcd limits the *width* of a txn: the number of its conditions or operations, whichever is larger. A nested
-txn may use the width that its enclosing txns leave over. A write with too many operations therefore still
-fits, atomically, if its operations are nested one level deeper.
+txn is limited to the width that its enclosing txns have not used. A write with too many operations can
+therefore still be applied atomically by nesting its operations one level deeper.
 """
 
 from __future__ import annotations
@@ -228,7 +228,7 @@ class _Group:
 
 
 def txn_groups(writes: Iterable[Write]) -> list[list[int]]:
-    """Divide concurrent writes among txns. Return the positions of the writes of each."""
+    """Divide concurrent writes among txns. Return, for each txn, the indexes of its writes."""
     solo_groups: list[list[int]] = []
     shared: list[_Group] = []
     for position, write in enumerate(writes):
