@@ -1,7 +1,7 @@
-"""Fills a cluster with finished transactions and remembered ids, in the format that its coordinator writes.
+"""Fills a cluster with finished transactions and with tombstones, which remember the ids of removed ones.
 
-Running a million transactions would take an hour. So their records are built by the coordinator's own
-functions, and put through the store's API.
+Running a million transactions would take an hour, so the records are built with the coordinator's own
+functions and written directly through the store's API.
 """
 
 from __future__ import annotations

@@ -3,15 +3,15 @@
 
     python bench/client_view.py --rounds 3
 
-One Python client knows all three members, and begins at the leader. Each round starts a new cluster of
-quorumlog, and one of etcd. Against etcd the client has no sessions, and so behaves like etcd's own clients.
+One Python client is given all three members, and connects to the leader first. Each round starts a new
+cluster of each system. With etcd the client has no sessions, and so behaves like etcd's own clients.
 
-kill       SIGKILL, while 16 writers put one key after another.
-slow disk  From then on, each sync of the leader takes 300 ms longer. This needs strace, which also slows down
+kill       The leader gets SIGKILL while 16 writers send puts back to back.
+slow disk  Each of the leader's fsyncs is delayed by 300 ms. This needs strace, which also slows down
            the leader's other system calls a little.
-sessions   No fault: the rate of puts with sessions and without, in turns, on one cluster of quorumlog.
-services   Sagas and workflows with default settings, while the node whose URL comes first is killed, hung
-           (SIGSTOP) or cut off from its peers. It is the leader or a follower. Only for quorumlog.
+sessions   No fault. Compares put throughput with and without sessions, alternating on one quorumlog cluster.
+services   Runs sagas and workflows with default settings while the first node in the URL list, either the
+           leader or a follower, is killed, paused (SIGSTOP) or partitioned. quorumlog only.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Time what a user calls: the command, the two Python clients and the JSON gateway, each beside its peer.
+"""Benchmark the CLI, the two Python clients and the JSON gateway against their etcd equivalents.
 
-Ours runs against three members of quorumlog, and the peer against three of etcd, in turns. The peers are
-etcdctl, aetcd, a plain stub of grpcio, and etcd's gateway. A ratio above 1 means that quorumlog is faster.
+Measurements alternate between three-member clusters of quorumlog and etcd. The equivalents are etcdctl,
+aetcd, a plain grpcio stub, and etcd's gateway. A ratio above 1 means that quorumlog is faster.
 """
 
 from __future__ import annotations

@@ -5,23 +5,22 @@
     python bench/outbox_flow.py --dbos ../dbos/bin/python   also DBOS, which needs confluent-kafka there
     python bench/outbox_flow.py --cases memory --rounds 1   takes some minutes
 
-A shop sends orders through a topic with eight partitions, and an account pays them. It refuses one in 20, and
-then the shop's compensation is called. Each process has the default settings, and a pool of connections.
+A shop service publishes orders to a topic with eight partitions, and an account service pays them. It refuses
+one in 20, which triggers the shop's compensation. Each process uses default settings and a connection pool.
 
 case       what is measured                                        as a ratio to
 ---------  ------------------------------------------------------  -------------------------------------------
-consumer   orders paid or cancelled per second, out of the topic:  the guide's plain loop
-           by a function, by default, with a concurrency of 8, and
-           with that and sharing; by a URL; by DBOS, in order and
-           unordered
+consumer   orders consumed per second by a function (by default,   the guide's plain loop
+           with concurrency 8, and also with shared transactions),
+           by a URL, and by DBOS (ordered and unordered)
 mysql      the same for a function on MySQL, through SQLAlchemy    the guide's plain loop
 relay      orders sent per second, out of the shop's table
 latency    the median time from the shop's commit to the payment,  a function by default
            at ten orders a second
 memory     the peak of each process, with a backlog of 200,000
 
-The first three have 64 keys, and then only one. A rate counts from the first order that is done, until all
-are or ten seconds have passed. It needs Java, and `tests/install-servers sql mysql kafka`.
+The first three cases run with 64 keys and with one. Rates are measured from the first completed order until
+all are complete, for at most ten seconds. Requires Java, and `tests/install-servers sql mysql kafka`.
 """
 
 from __future__ import annotations

@@ -5,10 +5,10 @@
     python bench/waiting_workflows.py --counts 0 5000 --json
 
 One node and one worker run. Each workflow executes a step, and then waits for a message, with a timeout of 30
-days. Whenever as many wait as one of --counts says, this measures:
+days. Each time the number of waiting workflows reaches one of --counts, the program measures:
 
-worker      its resident memory, and the most that it has had since it started
-node        its resident memory, and that without the files that LevelDB has mapped, which can be evicted
+worker      its current and peak resident memory
+node        its resident memory, with and without LevelDB's mapped files, which can be evicted
 saga        the node's CPU time for a saga of two steps, with 32 in flight
 takeover    the time from `kill -9` of the worker until a new one has finished a workflow that was waiting
 restart     the time from `kill -9` of the node until its coordinator answers again, and its memory then
@@ -48,7 +48,7 @@ from tests.support.cluster.coordinators import Coordinators
 SCHEMA: Final = "quorumlog-bench-waiting-workflows/1"
 STARTS_IN_FLIGHT: Final = 256
 AHEAD_MAX: Final = 2_000
-"""The limit on started workflows that the worker has yet to reach. A long queue would be mistaken for the
+"""The most workflows that may be queued for the worker. A long queue would be mistaken for the
 memory cost of waiting workflows."""
 SAGAS: Final = 2_000
 SAGAS_IN_FLIGHT: Final = 32

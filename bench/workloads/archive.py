@@ -1,5 +1,5 @@
-"""Measure the continuous backup under the steady load: what it lacks when all members die, what it costs the
-cluster's writes, how fast it is replayed, and the archiver's memory. docs/benchmarks.md has the method.
+"""Measure the continuous backup under steady load: the data lost when all members die, the impact on writes,
+the replay speed, and the archiver's memory. docs/benchmarks.md describes the method.
 
 Exit status: as for `python -m bench.workloads.steady`.
 """

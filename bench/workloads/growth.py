@@ -1,9 +1,9 @@
 """Fill three members of quorumlog with many keys, then three of etcd, and compare what the size costs.
 
-The report has a follower's memory and disk space, and how long a restart takes. Then every key is
-overwritten, and it has the cost of a compaction, a backup and a new member's catch-up. All this is measured
-once with a tenth of the keys, and once with all. The tenth also gets sustained overwrites, with a compaction
-every ten seconds. Values have 256 bytes, and the keys are written in random order.
+The report shows a follower's memory, disk space and restart time. Then every key is overwritten, and it shows
+the cost of a compaction, a backup and a new member's catch-up. Everything is measured with a tenth of the
+keys, and again with all of them. The smaller store is also measured under sustained overwrites, with a
+compaction every ten seconds. Values are 256 bytes long, and the keys are written in random order.
 
 Exit status: as for `python -m bench.workloads`.
 """

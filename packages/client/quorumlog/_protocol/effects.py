@@ -16,7 +16,7 @@ from .refusals import WORK_MAY_STAND, Refusal
 from .state import ROLLBACK, Run
 
 _WRITES: Final = ("transaction", "post")
-"""The step types whose purpose is to write. They go through a barrier."""
+"""The types of steps that write through a barrier, which deduplicates them (`barrier.py`)."""
 _CALLS: Final = ("start", "run", "send", "cancel")
 _MAY_WRITE: Final = (*_WRITES, *_CALLS, "step")
 _START_KINDS: Final = kinds("begun", "call", "done")
@@ -30,12 +30,12 @@ class Effects(StrEnum):
     POSSIBLE = "possible"
     """A step without a compensation finished, or there is no proof either way."""
     UNEXPECTED = "unexpected"
-    """Work that the program assumes undone may still be committed: a call was skipped or its outcome is
-    unknown, or the rollback does not cover an earlier run or work lost in a restore."""
+    """The program expects the work to be undone, but it may still be committed. Either a call was skipped or
+    has an unknown outcome, or the rollback does not cover an earlier run or work lost in a restore."""
 
 
 def with_warning(reason: str, effects: Effects | None, *, is_stopped: bool) -> str:
-    """Return the rollback reason, warning once if work that the caller assumes undone may be committed."""
+    """Append a warning to a rollback reason if the effects are UNEXPECTED and it does not already say so."""
     if effects is not Effects.UNEXPECTED or is_stopped or Refusal.parse(reason).work_may_stand:
         return reason
     return "; ".join(filter(None, (reason, WORK_MAY_STAND)))
@@ -89,12 +89,13 @@ def _uncompensated_steps(journal: Sequence[Entry]) -> Iterator[Entry]:
 
 
 def _may_have_had_effect(failure: Entry) -> bool:
-    """Return whether a step may have had an effect. A barrier's refusal also covers earlier attempts."""
+    """Return whether a failed step may have had an effect. If a barrier refused it, no attempt had one."""
     is_settled = failure.kind == "refused" and failure.type in _WRITES
     return bool(failure.may_be_committed or (failure.unsure and not is_settled))
 
 
 def _rules_out_lost_work(journal: Sequence[Entry]) -> bool:
-    """Return whether a barrier had a chance to report an earlier use and no operator overruled it."""
+    """Return whether work from before a restore would have been detected: at least one step went through a
+    barrier, and no operator lifted the hold on the rollback (`holds.py`)."""
     is_released = any(entry.kind == "retry" and entry.type == ROLLBACK for entry in journal)
     return not is_released and any(entry.type in _WRITES for entry in journal)

@@ -20,7 +20,7 @@ from .state import BARRIERS, ROLLBACK, Run, Status
 
 SUSPECT_FROM: Final = 3
 """A workflow that loses this many workers in a row is suspected of crashing them. A worker runs only one
-suspect at a time, so that innocent workflows make progress and are cleared."""
+suspect at a time, so that wrongly suspected workflows make progress and stop being suspects."""
 EXPIRIES_MAX: Final = 5
 """After this many expired leases in a row, a workflow halts until an operator retries it."""
 
@@ -30,14 +30,14 @@ ALL_EVENTS_BYTES_MAX: Final = 6 << 20
 EVENTS_MAX: Final = 10_000
 """Events and messages in one journal."""
 JOURNAL_BYTES_MAX: Final = 48 << 20
-"""Set above what the library's own limits let a worker append. A rollback may exceed it."""
+"""The maximum journal size. The library's own limits are lower. A rollback may exceed it."""
 ENDS_BYTES_MAX: Final = JOURNAL_BYTES_MAX // 4
 """The journal size at which the coordinator stops appending child outcomes. The owner has its own limits."""
 _ENTRY_BYTES: Final = 200
 """The approximate size of an entry, excluding its strings."""
 _IRREVERSIBLE: Final = "it is past its point of no return, and cannot be rolled back"
 _SEPARATOR: Final = ". Before that: "
-"""Separates a flag's text from the attention reason previously reported by a worker."""
+"""Separates the reason given to `flag` from the attention reason that a worker reported earlier."""
 
 type Functions = Mapping[str, Sequence[int]]
 """The workflow functions announced by a worker, each with its `at_once` and `per_minute` limits."""
@@ -127,10 +127,10 @@ class Append(NamedTuple):
     dropped_timers: Sequence[str] = ()
     """Timers that are no longer awaited."""
     is_healthy: bool = False
-    """Whether the workflow has made enough progress to be cleared of crashing its worker."""
+    """Whether the workflow has made enough progress that it is no longer suspected of crashing workers."""
     attention: str | None = None
     halt: Literal["", "here", "everywhere"] = ""
-    """Releases the workflow and bars this worker, or every worker until an operator intervenes."""
+    """Releases the workflow. "here" bars this worker; "everywhere" bars all until an operator intervenes."""
     status: Status | None = None
     text: str = ""
     suspend: Sequence[str] | None = None
@@ -211,7 +211,7 @@ def claim(run: Run, worker: str, owner: Lease, *, gets_slot: bool, takes_suspect
 def flag(run: Run, reason: str, attention: str) -> Decision:
     """Flag a workflow that would wait forever for a slot, lock or worker. An empty `reason` clears the flag.
 
-    `attention` is the current attention reason. A reason reported by a worker outlasts the flag.
+    `attention` is the current attention reason. Clearing the flag restores any reason from a worker.
     """
     if run.is_flagged == bool(reason):
         return Decision(run)
@@ -476,7 +476,7 @@ def cancel(run: Run, reason: str, *, is_restored: bool = False) -> Decision:
 def retry(run: Run, *, is_deadlocked: bool = False) -> Decision:
     """Let every worker try the workflow again, or have its owner retry failed steps without backoff.
 
-    A deadlocked rollback leaves its queue, since cancelling, the usual remedy, has already been tried.
+    A deadlocked rollback stops waiting for a slot. Cancelling, the usual remedy, cannot help it any more.
     """
     if run.is_aborting and is_deadlocked:
         run = _skip_queue(run)

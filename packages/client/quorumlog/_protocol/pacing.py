@@ -2,7 +2,7 @@
 
 Waiting makes batches larger, which saves CPU time. But while the previous batch is merely crossing the
 network, waiting gains nothing and costs a round trip. As in delay-based congestion control, the duration of a
-round is therefore split in two:
+*round*, from sending a batch until its response, is therefore split in two:
 
     base time        the duration of a round without load
     queueing delay   the remainder, which grows when a CPU along the path is the bottleneck
@@ -11,8 +11,8 @@ If the base time is long and dominates the round, batches are *pipelined*: they 
 queueing delay, so they grow with the load. Otherwise a batch waits until the previous one completes or is
 overdue.
 
-A faster round lowers the base time immediately. The base time rises only to the extent that all recent rounds
-were slower than their writes can explain, so sustained load is not mistaken for distance.
+A faster round lowers the base time immediately. The base time rises only if all recent rounds took longer
+than the CPU cost of their writes explains, so that sustained load is not mistaken for network latency.
 
 These estimates affect only performance. A caller that needs two writes ordered awaits the first.
 """

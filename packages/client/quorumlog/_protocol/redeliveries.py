@@ -1,11 +1,12 @@
-"""Reporting of work done by an attempt that is unknown to the cluster (ADR 0048).
+"""The parameters that keep a retried transaction from repeating work the cluster has forgotten (ADR 0048).
 
-An attempt with the same fingerprint may have had different payloads. The barrier reports that attempt's
-digest in a refusal. From then on the caller only *looks up* its steps: it sends that digest with
-`action_done=1` and receives the recorded result or a refusal, but never triggers new work.
+A retry has the same fingerprint (`fingerprints.py`) as the earlier attempt, but its payloads may differ. A
+barrier that has recorded the earlier attempt refuses the call, and reports that attempt's payload digest.
+From then on the caller only *looks up* its steps: it sends the reported digest with `action_done=1`, and
+receives the recorded result or a refusal, but never triggers new work.
 
-After a restore, even an identical attempt may have progressed further or numbered its branches differently.
-Calls therefore carry the restore time, and a barrier does not undo or repeat older work.
+After a restore, even an attempt with identical payloads may have got further or numbered its branches
+differently. Calls therefore carry the restore time, and a barrier neither undoes nor repeats older work.
 """
 
 from __future__ import annotations
@@ -31,13 +32,13 @@ HEADER_PARAMETERS: Final[tuple[str, ...]] = (
     *(CAN_LOOK_UP_PARAMETER, RESTORED_PARAMETER),
     *(STEP_PARAMETER, LIST_PARAMETER, ONLY_LIST_PARAMETER),
 )
-"""Parameters that a signed call sends in `HEADER`. In the query they would change a redelivery's
-`webhook-id`, so a receiver that deduplicates by id would do the work twice. They cannot trigger work, so they
-need no signature."""
+"""Parameters that a signed call sends in `HEADER`. In the query string they would change the
+`webhook-id` of a repeated call, so a receiver that deduplicates by that id would do the work twice. They
+cannot trigger work, so they need no signature."""
 COMMITTED_FIELD: Final = "committed_digest"
-"""In a message's submit: the digest of the attempt whose local transaction committed."""
+"""The field of a message's submit request with the digest of the attempt that committed locally."""
 ACCEPTS_DIGEST_FIELD: Final = "accepts_digest"
-"""In a message's prepare: the sender will commit with the digest in the response, if there is one."""
+"""Set in a message's prepare request if the sender will commit with any digest that the response supplies."""
 
 UNDECIDED_ATTEMPT: Final = "an earlier attempt with other payloads is undecided"
 """Prefix of the 425 response to a prepare whose attempt must not commit."""

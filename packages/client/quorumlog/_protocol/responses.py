@@ -1,4 +1,4 @@
-"""Builders for the responses to batched commands. The `is` field gives the response type."""
+"""The coordinator's responses to a worker's commands. The `is` field gives the type of a response."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def claimed(run: Run, function: str, arguments: str, attention: str, hashes: Map
 
 
 def journal(run: Run, entries: Sequence[Json], timer_ms: int | None) -> Json:
-    """Return the fields that carry stored entries to an owner, and the time until its next timer."""
+    """Return the fields that send journal entries to the owner. `timer_ms` is the time to the next timer."""
     fields: Json = {"entries": entries, "length": run.length}
     if timer_ms is not None:
         fields["timer_ms"] = timer_ms
@@ -37,13 +37,13 @@ def journal(run: Run, entries: Sequence[Json], timer_ms: int | None) -> Json:
 
 
 def busy(trouble: str = "", *, needs_attention: bool = False) -> Json:
-    """Report that the workflow runs elsewhere or later. `trouble` is a reason to stop waiting."""
+    """Report that the workflow is running elsewhere or is queued. `trouble` says why waiting is futile."""
     answer: Json = {"is": "busy", "trouble": trouble}
     return {**answer, "needs_attention": True} if needs_attention else answer
 
 
 def taken(arguments: str) -> Json:
-    """Report that the id belongs to a workflow with the same function but different argument text."""
+    """Report that a workflow with this id and function exists, but its serialized `arguments` differ."""
     return {"is": "taken", "arguments": arguments}
 
 
@@ -56,7 +56,7 @@ def ended(status: Status, text: str, *, is_stopped: bool, may_be_committed: bool
 
 
 def over(status: Status | None = None, *, is_stopped: bool = False, may_be_committed: bool = True) -> Json:
-    """Report that a rollback need not wait for a workflow, which has finished or is not a child."""
+    """Tell a parent that is rolling back not to wait for a workflow: it has finished, or is not its child."""
     answer = {"is": "over", "stopped": is_stopped}
     if status is Status.FAILED and not is_stopped:
         return {**answer, "rolled_back": True, "may_be_committed": may_be_committed}
@@ -64,7 +64,7 @@ def over(status: Status | None = None, *, is_stopped: bool = False, may_be_commi
 
 
 def missing() -> Json:
-    """Report that a rollback need not wait for a workflow that was never created."""
+    """Like `over`, but for a workflow that was never created."""
     return {**over(), "missing": True}
 
 

@@ -1,7 +1,8 @@
 """Rewind planning: pure functions that determine from a journal what to undo and what to keep.
 
 A rewind returns a workflow to the position at which its function requested a given step. Everything requested
-since is undone, and the corresponding entries are voided. See design/workflows.md.
+since then (the *later* steps) is compensated, and its entries are *voided*, so that a replay ignores them.
+See design/workflows.md.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class Rewound(NamedTuple):
     """The ids of the earlier steps."""
     keeps_lock: bool
     deadlines: dict[str, int]
-    """The Unix deadlines of earlier timers that the owner may have dropped because of a voided entry."""
+    """The Unix deadlines of earlier timers to restore, since a voided entry may have cancelled them."""
 
 
 def split_void(journal: Sequence[Entry]) -> tuple[list[Entry], list[list[Entry]]]:
@@ -150,8 +151,8 @@ class Rewind:
     def _void_positions(self) -> Iterator[int]:
         """Yield the positions of the entries that become void.
 
-        A `closed` entry at the step's own position is kept if it precedes all later steps, because it led to
-        the step.
+        A `closed` entry, which ends a scope, may have the same position as the target step. It is kept if it
+        precedes all later steps, because closing that scope is what led to the target step.
         """
         any_voided = False
         for position, entry in enumerate(self._entries):
@@ -166,7 +167,7 @@ class Rewind:
                 yield position
 
     def _is_void(self, position: int, entry: Entry) -> bool:
-        """Return whether an entry is voided. A race's result always is, since it depends on later steps."""
+        """Return whether an entry is voided. A race's result is voided too, as it depends on later steps."""
         if position < self.position or entry.kind not in _STEP_KINDS or not entry.id:
             return False
         return entry.id not in self._kept_ids or (entry.kind == "done" and entry.type == "order")

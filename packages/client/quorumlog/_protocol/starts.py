@@ -4,7 +4,8 @@
     as written    fingerprint                               payload_digest
     canonical     canonical_hash                            canonical_payload_digest
 
-Two starts match if they share a hash. A canonical hash is sent only if it differs from the as-written hash.
+The arguments are hashed both as the caller wrote them and in a canonical form. Two starts match if they share
+a hash. The canonical hash is sent only if it differs from the other one.
 The `fingerprint` field is unrelated to the `fingerprint` argument, which is sent as `fingerprint_hash`.
 """
 
@@ -19,7 +20,7 @@ from . import fingerprints, payload_digests, redeliveries
 
 NEVER_STARTED: Final = "(never started)"
 CANCELLED_BEFORE_START: Final = "cancelled before its start"
-"""The function name and reason of a stand-in workflow, stored only to reject a late start."""
+"""The function name and rollback reason of a placeholder workflow, which exists to reject a late start."""
 
 CANONICAL_HASH: Final = "canonical_hash"
 CANONICAL_DIGEST: Final = "canonical_payload_digest"
@@ -32,7 +33,7 @@ FOR_BARRIERS: Final = {
     redeliveries.CAN_LOOK_UP_FIELD: redeliveries.CAN_LOOK_UP_PARAMETER,
     redeliveries.RESTORED_FIELD: redeliveries.RESTORED_PARAMETER,
 }
-"""Maps the workflow fields that claims include to the query parameters that forward them."""
+"""Maps the fields that a worker receives with a claim to the query parameters that pass them to barriers."""
 WITH_FINGERPRINT: Final = "start_with_fingerprint"
 """An alias of the `start` command and route, for starts with a fingerprint. Outboxes store it."""
 

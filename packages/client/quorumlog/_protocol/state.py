@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 BARRIERS: Final = "barriers"
 ROLLBACK: Final = "rollback"
-"""The members of `Run.holds`."""
+"""Two of the values in `Run.holds`. `holds.py` explains them."""
 
 
 class Status(StrEnum):
@@ -42,7 +42,7 @@ class Run(NamedTuple):
     is_stopped: bool = False
     """Whether the workflow is waiting for an operator."""
     queue: str = ""
-    """The function name, if the function has limits."""
+    """The admission queue, which is named after the function, or "" if the function has no limits."""
     at_once: int = 0
     """The function's concurrency limit, or 0 for unlimited."""
     per_minute: int = 0
@@ -66,7 +66,7 @@ class Run(NamedTuple):
     size: int = 0
     """The approximate size of the workers' entries in bytes."""
     appended: int = 0
-    """The number of the owner's last request."""
+    """The sequence number of the owner's last append request, used to detect duplicates."""
     is_aborting: bool = False
     timers: Mapping[str, int] = MappingProxyType({})
     """The timers that have not fired, with their deadlines on `coordinator.clocks.clock`."""
@@ -76,27 +76,28 @@ class Run(NamedTuple):
     """The number of events and messages in the journal."""
     event_bytes: int = 0
     messages: int = 0
-    """The number of the last message."""
+    """The sequence number of the last message sent to the workflow."""
     is_suspended: bool = False
     """Whether the workflow is only waiting, so no worker should claim it until the wait ends."""
     children: tuple[str, ...] = ()
     """The workflows whose completion wakes this one while it is suspended."""
     keeps_slot: bool = False
-    """Whether it keeps a slot while unowned: when suspended, continuing as new, or halted with a lock."""
+    """Whether the workflow counts against `at_once` although it has no owner. This is the case while it is
+    suspended, continuing as new, or halted with a lock."""
     locks: tuple[str, ...] = ()
-    """The keys for which the workflow has tickets (`locks.py`)."""
+    """The lock keys that the workflow holds or is waiting for (`locks.py`)."""
     lock_wait: str = ""
     """The id of the step waiting for those keys, or "" once the lock is granted."""
     generation: int = 0
     """The number of times the workflow has continued as new."""
     first: int = 0
-    """The number of entries dropped by continuing as new. They still count in the journal's keys."""
+    """The number of entries dropped by continuing as new. The journal's store keys start after them."""
     rewinds_to: str = ""
     """The step that an operator is rewinding to. Cleared once the later steps are compensated."""
     format: int = 0
     """The highest entry format in the journal, or 0. Workers that announce a lower format cannot claim it."""
     awaited: Mapping[str, str] = MappingProxyType({})
-    """Maps each awaited workflow to the id of the step that its outcome completes, or to ""."""
+    """Maps each workflow that this one awaits to the id of the step that waits for its outcome, or to ""."""
     is_irreversible: bool = False
     """Whether the workflow is past its point of no return."""
 

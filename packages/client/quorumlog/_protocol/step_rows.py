@@ -2,8 +2,8 @@
 
 A row is keyed by its step's position. After a restore, a different step may occupy that position, because a
 deploy added one or the workflow took another path. Each row therefore also has a *tag*, a hash of the step's
-name and data. When asked to list the rows from before the restore, a barrier does nothing but refuse the call
-with that list. The worker decides what to do next (`workflows/execution/lost_steps.py`).
+name and data. A worker can ask a barrier to list the rows from before the restore. The barrier then runs no
+work, and returns the list in a refusal. The worker decides what to do (`workflows/execution/lost_steps.py`).
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ LIST_PARAMETER: Final = "quorumlog_list_before"
 LIST_FIELD: Final = "list_before_unix_s"
 """Requests a list of the rows older than this Unix time. If there are none, the call proceeds."""
 LOST_SINCE_FIELD: Final = "lost_since_unix_s"
-"""A Unix time at or before the backup. The restore lost nothing that is older."""
+"""The field with a Unix time no later than the backup. Everything older than that survived the restore."""
 ONLY_LIST_PARAMETER: Final = "quorumlog_only_list"
-"""1 if the call must not proceed even when there are no such rows."""
+"""Set to 1 if the call only requests the list, and must not run the step even if the list is empty."""
 
 ROWS_MAX: Final = 500
-"""The most rows in a listing. The calling step's rows come first, then the newest rows of its generation,
-then those of later generations."""
+"""The maximum length of a listing. The calling step's rows have priority, then the newest rows of its
+generation, then those of later generations. A generation begins whenever the workflow continues as new."""
 
 _TAG_CHARACTERS: Final = 8
 _LABEL: Final = re.compile(r"([0-9a-f]{8})(?::([\w.-]{0,24}))?", re.ASCII)
@@ -39,7 +39,7 @@ class StepRow(NamedTuple):
     state: str
     """Either "done", "refused" or "undone"."""
     tag: str
-    """Empty if the row has none."""
+    """The hash of the step's name and data, or "" if the row has no tag."""
     name: str
     created_unix_s: str
     branch_id: str

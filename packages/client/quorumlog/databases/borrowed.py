@@ -37,9 +37,9 @@ class Borrowed(Database):
     """A connection that may carry the caller's settings."""
 
     _has_setup: bool = False
-    """Whether the last transaction began with the caller's setup, which the next one also needs."""
+    """Whether the caller ran statements such as SET in the last transaction, which the next one needs too."""
     _settings: Settings | None = None
-    """The resulting settings, if the connection was passed open and there is no source to reapply them."""
+    """A copy of those settings, saved if the caller passed an open connection, which cannot be reopened."""
     _driver_connection: Any = None
 
     @property

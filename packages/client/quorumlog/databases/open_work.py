@@ -72,7 +72,7 @@ async def has_written(database: Database, connection: Any) -> bool:
 
 
 async def _has_written_to_sqlite(database: Database, connection: Any) -> bool:
-    """Probe with a backup, which reports busy if its source has written. Python has no sqlite3_txn_state."""
+    """Start a backup, which returns SQLITE_BUSY after a write. Python does not expose sqlite3_txn_state."""
     import sqlite3  # imported late, since Python can be built without it
 
     statuses = []
@@ -103,11 +103,11 @@ class _Counters(NamedTuple):
 
 
 _IDLE_COUNTERS: Final[WeakKeyDictionary[Any, _Counters]] = WeakKeyDictionary()
-"""The counts of each connection when the library last left it without a transaction."""
+"""The counters of each connection at the end of the library's last transaction on it."""
 
 
 async def record_idle_counters(database: Database, connection: Any) -> None:
-    """Record the counts of a connection that has no open transaction and stays with its owner."""
+    """Save a baseline for detecting later writes on an idle connection that the caller keeps using."""
     with suppress(Exception):  # a lost connection must not hide the work's outcome
         _IDLE_COUNTERS[connection] = await _read_counters(database)
 

@@ -34,7 +34,7 @@ class Dependencies:
     """A function's parameters, grouped by what supplies them."""
 
     def __init__(self, function: Function, connect: Source) -> None:
-        """Classify the parameters. Raises TypeError for a skipped dependency, or a missing handle."""
+        """Classify the parameters. Raises TypeError if a dependency would not run or no handle is taken."""
         self._function = function
         self._context: dict[str, str] = {}
         """Maps each parameter that receives a context object to that object's key."""
@@ -56,7 +56,7 @@ class Dependencies:
         self._url_parameters = [
             param for param in others if is_required(param) and is_scalar(param.annotation)
         ]
-        """Path or query parameters. One may turn out to be the payload, so FastAPI sees them as optional."""
+        """Path or query parameters. They are declared optional, since one may turn out to be the payload."""
         taken = {param.name for param in (*self._injected, *self._url_parameters)}
         self.names = {key: f"_{key}" if key in taken else key for key in _CONTEXT}
         """Maps each context key to the name of the endpoint's parameter."""

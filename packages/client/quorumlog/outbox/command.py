@@ -36,7 +36,7 @@ from .table import FAILURES_MAX, use_database
 from .throttled_log import ThrottledLog, first_line
 
 type Resolve = Callable[[Any], Any]
-"""Returns its argument, awaiting it first if it is awaitable."""
+"""Runs an awaitable to completion and returns its result. Any other value is returned unchanged."""
 type Command = Callable[[argparse.Namespace, Source, Resolve], str | None]
 """Runs a command. Returns an error message if it was given an id or a key that it could not find."""
 

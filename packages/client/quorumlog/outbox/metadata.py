@@ -12,7 +12,7 @@ from urllib.parse import parse_qsl, urlencode
 
 _MARK: Final = "#trace:"
 PARTITION_PREFIX: Final = f"{_MARK}partition="
-"""The column's prefix if it has a partition. Queries rely on the order of the first two fields."""
+"""How the column starts if it has a partition. Queries rely on `partition` and `keyless` coming first."""
 PARTITION_CHARACTERS_MAX: Final = 48
 """The length of a column prefix that is sure to contain the whole partition name."""
 
@@ -31,7 +31,7 @@ class Metadata(NamedTuple):
     tombstone: bool = False
     """Whether the record had no value."""
     verbatim: bool = False
-    """Whether the record had Unicode escapes of its own, which a call must preserve."""
+    """Whether the original record contained Unicode escapes, which delivery must preserve."""
     url: str = ""
     received: str = ""
     """JSON with the record's headers, and any other fields that the columns cannot hold."""

@@ -1,4 +1,4 @@
-"""Converts values to JSON and back."""
+"""Converts values to JSON and back. A value *round-trips* if decoding its JSON gives an equal value."""
 
 from __future__ import annotations
 
@@ -47,10 +47,10 @@ logger = logging.getLogger("quorumlog")
 
 
 def to_json(value: Any, what: str, annotation: Any = UNKNOWN) -> str:
-    """Encode a value as JSON. Raises NotStorable, naming it `what`, if it would not arrive intact.
+    """Encode a value as JSON. Raises NotStorable if it would not arrive intact. `what` names it in the error.
 
-    `annotation` is what `from_json` will decode it with. If that does not convert the value, a model is sent
-    in its own JSON form, and any other object must round-trip with its own class as the annotation.
+    `annotation` is the type that the receiver passes to `from_json`. If that type needs no conversion, a
+    model is sent as it serializes itself, and any other object must round-trip through its own class.
     """
     return _to_json(value, what, annotation, _Encoder)
 
@@ -142,7 +142,7 @@ class _ExactEncoder:
         return self._round_trip_form(value, path)[0]
 
     def _round_trip_form(self, value: Any, path: str) -> tuple[Any, dict[str, Any]]:
-        """Return the first form that round-trips through the class, and the options that dump it."""
+        """Try pydantic's dump options in turn. Return the first dump that round-trips, and its options."""
         kind = type(value)
         if adapter_for(kind) is None:
             unknown = f"pydantic does not know the class {kind.__name__}, or one of its fields"
@@ -171,7 +171,7 @@ class _ExactEncoder:
 
 
 class _Encoder(_ExactEncoder):
-    """An encoder that keeps a model's own JSON form, even if it omits fields or does not round-trip."""
+    """An encoder that sends a model as it serializes itself, even if that does not round-trip."""
 
     def _object(self, value: Any, path: str) -> Any:
         if self._is_checked_later or not hasattr(type(value), "model_dump"):
@@ -192,7 +192,7 @@ class _Encoder(_ExactEncoder):
         return plain
 
     def _dump_checked(self, model: Any, path: str) -> Any:
-        """Return the form of a model that does not round-trip, unless it would deliver a wrong value."""
+        """Dump a model that does not round-trip. Raises NotStorable if a wrong value would arrive."""
         plain = _dump(model, path)
         if (masks := secret_masks(model)) and any(
             mask in json.dumps(plain, ensure_ascii=False) for mask in masks
@@ -250,9 +250,9 @@ def _dump(value: Any, path: str, **options: Any) -> Any:
 
 
 def _has_invalid_default(value: Any, plain: Any) -> bool:
-    """Return whether only a default, as in `note: str = None`, keeps a model's class from reading `plain`.
+    """Return whether `plain` fails validation only because of an invalid default, as in `note: str = None`.
 
-    The value is unchanged, so it is sent. A receiver with that class rejects it, but others can use it.
+    Such a value is still sent, since it is intact. Only a receiver that uses the same class rejects it.
     """
     with suppress(InvalidValue):
         _convert(plain, type(value), by_name=True)
@@ -264,7 +264,7 @@ def _has_invalid_default(value: Any, plain: Any) -> bool:
 
 
 def _used_default(received: Any) -> bool:
-    """Return whether decoding filled in a default. Such a form round-trips only for default values."""
+    """Return whether decoding filled in a default, in which case the round trip matched only by chance."""
     if not is_model(received):
         return False
     return bool(
@@ -305,7 +305,7 @@ def from_json(text: str | bytes, annotation: Any = Any) -> Any:
 
 
 def _repair_input(plain: Any, adapter: TypeAdapter[Any], details: Sequence[Mapping[str, Any]]) -> bool:
-    """Fix up, in place, what a model writes but cannot read. Return whether anything changed.
+    """Repair, in place, fields that a model serializes but cannot parse. Return whether anything changed.
 
     This covers computed fields, if the model forbids extra fields, and the parsed content of `Json` fields.
     """

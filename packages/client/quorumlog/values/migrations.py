@@ -13,7 +13,7 @@ from .stand_ins import Lost
 
 
 class LostPart(Lost):
-    """A lost part of a stored value. For a subclass of a model, the model's own fields can be read."""
+    """A lost part of a stored value. If it was a subclass of a model, the base model's fields still work."""
 
     def __init__(self, reason: str, stored: Any) -> None:
         super().__init__(reason)

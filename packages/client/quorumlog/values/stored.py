@@ -5,7 +5,7 @@ It is the value's JSON. If that alone would decode to a different value, a secon
     {"202": 98, "400": 2}
     [[[], "keys", []]]
 
-A value that corrections cannot restore is rejected.
+Each is a `_Correction`. This one turns the keys back into integers. If none helps, the value is rejected.
 """
 
 from __future__ import annotations
@@ -57,8 +57,8 @@ class _Uncorrectable(Exception):
 def to_stored(value: Any, what: str, annotation: Any, *, is_input: bool = False) -> str:
     """Encode a value for `from_stored`. Raises NotStorable, naming the value `what`.
 
-    A result's work is already done, so a JSON result is stored even if it does not match the annotation. A
-    mismatched input is rejected, since its sender can still correct it.
+    A JSON result is stored even if it does not match the annotation, since the work that produced it is
+    already done. A mismatched input is rejected, since its sender can still correct it.
     """
     try:
         text = to_json(value, what, annotation)

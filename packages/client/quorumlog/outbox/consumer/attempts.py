@@ -1,13 +1,13 @@
 """Calls a consumer's function for the messages of one key or partition, each in its own transaction.
 
-A message goes through the same barrier as if a participant had received it over HTTP, so it takes effect
-once, whichever process attempts it, and whether through a function or a URL.
+A message goes through the same barrier as if a participant had received it over HTTP. It therefore takes
+effect only once, even if several processes attempt it or the consumer switches between a function and a URL.
 
 Only the function's own failures count against a message and can get it reversed. An attempt that hits a
 database error unrelated to the data, or that fails before the function is called, is retried without being
 counted.
 
-Payload errors omit pydantic's messages, which contain dictionary keys and whatever validators quote.
+Errors about a payload omit pydantic's messages, which may quote the payload's keys and values.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ class Function:
 
 
 class Series:
-    """Consecutive messages of a job. `run` and `outcomes` may be called from different threads."""
+    """Attempts consecutive messages in order. `run` and `outcomes` may be called from different threads."""
 
     def __init__(self, function: Function, messages: Sequence[Message], timeout_s: float) -> None:
         self.current = messages[0]

@@ -1,4 +1,4 @@
-"""Schedules the calls of a consumer's function: which key runs when, in which thread, and for how long.
+"""Schedules the calls of a consumer's function on threads, and enforces their timeout.
 
 The relay hands over the next messages of a key or partition as a job. Jobs wait in one queue, and up to
 `concurrency` run concurrently, each as a `Series` of transactions. If the service lets messages share
@@ -9,9 +9,9 @@ A thread cannot be interrupted, so a call that exceeds the timeout keeps its thr
 process does not retry the message meanwhile. Only the call's eventual result shows whether it failed or
 merely waited for a lock, so that result is reported for the message's next attempt.
 
-A `Batch` calls the function for several messages in one transaction, each in a savepoint. It settles only the
-simple cases. Any failure that another message could have caused is retried in a separate transaction
-(`attempts.py`), and so does not count against any message:
+A `Batch` calls the function for several messages in one transaction, each in a savepoint. If another message
+could have caused a failure, the failure is not counted, and the message *runs alone*: it is retried in its
+own transaction (`attempts.py`).
 
     in a batch                                       result
     -----------------------------------------------  ---------------------------------------------------------
@@ -53,7 +53,7 @@ from .attempts import Function, Outcome, Series, Use, refusal_result
 CLAIMED_S: Final = 1.0
 """A process claims about as many messages as it can attempt in this time, and leaves the rest to others."""
 WAIT_S_MAX: Final = 10.0
-"""A claimed message is released if it has not started by then, since its lease must outlast the attempt."""
+"""A claimed message is released after waiting this long, since its lease must outlast the attempt."""
 
 MESSAGES_MAX: Final = 60
 """Messages per batch. Each takes a savepoint, and more than 64 slow down every PostgreSQL session."""
@@ -102,7 +102,7 @@ class Handler:
         self._overdue: set[str] = set()
         """The ids of the messages whose calls timed out but still hold their threads."""
         self._late_failures: dict[str, AttemptResult] = {}
-        """The eventual failures of those calls, by message id. Bounded, since some are never fetched."""
+        """The errors with which overdue calls ended, by message id. Bounded, since some are never read."""
         self._idle_threads: list[io.DaemonThread] = []
         self._duration_s = 0.0
         """A moving average of the attempt duration, or 0 before the first attempt."""

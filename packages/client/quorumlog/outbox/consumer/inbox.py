@@ -1,9 +1,9 @@
 """Stores what a `Consumer` receives in its own outbox table, as messages to its own service.
 
-A row's URL names the consumer and its source. The row holds none of the consumer's settings, so the
-delivering process uses its current ones. A stored row may have HTTP URLs instead. A consumer with a function
-receives such rows too. A consumer with a URL calls the row's own URLs, since nothing else in the row shows
-which of that consumer's sources it came from.
+A row's URL names the consumer and its source. The row holds none of the consumer's settings, so the process
+that delivers it applies its current settings. Some stored rows have HTTP URLs instead. A consumer with a
+function passes these to its function as well. A consumer with a URL calls the URLs in the row, since nothing
+else identifies the source that the row came from.
 
 Each row is inserted together with the barrier row of `process_once`, which discards duplicates.
 

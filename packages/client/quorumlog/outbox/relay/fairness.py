@@ -4,12 +4,12 @@ Messages are grouped in a tree: by host or broker, then by endpoint, then by URL
 its query and ids, such as `/orders/*/ship`. Retries count as a separate endpoint, so that failing messages do
 not delay new ones. Each level is served round robin.
 
-A branch may grow only while it holds less than its parent has left (a dynamic threshold, as in the shared
-buffers of network switches). A hung branch thus takes at most half of the available capacity, leaving the
-rest to its siblings. This rule limits both the deliveries in flight and the messages waiting in memory.
+A branch of the tree may grow only while it uses less capacity than its parent has free (a dynamic threshold,
+as in the shared buffers of network switches). A hung destination thus takes at most half of the capacity, and
+leaves the rest to its siblings. This rule limits both the deliveries in flight and the messages in memory.
 
-A call takes a whole slot. A Kafka record, or a message for a consumer's function, takes only a share of one,
-depending on its size and on how long the function takes.
+A slot is divided into *shares*. An HTTP call costs a whole slot. A Kafka record or a message for a consumer's
+function may cost only some shares, depending on its size and on how long the function takes.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class _Branch:
 
 
 class FairQueue:
-    """A fair queue of candidates, tracked from `put` to `release`. Each holds its cost once taken."""
+    """A fair queue of candidates. A candidate occupies its shares from `take` until `release`."""
 
     def __init__(self, min_cost: Callable[[str], int] = lambda url: 1) -> None:
         """Create a queue. `min_cost` gives a URL's minimum cost, applied when a candidate is taken."""
@@ -78,7 +78,7 @@ class FairQueue:
         self._routes: dict[int, Route] = {}
         self._held: dict[int, int] = {}
         self.starved: set[Route] = set()
-        """Branches that rejected candidates and have since drained. The table has more for them."""
+        """Branches that once overflowed and are now empty, so the table must be rescanned for their rows."""
 
     def __contains__(self, number: int) -> bool:
         return number in self._routes

@@ -4,15 +4,16 @@ A process claims a *run*: the next messages of one partition. As with a key, it 
 others are its successors. It has one run at a time, and serves the partitions round robin.
 
 The processes share a `_Position` for each partition, stored in a row of the barrier table. They update it by
-compare-and-swap, together with the claim or its results. The position makes runs exclusive and avoids a
-search, since no index covers a partition's pending rows. Rows after its cursor are read by number. Rows
-before the cursor were skipped; the scanner finds them when they are due, and a run then starts there.
+compare-and-swap, in the transaction that claims a run or records its results, so only one run is active. Its
+cursor also avoids a search, since no index covers a partition's pending rows. Rows after the cursor are read
+by number. Pending rows before it were skipped; the scanner finds them when they are due, and a run then
+starts there.
 
-A run skips a *failing* message (one that has a reason) and the later messages of its key. A failing message
-without a key ends the run instead, as does any other message that cannot be attempted yet.
+A run skips a *failing* message (one with an error in its `reason` column) and the later messages of its key.
+A failing message without a key ends the run instead, as does any other message that cannot be attempted yet.
 
-A row without a partition was stored for a consumer that orders only keys. It could be from any partition, so
-it is ordered within all of them, and blocks only its key.
+A row has no partition if it was stored by a consumer that orders only keys. It could belong to any partition,
+so it is ordered within all of them. If it fails, it blocks only its own key.
 """
 
 from __future__ import annotations
@@ -39,8 +40,8 @@ from .fairness import SHARE_BYTES, URL_SHARES, Candidate
 from .scanner import INTERRUPTED, PAGE_ROWS
 
 MESSAGES_MAX: Final = URL_SHARES
-"""The maximum run length. Each run has twice as many messages as the previous run attempted. A process starts
-with one, so a few restarts isolate a message that crashes it."""
+"""The maximum run length. Each run may be twice as long as the part of the previous run that was attempted. A
+process starts with runs of one message, so a few restarts isolate a message that crashes it."""
 
 BYTES_MAX: Final = URL_SHARES * SHARE_BYTES
 SCANNED_ROWS_MAX: Final = 10_000
@@ -51,7 +52,7 @@ class _Position(NamedTuple):
     """The progress of a partition."""
 
     cursor: int = 0
-    """The row number up to which all of the partition's pending rows have been skipped."""
+    """Every row of the partition up to this number has been either finished or skipped."""
     cursor_id: str = ""
     """The id of that row, since SQLite may reuse the number once the row is deleted."""
     current: int = 0
@@ -81,7 +82,7 @@ class Partitions:
         self._url = url
         self._lease_s = lease_s
         self._due: OrderedDict[str, set[int]] = OrderedDict()
-        """Rows that were due and the oldest of their keys, by partition. They are only hints."""
+        """For each partition, the rows that were due and the oldest of their key when they were scanned."""
         self._has_retried: set[str] = set()
         """Partitions whose last run was a failed retry. New messages run next, to avoid starvation."""
         self._retry_at = 0.0
@@ -234,7 +235,7 @@ async def _validate_cursor(database: Database, position: _Position) -> _Position
 
 
 def _stays_current(message: Message, result: AttemptResult) -> bool:
-    """Return whether an unfinished message must still run next, because it does not count as failing."""
+    """Return whether a message keeps its turn: it hit an outage, or a check-back or reversal is next."""
     return result.is_outage or leases.next_state(message, result) not in (message.state, *FINAL_STATES)
 
 
@@ -287,7 +288,7 @@ class PartitionRows:
         self._url = url
         self._partition = partition
         self._is_unknown = partition == partition_name(url, None)
-        """Whether this is the pseudo-partition for rows without one. They wait for older partitioned rows."""
+        """True for the pseudo-partition of unpartitioned rows, which wait for older partitioned rows."""
         self._last_known = last_known
 
     async def get(self, number: int) -> Row | None:
@@ -344,7 +345,7 @@ class PartitionRows:
 
 
 def _choose(rows: Sequence[Row], failing: set[int], retried: int) -> Plan:
-    """Plan a run. `failing` holds the oldest rows of the failing keys."""
+    """Plan a run. `failing` has the numbers of the failing rows, whose keys are skipped unless `retried`."""
     skipped: list[Row] = []
     chosen: dict[int, Row] = {}
     now, size, first = now_ms(), 0, None
@@ -376,7 +377,7 @@ async def _find_failing(database: Database, rows: Sequence[Row]) -> set[int]:
 
 
 async def read_successors(database: Database, chosen: Sequence[Row]) -> tuple[Message, ...]:
-    """Read a run's messages after the first, up to any row of another partition that shares a key."""
+    """Read the rest of a run's messages, stopping at any row of another partition with the same key."""
     first, *others = (row.number for row in chosen)
     if not others:
         return ()

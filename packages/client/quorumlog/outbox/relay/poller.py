@@ -1,10 +1,10 @@
 """One poll of the table: record the results of attempts, find due messages, and claim those that may start.
 
-A queued candidate is only a hint. The claim succeeds if the row still has the due time that was read, and
-every claim or result changes that time, so only one of the relays holding a candidate gets it.
+A queued candidate may be stale. The claim succeeds only if the row still has the due time that was read, and
+every claim or result changes that time, so only one relay gets the row.
 
-A message that takes less than a slot may be delivered with its successors, the next messages of its key. They
-need no lease, since a relay claims only the oldest pending message of a key.
+A small message takes less than a delivery slot (`fairness.py`), and may be sent with its *successors*, the
+next messages of its key. They need no lease, since a relay claims only the oldest pending message of a key.
 
 A poll is one transaction. If it fails although the database is healthy, the poll is repeated with one
 transaction per row, so that an unreadable or unwritable row affects only itself.
@@ -30,9 +30,9 @@ from .partitions import Partitions, Run
 from .scanner import Receiver, Scanner
 
 LEASE_MARGIN_S: Final = 20.0
-"""How much longer than an attempt a lease lasts: the time to write the result, even to a busy database."""
+"""A lease outlasts the attempt's timeout by this much, so that even a busy database can store the result."""
 SUCCESSORS_MIN: Final = 3
-"""Below this many successors per message, there are already enough keys to keep the destination busy."""
+"""If there is room for fewer successors per message, none are added: the destination is busy enough."""
 
 logger = logging.getLogger("quorumlog.outbox")
 
@@ -125,7 +125,7 @@ class Poller:
         return Run(has_more=has_more)
 
     async def _add_successors(self, database: Database, claimed: list[Message]) -> list[Message]:
-        """Divide half of each destination's remaining capacity among its keys."""
+        """Add successors to the claimed messages, using up to half of each destination's free capacity."""
         costs = {candidate.number: candidate.cost for candidate in self._reserved}
         groups: dict[tuple[str, int], list[Message]] = {}
         for message in claimed:

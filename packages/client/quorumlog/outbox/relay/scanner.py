@@ -7,14 +7,14 @@ ways:
     successor  When a message finishes or a consumer stores one, the oldest of its key is looked up.
     sweep      A cursor cycles through all pending rows in key order, so it skips the backlog of a key in one
                step. It misses nothing, whatever the order of commits. Usually one page holds all rows.
-    newest     Otherwise the most recently due rows are also read, once per poll interval.
+    newest     If one page is not enough, the rows that became due last are also read once per poll interval.
 
-The sweep runs without pauses only at startup, after a burst, and while a destination has run out of
-candidates. Otherwise it takes a small share of the time, however many rows wait for a dead destination.
+The sweep is *expedited* (runs without pauses) only at startup, after a burst, and while the queue has run out
+of messages for a destination. Otherwise it uses little time, however many rows wait for a dead destination.
 
-A received message is left to the processes that run its consumer on the same source. If its lease expires
-twice in a row, it may be crashing them. Such suspects run one at a time, least recently attempted first, so
-the others get through and only the culprit stays stuck. If the consumer preserves partition order, its
+A message received from a broker is delivered only by processes that run its consumer on the same source. If
+its lease expires twice in a row, it is suspected of crashing them. Suspects run one at a time, least recently
+attempted first, so that only the real culprit stays stuck. If the consumer preserves partition order, its
 messages go to `partitions.py` instead of the queue.
 """
 
@@ -85,7 +85,7 @@ class Receiver(NamedTuple):
     """Returns the minimum number of slot shares that one of its messages takes."""
     orders_partitions: bool = False
     is_free: Callable[[], bool] = lambda: True
-    """Returns whether it can attempt a message now. If not, it leaves its partitions to other processes."""
+    """Returns whether the consumer has a free thread. If not, its partitions are left to other processes."""
 
     @property
     def url(self) -> str:
@@ -112,7 +112,7 @@ class Scanner:
         """The last row that the sweep read, or None between rounds."""
         self._round = 0
         self._expedited: dict[Route | None, int] = {None: 0}
-        """For each starved branch, the last round that is expedited for it. None stands for all branches."""
+        """The last round to expedite for each route in `FairQueue.starved`. None means all routes."""
         self._fits_one_page = True
         self._newest: set[tuple[int, ...]] = set()
         """The numbers and due times of the newest rows, when they were last read."""
@@ -225,7 +225,7 @@ class Scanner:
 
 
 def _candidate(row: _Row, url: str) -> Candidate:
-    """Return the candidate for a row. A retry takes a whole slot: it is sent alone, and may be a call."""
+    """Return the candidate for a row. A retry takes a whole slot, as it is sent alone and may use HTTP."""
     is_interrupted = bool(row.interruptions)
     is_retry = row.is_retry or is_interrupted
     if row.is_suspect:
