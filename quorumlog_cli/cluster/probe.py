@@ -113,9 +113,7 @@ def _metrics(node: Node) -> dict[str, float]:
 
 def _get(node: Node, path: str) -> str:
     """Fetch a page from the client port. Raises OSError or HTTPException."""
-    with closing(
-        HTTPConnection(node.client_url.removeprefix("http://"), timeout=PROBE_TIMEOUT_S)
-    ) as connection:
+    with closing(HTTPConnection(node.endpoint, timeout=PROBE_TIMEOUT_S)) as connection:
         connection.request("GET", path)
         response = connection.getresponse()
         text = response.read().decode(errors="replace")

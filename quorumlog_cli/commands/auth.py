@@ -209,7 +209,6 @@ async def run_user_get(args: argparse.Namespace, client: Client, output: Output)
 
 async def _fetch_role(client: Client, role: str, header: Header) -> Role:
     """Fetch one of a user's roles. The root role can be granted even if it was never added."""
-    from kvstore.client import EVERY_KEY_FROM
     from kvstore.client.auth import Permission, Role
 
     if role == "root":

@@ -109,11 +109,7 @@ def run_check(args: argparse.Namespace) -> Exit:
                 return status
         report = _check(args, history, evidence, progress)
     draw_status = _write_html(args, report)
-
-    def show(output: Output) -> None:
-        _print(output, report, has_html=args.html is not None)
-
-    print_status = print_locally(args, show)
+    print_status = print_locally(args, lambda output: _print(output, report, has_html=args.html is not None))
     if print_status != Exit.OK:
         return print_status
     return _STATUSES[report.status] if draw_status == Exit.OK else draw_status
@@ -244,6 +240,7 @@ async def _read_state(member: Client, revision: int, timeout_s: float) -> State:
     from kvstore.checking.history import Kv
     from kvstore.client import RequestRefused
     from kvstore.client.errors import FUTURE_REVISION_TEXT
+    from quorumlog_cli.history.messages import kv_from
 
     deadline_s = time.monotonic() + timeout_s
     while True:
@@ -251,10 +248,7 @@ async def _read_state(member: Client, revision: int, timeout_s: float) -> State:
         async with member:
             try:
                 async for page in member.range_pages(b"\0", b"\0", revision=revision, serializable=True):
-                    for kv in page.kvs:
-                        kvs[kv.key] = Kv(
-                            kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease
-                        )
+                    kvs.update((kv.key, kv_from(kv)) for kv in page.kvs)
                 return State(member.endpoints[0], revision, kvs)
             except RequestRefused as error:
                 if error.message != FUTURE_REVISION_TEXT or time.monotonic() > deadline_s:

@@ -401,7 +401,8 @@ def main(arguments: Sequence[str], program: str) -> int:
 
 def _run(arguments: list[str], settings: Settings, output: Output) -> int:
     name, *given = arguments or ["help"]
-    options, other_args = _parse_login_options([] if name in _WRAPPERS else given)
+    own_args = [] if name in _WRAPPERS else given
+    options, other_args = _parse_options(lambda parser: add_login_options(parser, default=None), own_args)
     given = given if name in _WRAPPERS else other_args
     if name in _HELP_WORDS or (given[:1] in (["-h"], ["--help"]) and name not in _WRAPPERS):
         output.text_lines(_help(settings, given if name in _HELP_WORDS else [name]).splitlines())
@@ -417,11 +418,6 @@ def _run(arguments: list[str], settings: Settings, output: Output) -> int:
             words = command.read(name, given, current)
         current.login = login
         return command.run(current, output, *words, **int_options) or 0
-
-
-def _parse_login_options(arguments: list[str]) -> tuple[argparse.Namespace, list[str]]:
-    """Return the login options, and the other arguments. Raises UsageError."""
-    return _parse_options(lambda parser: add_login_options(parser, default=None), arguments)
 
 
 def _parse_int_options(command: Command, arguments: list[str]) -> tuple[dict[str, int | None], list[str]]:

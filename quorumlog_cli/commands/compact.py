@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from quorumlog_cli.console.arguments import add_command, count
 from quorumlog_cli.console.exits import Exit, complain, login_hint
@@ -36,8 +36,6 @@ example:
   quorumlog compact && quorumlog defrag --timeout 1m
 """
 
-_COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
-
 
 def add_arguments(subparsers: Any) -> None:
     parser = add_command(
@@ -62,6 +60,7 @@ def add_arguments(subparsers: Any) -> None:
 @with_client(is_write=True)
 async def run_compact(args: argparse.Namespace, client: Client, output: Output) -> None:
     from kvstore.client import RequestRefused
+    from kvstore.client.errors import COMPACTED_TEXT
 
     revision = args.revision
     if revision is None:
@@ -70,7 +69,7 @@ async def run_compact(args: argparse.Namespace, client: Client, output: Output) 
         await client.compact(revision, physical=args.physical)
     except RequestRefused as error:
         # It is not an error if the current revision is already compacted: there is nothing to drop.
-        if args.revision is not None or error.message != _COMPACTED:
+        if args.revision is not None or error.message != COMPACTED_TEXT:
             raise
     output.result(f"compacted revision {revision}", json={"revision": revision})
 

@@ -91,8 +91,6 @@ _SHELL_SPECIAL: Final = re.compile(r'["$`\\]')
 """Characters that are special to the shell inside double quotes. Names come from other members."""
 _ESCAPE_TEMPLATE: Final = r"\\\g<0>"
 
-_PEER_URLS: Final = ("--peer-urls", "http://HOST:PORT,...")
-
 _MEMBER_ARGUMENT_HELP = "name of the member, or its id in hexadecimal"
 
 
@@ -140,10 +138,8 @@ def add_arguments(subparsers: Any) -> None:
 
 
 def _add_peer_urls(parser: argparse.ArgumentParser) -> None:
-    flag, metavar = _PEER_URLS
-    parser.add_argument(
-        flag, metavar=metavar, required=True, type=_urls, help="addresses at which the other members reach it"
-    )
+    text = "addresses at which the other members reach it"
+    parser.add_argument("--peer-urls", metavar="http://HOST:PORT,...", required=True, type=_urls, help=text)
 
 
 def _add_list_options(parser: argparse.ArgumentParser) -> None:

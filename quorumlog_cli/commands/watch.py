@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import argparse
 import os
-import shutil
 import subprocess
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any
 
 from quorumlog_cli.commands.kv import bounds, define_range
+from quorumlog_cli.commands.program import check_program
 from quorumlog_cli.console.arguments import add_command, count
-from quorumlog_cli.console.exits import Exit, UsageError, complain
+from quorumlog_cli.console.exits import Exit, complain
 from quorumlog_cli.console.output import Output, event_json, print_kvs
 from quorumlog_cli.console.runner import run
 
@@ -55,8 +55,7 @@ def add_arguments(subparsers: Any) -> None:
 
 def run_watch(args: argparse.Namespace) -> Exit:
     key, range_end = bounds(args, is_hex=args.hex)
-    if args.program and shutil.which(args.program[0]) is None:
-        raise UsageError(f"there is no program {args.program[0]!r}")
+    check_program(args.program)
 
     async def action(client: Client, output: Output) -> None:
         events = client.watch(key, range_end, start_revision=args.rev, prev_kv=args.prev_kv)

@@ -58,7 +58,8 @@ class Output:
     def __init__(self, output_format: str, *, is_hex: bool, stream: BinaryIO | None = None) -> None:
         self.format = output_format
         self.is_hex = is_hex
-        self._stream = stream or _standard_output()
+        # If the caller closed standard output (`>&-`), the output is dropped.
+        self._stream: BinaryIO = stream or (sys.stdout.buffer if sys.stdout is not None else io.BytesIO())
         self.is_terminal = self._stream.isatty()
 
     @property
@@ -157,11 +158,6 @@ class Output:
             self.flush()
         except OutputError:
             drop_output()
-
-
-def _standard_output() -> BinaryIO:
-    """Return the binary standard output. If the caller closed it (`>&-`), the output is dropped."""
-    return sys.stdout.buffer if sys.stdout is not None else io.BytesIO()
 
 
 def _decoded(data: bytes) -> str:

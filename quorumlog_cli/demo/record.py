@@ -263,15 +263,13 @@ def longest_gap(times_s: Sequence[float], begin_s: float, end_s: float) -> tuple
     return max(pairwise([begin_s, *inner, end_s]), key=lambda pair: pair[1] - pair[0])
 
 
-def acknowledged_s(
-    answers: Iterable[Answer], nodes: Collection[str], *, kind: Kind = "write", begun_s: float = 0.0
-) -> list[float]:
-    """Return the times at which these nodes acknowledged calls that started at or after `begun_s`."""
+def acknowledged_s(answers: Iterable[Answer], nodes: Collection[str], *, begun_s: float = 0.0) -> list[float]:
+    """Return the times at which these nodes acknowledged writes that started at or after `begun_s`."""
     return sorted(
         answer.end_s
         for answer in answers
         if answer.outcome == "acknowledged"
-        and answer.kind == kind
+        and answer.kind == "write"
         and answer.node in nodes
         and answer.begin_s >= begun_s
     )

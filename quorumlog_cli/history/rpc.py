@@ -148,11 +148,9 @@ class Rpc:
         request = rpc_pb2.HashKVRequest(revision=revision)
         return await self._call("Maintenance/HashKV", request, rpc_pb2.HashKVResponse, timeout_s)
 
-    async def read_all(
-        self, *, revision: int = 0, serializable: bool = False, timeout_s: float | None = None
-    ) -> rpc_pb2.RangeResponse:
+    async def read_all(self, *, revision: int = 0, serializable: bool = False) -> rpc_pb2.RangeResponse:
         request = rpc_pb2.RangeRequest(key=ALL, range_end=ALL, revision=revision, serializable=serializable)
-        return await self.range(request, timeout_s)
+        return await self.range(request)
 
 
 async def perform(rpc: Rpc, operation: Operation, timeout_s: float) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from abc import abstractmethod
 from functools import partial
 from http import HTTPStatus
 from typing import Final
@@ -67,9 +66,9 @@ class CallFault(Fault):
             self._in_flight -= 1
             self._last_reply_s = time.monotonic()
 
-    @abstractmethod
     async def _fail(self, forward: Forward) -> Reply:
-        """Handle the call at which the fault is injected."""
+        """Handle the call at which the fault is injected. By default, drop it."""
+        return self._error(f"the {self._call} is lost", HTTPStatus.GATEWAY_TIMEOUT)
 
     async def _follow_up(self, call: Call, forward: Forward) -> Reply:
         """Handle a later call for the failed call's branch: a retry, a check-back or a compensation."""
@@ -102,9 +101,6 @@ class LostAction(CallFault):
         """Drop the call, and keep dropping its retries for `hold_s`, so that the caller gives up."""
         super().__init__(call, timeline, limit_s)
         self._drop_retries_until_s = time.monotonic() + hold_s
-
-    async def _fail(self, forward: Forward) -> Reply:
-        return self._error(f"the {self._call} is lost", HTTPStatus.GATEWAY_TIMEOUT)
 
     async def _follow_up(self, call: Call, forward: Forward) -> Reply:
         if call.op == self._call.op and time.monotonic() < self._drop_retries_until_s:
@@ -174,9 +170,6 @@ class CallsInOrder(CallFault):
         return await (
             forward() if self._has_ended else super().call(call, partial(self._enqueue, call, forward))
         )
-
-    async def _fail(self, forward: Forward) -> Reply:
-        return self._error(f"the {self._call} is lost", HTTPStatus.GATEWAY_TIMEOUT)
 
     async def _enqueue(self, call: Call, forward: Forward) -> Reply:
         if call.branch != self._call.branch:
