@@ -114,6 +114,8 @@ class _Request(NamedTuple):
 
 
 class _Connection:
+    """One connection and its protocol state."""
+
     def __init__(self, stream: Stream, owner: object) -> None:
         self.stream = stream
         self.owner = owner
@@ -318,13 +320,25 @@ def _prepare(
 ) -> _Request:
     parts = split_url(url)
     unframed = {k: v for k, v in headers if k.lower() not in ("content-length", "transfer-encoding")}
+    event = _build_request(method, parts, dict(params), unframed)
+    return _Request(
+        _server(parts, address), event, h11.Connection(h11.CLIENT).send(event).removesuffix(b"\r\n")
+    )
+
+
+def _build_request(
+    method: str, parts: SplitResult, params: Mapping[str, str], headers: Mapping[str, str]
+) -> h11.Request:
     query = "&".join(filter(None, (parts.query, urlencode(params))))
     target = quote(parts.path or "/", safe=_URL_CHARACTERS)
-    all_headers = merged({"Host": parts.netloc.encode("idna").decode(), "Accept": "*/*"}, unframed)
-    event = h11.Request(
+    defaults = {
+        "Host": parts.netloc.encode("idna").decode(),
+        "Accept": "*/*",
+    }
+    return h11.Request(
         method=method,
         target=target + (f"?{quote(query, safe=_URL_CHARACTERS)}" if query else ""),
-        headers=[(name.encode(), value.strip(" \t").encode()) for name, value in all_headers.items()],
+        headers=[
+            (name.encode(), value.strip(" \t").encode()) for name, value in merged(defaults, headers).items()
+        ],
     )
-    head = h11.Connection(h11.CLIENT).send(event).removesuffix(b"\r\n")
-    return _Request(_server(parts, address), event, head)

@@ -84,14 +84,18 @@ class _Connection:
     def __init__(self, url: str) -> None:
         from aio_pika.connection import Connection, make_url
 
-        self._client: Any = Connection(make_url(url))
-        self._opening = asyncio.create_task(self._client.connect())
+        self._client = Connection(make_url(url))
+        self._opening: asyncio.Task[Any] = asyncio.create_task(self._open())
         self._opening.add_done_callback(_retrieve_exception)
         self._idle_channels: list[Any] = []
         self._channel_number = 0
         self._senders = 0
         self._drained = asyncio.Event()
         self._missing_exchanges: set[str] = set()
+
+    async def _open(self) -> Any:
+        await self._client.connect()
+        return self._client
 
     def has_failed(self) -> bool:
         """Return whether the connection is closed. aio-pika's `is_closed` misses a close by the broker."""
@@ -123,8 +127,7 @@ class _Connection:
         self._senders += 1
         self._drained.clear()
         try:
-            await shield(self._opening)
-            await self._client.transport.ready()  # waits while it is blocked
+            await (await shield(self._opening)).transport.ready()  # waits while it is blocked
             await self._route(message)
         finally:
             self._senders -= 1
@@ -171,7 +174,7 @@ class _Connection:
         )
         channel = self._idle_channels.pop() if self._idle_channels else None
         if channel is None or channel.is_closed:
-            channel = await self._client.channel(self._next_channel_number(), on_return_raises=True)
+            channel = await self._opening.result().channel(self._next_channel_number(), on_return_raises=True)
         try:
             target = await channel.get_exchange(exchange, ensure=False)
             confirmation = await target.publish(record, routing_key, mandatory=True)
