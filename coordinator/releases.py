@@ -24,12 +24,6 @@ LOG_INTERVAL_S: Final = 10.0
 """A rejected worker retries several times a second, and there may be many such workers."""
 
 
-def why_refused(worker: str, release: int, journal_format: int) -> str | None:
-    """Return why a worker is incompatible with this release, or None. 0 means that the worker did not report
-    that number. A worker that reports neither is accepted, since both are optional."""
-    return why_incompatible(worker, release or (OUTDATED if 0 < journal_format < UNNUMBERED_FORMAT else 0))
-
-
 class Releases:
     """Rejects incompatible workers, and rejects new work while an incompatible executor is alive.
 
@@ -47,8 +41,12 @@ class Releases:
         self._next_log_s = -inf
 
     def check_worker(self, worker: str, release: int, journal_format: int) -> None:
-        """Raise BadRequest if a worker is incompatible. `worker` describes it in the error message."""
-        if why := why_refused(worker, release, journal_format):
+        """Raise BadRequest if a worker is incompatible. `worker` describes it in the error message.
+
+        `release` and `journal_format` are optional, and 0 if not reported. A worker with neither is accepted.
+        """
+        release = release or (OUTDATED if 0 < journal_format < UNNUMBERED_FORMAT else 0)
+        if why := why_incompatible(worker, release):
             text = f"{why}. It gets no workflows: install quorumlog-client 0.{RELEASE} there, and restart it"
             self._log(text)
             raise BadRequest(text)

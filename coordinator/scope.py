@@ -11,9 +11,6 @@ from typing import Final
 
 from coordinator.errors import Forbidden
 from coordinator.transaction import Transaction
-from quorumlog._protocol.limits import NAME_CHARACTERS_MAX
-
-SERVICE_CHARACTERS_MAX: Final = NAME_CHARACTERS_MAX
 
 
 @dataclass(frozen=True, slots=True)

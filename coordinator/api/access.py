@@ -21,7 +21,8 @@ from urllib.parse import unquote
 
 from coordinator.api.messages import Request
 from coordinator.errors import Forbidden, NoTokenFile, Unauthenticated
-from coordinator.scope import SERVICE_CHARACTERS_MAX, UNBOUND, Scope
+from coordinator.scope import UNBOUND, Scope
+from quorumlog._protocol.limits import NAME_CHARACTERS_MAX
 from quorumlog._text.files import decoded
 from quorumlog._text.words import unquoted
 
@@ -259,6 +260,6 @@ def _parse_rights(words: Iterable[str]) -> tuple[frozenset[Role], Scope]:
 def _service_name(text: str) -> str:
     """Parse a service name, in which spaces and commas are percent-encoded."""
     name = unquote(text.strip("\"'"))
-    if not 0 < len(name) <= SERVICE_CHARACTERS_MAX or not name.isprintable():
-        raise ValueError(f"the name of a service has 1 to {SERVICE_CHARACTERS_MAX} printable characters")
+    if not 0 < len(name) <= NAME_CHARACTERS_MAX or not name.isprintable():
+        raise ValueError(f"the name of a service has 1 to {NAME_CHARACTERS_MAX} printable characters")
     return name

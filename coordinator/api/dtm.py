@@ -40,7 +40,6 @@ from coordinator.errors import (
 )
 from coordinator.models.workflow import CALLBACK_BRANCH_ID
 from coordinator.scope import Scope
-from coordinator.storage import digests
 from coordinator.storage.digests import digest
 from coordinator.storage.workflows import Outcome
 from coordinator.transaction import (
@@ -349,7 +348,7 @@ class DtmWorkflows:
             tags=(name[:TAG_CHARACTERS_MAX],),
         )
         identity = replace(transaction, branches=[], custom_data=json.dumps([name, data]))
-        transaction.digest = digests.digest(identity)
+        transaction.digest = digest(identity)
         return transaction
 
     async def register(self, body: Fields, scope: Scope) -> dict[str, Any]:

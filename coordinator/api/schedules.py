@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from coordinator import cron, schedules
+from coordinator import cron
 from coordinator.api import bodies
 from coordinator.api.access import Role
 from coordinator.api.answers import answer
@@ -24,11 +24,7 @@ CRON_CHARACTERS_MAX: Final = 256
 
 class Schedules:
     def __init__(self, coordinator: Coordinator) -> None:
-        self._coordinator = coordinator
-
-    @property
-    def _schedules(self) -> schedules.Schedules:
-        return self._coordinator.workflows.schedules
+        self._schedules = coordinator.workflows.schedules
 
     def routes(self) -> list[Route]:
         return [

@@ -78,9 +78,7 @@ async def _correction(kv: KV, position: str) -> Write:
     gid = keys.gid_of(position)
     try:
         stored = await records.read(kv, gid)
-    except encoding.UnknownVersion:
-        return Write()  # a newer release wrote it, and maintains the index
-    except Unreadable:
+    except encoding.UnknownVersion, Unreadable:  # a newer release maintains its own index entries
         return Write()
     if stored is None or stored.was_removed or keys.position(stored.transaction) != position:
         return Write(deletes=[prefix + position for prefix in _PREFIXES])

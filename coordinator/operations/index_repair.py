@@ -17,6 +17,7 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import batched
 from operator import attrgetter
 from typing import Final
 
@@ -80,8 +81,8 @@ class IndexRepair:
             await asyncio.sleep(DELAY_S)
             self._wake.clear()
             gids, self._suspects = sorted(self._suspects), set()
-            for first in range(0, len(gids), BATCH):
-                await asyncio.gather(*map(self._check, gids[first : first + BATCH]))
+            for batch in batched(gids, BATCH, strict=False):
+                await asyncio.gather(*map(self._check, batch))
                 await asyncio.sleep(YIELD_S)
 
     async def _check(self, gid: str) -> None:

@@ -17,7 +17,6 @@ from coordinator.models.message import CHECK_BACK
 from coordinator.transaction import Call, CallKey, CallStatus, Result, Transaction
 from quorumlog._protocol.grpc_calls import method_of
 
-_COMPENSATIONS: Final = {"action": "compensate"}
 _ROLLBACK_OPS: Final = ("compensate", "cancel", "rollback")
 
 
@@ -28,8 +27,8 @@ def skip(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None
             f" has, mark {key} as done. If it has not, stop the transaction"
         )
     _finish(transaction, key, unix_ms)
-    if key.op in _COMPENSATIONS:
-        _finish(transaction, CallKey(key.branch_id, _COMPENSATIONS[key.op]), unix_ms)
+    if key.op == "action":
+        _finish(transaction, CallKey(key.branch_id, "compensate"), unix_ms)
 
 
 def done(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None:
@@ -57,10 +56,9 @@ def is_applied(transaction: Transaction, key: CallKey, how: str, url: str) -> bo
     """Return whether this repair has been applied already, so that retrying the request is idempotent."""
     if how == "redirect":
         return transaction.redirects.get(key) == url
-    compensation = _COMPENSATIONS.get(key.op) if how == "skip" else None
-    return transaction.is_done(key) and (
-        compensation is None or transaction.is_done(CallKey(key.branch_id, compensation))
-    )
+    if how == "skip" and key.op == "action":
+        return transaction.is_done(key) and transaction.is_done(CallKey(key.branch_id, "compensate"))
+    return transaction.is_done(key)
 
 
 def check(transaction: Transaction, key: CallKey, now: int) -> None:

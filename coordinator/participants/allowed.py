@@ -217,7 +217,9 @@ class AllowList:
         if target.service is not None:
             for instance in listed_instances(target.service):
                 self.check(target.at(instance).url)
-            self._check_service(target)
+            if not self._allows_any:  # the rules apply to an instance's address, which each call looks up
+                hint = f"To allow it, list the addresses of its instances in {FLAG}"
+                raise Forbidden(f"{target.host} is not allowed. {hint}")
             return
         address = target.address
         if not self._is_covered(target.host, target.port, address):
@@ -231,14 +233,6 @@ class AllowList:
         listeners = {listener for host in cluster_hosts if (listener := parse_address(host)) is not None}
         if target.host in cluster_hosts or (address is not None and self._is_own(address, listeners)):
             raise _cluster_address_error(target.host, target.port)
-
-    def _check_service(self, target: Target) -> None:
-        """Raise ValueError if a registered service can never be called. The rules apply to the address of an
-        instance, which is looked up for each call."""
-        if not self._allows_any:
-            raise Forbidden(
-                f"{target.host} is not allowed. To allow it, list the addresses of its instances in {FLAG}"
-            )
 
     async def resolve(self, host: str, port: int) -> list[Address]:
         """Return the addresses at which `host`, as normalized by `parse_host`, may be called on this port.

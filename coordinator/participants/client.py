@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ssl
 import time
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Sequence
@@ -87,22 +86,19 @@ class Participants:
         allowed: AllowList,
         *,
         find_service: Find = find_none,
-        tls: ssl.SSLContext | None = None,
         now: Callable[[], float] = time.monotonic,
         signing_keys: Callable[[], Keys] = tuple,
     ) -> None:
-        """`tls` replaces the system's certificates for https. `now` measures call durations. `signing_keys`
-        returns the current keys for signing calls."""
+        """`now` measures call durations. `signing_keys` returns the current keys for signing calls."""
         self._allowed = allowed
         self._services = Services(find_service)
-        self._tls = tls
         self._now = now
         self._signing_keys = signing_keys
         self._connections: Connections | None = None
 
     async def start(self) -> None:
         self._timeouts = Timeouts()
-        self._connections = Connections(self._tls, ANSWER_BYTES_MAX)
+        self._connections = Connections(None, ANSWER_BYTES_MAX)
         self._channels = Channels()
 
     async def close(self) -> None:

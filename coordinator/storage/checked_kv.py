@@ -59,7 +59,7 @@ class CheckedKV:
         return {key: corruption.problem for key, corruption in sorted(self._corrupt.items())}
 
     def catch_up(self) -> Coroutine[Any, Any, None]:
-        return asyncio.sleep(0) if is_serializable() else self._kv.catch_up()
+        return asyncio.sleep(0) if _IS_SERIALIZABLE.get() else self._kv.catch_up()
 
     def write(self, write: Write) -> Coroutine[Any, Any, int | None]:
         return self._kv.write(write)
@@ -167,12 +167,5 @@ def serializable_reads() -> Iterator[None]:
 
     The setting is a context variable, so it covers every read of the request.
     """
-    token = _IS_SERIALIZABLE.set(True)
-    try:
+    with _IS_SERIALIZABLE.set(True):
         yield
-    finally:
-        _IS_SERIALIZABLE.reset(token)
-
-
-def is_serializable() -> bool:
-    return _IS_SERIALIZABLE.get()

@@ -203,7 +203,8 @@ class Stored:
             for branch_id in sorted(transaction.results.keys() - self.results):
                 puts[result_key(gid, branch_id)] = transaction.results[branch_id].encode()
         self._pending = new_indexes, timeline, log, head
-        return Write(_conditions(key, self.revision, executor), puts, deletes, deleted_ranges)
+        conditions = {key: self.revision, REGISTRY: executor} if executor else {key: self.revision}
+        return Write(conditions, puts, deletes, deleted_ranges)
 
     def written(self, revision: int) -> None:
         """Record that the write from the last `update` was applied."""
@@ -212,10 +213,6 @@ class Stored:
         self.results = frozenset(self.transaction.results)
         if self.log:
             self.transaction.settle()
-
-
-def _conditions(key: str, revision: int, executor: int) -> dict[str, int]:
-    return {key: revision, REGISTRY: executor} if executor else {key: revision}
 
 
 def branch_put(gid: str, branch: Branch) -> tuple[str, bytes]:

@@ -16,6 +16,7 @@ import sqlite3
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import batched
 from typing import Final, NamedTuple
 
 from coordinator.storage.etcd.mirror import Mirror, MirrorLost
@@ -279,6 +280,5 @@ def _nested_txn(write: Write, width_left: int) -> Txn:
         *(Delete(start, end) for start, end in write.deleted_ranges),
     )
     if len(operations) > width_left:
-        starts = range(0, len(operations), CHUNK_OPERATIONS)
-        operations = tuple(Txn(success=operations[start : start + CHUNK_OPERATIONS]) for start in starts)
+        operations = tuple(Txn(success=each) for each in batched(operations, CHUNK_OPERATIONS, strict=False))
     return Txn(conditions, operations)
