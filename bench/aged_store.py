@@ -1,4 +1,4 @@
-"""Fills a cluster with finished transactions and with tombstones, which remember the ids of removed ones.
+"""Fills a cluster with finished transactions and tombstones (the ids of purged transactions).
 
 Running a million transactions would take an hour, so the records are built with the coordinator's own
 functions and written directly through the store's API.

@@ -1,4 +1,4 @@
-"""A worker that starts its own workflows, as users of durable functions do, and the handle of its process.
+"""The worker loop for workflow benchmarks, in which a worker starts its own workflows, and a process handle.
 
 The worker reads loads from standard input, one per line, and writes their figures to standard output. It
 needs only the standard library, because it may run where the project is not installed.
@@ -60,7 +60,7 @@ class Application:
             print(json.dumps(load), file=self._process.stdin, flush=True)
         answer = self._process.stdout.readline()
         if not answer:
-            raise ApplicationDied(f"{self._process.args[2]} ended with status {self._process.wait()}")
+            raise ApplicationDied(f"{self._process.args[2]} exited with status {self._process.wait()}")
         figures: dict[str, Any] = json.loads(answer)
         return figures
 
@@ -102,7 +102,7 @@ class ParticipantClient:
         answer = await connection.exchange(post(path, b"{}"))
         self._idle.append(connection)
         if status(answer) != 200:
-            raise Failed(f"the participant answered HTTP {status(answer)}")
+            raise Failed(f"the participant returned HTTP {status(answer)}")
         return answer.partition(b"\r\n\r\n")[2].decode()
 
     def close(self) -> None:

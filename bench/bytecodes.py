@@ -85,7 +85,7 @@ class SteppedLoop(asyncio.SelectorEventLoop):
         end_s = time.monotonic() + TIMEOUT_S
         while not is_done():
             if time.monotonic() > end_s:
-                raise TimeoutError("the members do not answer")
+                raise TimeoutError("timed out waiting for the members")
             self.now_s += step_s
             self.step()
 
@@ -216,7 +216,7 @@ def _count_one(loop: SteppedLoop, client: RawClient, path: str, request: bytes) 
         loop.now_s += AFTERMATH_S
         _settle(loop, counts)
     if not client.response:
-        raise ValueError(f"{path} has failed")
+        raise ValueError(f"the call to {path} failed")
     by_function: Counter[str] = Counter()
     for code, number in counts.items():
         by_function[f"{_short(code.co_filename)}:{code.co_qualname}"] += number
@@ -272,7 +272,9 @@ def measure(arguments: argparse.Namespace) -> runner.Result:
 
 def main(argv: list[str] | None = None) -> int:
     parser = runner.new_parser(__doc__)
-    parser.add_argument("--by", choices=("file", "function"), help="also list where the bytecodes are")
+    parser.add_argument(
+        "--by", choices=("file", "function"), help="break the counts down by file or function"
+    )
     return runner.run(measure, parser.parse_args(argv))
 
 

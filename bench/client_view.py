@@ -66,7 +66,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--only", choices=(*FAULTS, "sessions", "services"), help="measure only this")
     arguments = parser.parse_args(argv)
     if arguments.only in (None, "slow disk") and not shutil.which("strace"):
-        parser.error("the slow disk needs strace. Install it, or choose something else with --only")
+        parser.error("the slow-disk case requires strace. Install it, or select another case with --only")
     return runner.run(_benchmark, arguments, starts_etcd=arguments.only in (None, *FAULTS))
 
 
@@ -89,7 +89,7 @@ async def _faults(faults: Sequence[str], rounds: int, directory: Path) -> str:
             async with _cluster(kind, directory) as cluster:
                 impacts.append(await _observe(cluster, fault))
             progress(f"round {number}, {fault}, {kind}: {impacts[-1]}")
-    rows = [["fault", "cluster", "errors in all", "longest call, median", "worst", "latency at the end"]]
+    rows = [["fault", "cluster", "total errors", "longest call, median", "worst", "final latency"]]
     for (fault, kind), impacts in results.items():
         errors, longest_s, final_s = zip(*impacts, strict=True)
         times_s = (statistics.median(longest_s), max(longest_s), statistics.median(final_s))
@@ -118,7 +118,7 @@ async def _observe(cluster: LocalCluster, fault: str) -> Impact:
 
 
 async def _cost(rounds: int, directory: Path) -> str:
-    rows = [["puts in flight", "without sessions", "with sessions", "ratio, median", "least", "most"]]
+    rows = [["puts in flight", "without sessions", "with sessions", "median ratio", "min", "max"]]
     async with _cluster("quorumlog", directory) as cluster:
         endpoint = cluster.members[await cluster.leader()].endpoint
         for in_flight in (1, 32, 256):
@@ -171,7 +171,7 @@ async def _slow_disk(pid: int) -> AsyncIterator[None]:
         yield
     finally:
         if tracer.returncode is not None:
-            raise RuntimeError("strace could not attach to the leader, so its disk was not slow")
+            raise RuntimeError("strace could not attach to the leader, so no disk delay was injected")
         tracer.terminate()
         await tracer.wait()
 

@@ -2,24 +2,24 @@
 """Measure distributed transactions: their throughput, latency and CPU time.
 
     python bench/coordinator.py                             # sagas; 1, 32 and 256 in flight
-    python bench/coordinator.py --base ../old --rounds 3    # also the nodes of another checkout
-    python bench/coordinator.py --etcd --rounds 3           # also the coordinator on three members of etcd
-    python bench/coordinator.py --grpc --rounds 3           # also sagas over gRPC, with a gRPC participant
-    python bench/coordinator.py --aged --nodes 1 --rounds 5 # also on a store that is full of old transactions
-    python bench/coordinator.py --dbos ../dbos/bin/python   # also DBOS on PostgreSQL
-    python bench/coordinator.py --model workflow --dbos ../dbos/bin/python    # durable functions of both
+    python bench/coordinator.py --base ../old --rounds 3    # compare with another checkout
+    python bench/coordinator.py --etcd --rounds 3           # add the coordinator on a three-member etcd
+    python bench/coordinator.py --grpc --rounds 3           # add sagas over gRPC, with a gRPC participant
+    python bench/coordinator.py --aged --nodes 1 --rounds 5 # add a store that is full of old transactions
+    python bench/coordinator.py --dbos ../dbos/bin/python   # add DBOS on PostgreSQL
+    python bench/coordinator.py --model workflow --dbos ../dbos/bin/python    # durable functions in both
     python bench/coordinator.py --model workflow --steps 200 --in-flight 1 --nodes 1
     python bench/coordinator.py --model tcc msg --in-flight 32 --json result.json
 
 Each transaction has two steps (or --steps), whose participant does no work and responds immediately. It
-counts when its outcome is known.
-A measurement ends after --count transactions or --duration seconds, whichever comes first.
+is counted once its outcome is known. A measurement ends after --count transactions or --duration seconds,
+whichever comes first.
 
 The systems take turns, and their order alternates between rounds. Ratios compare figures of the same round.
-SIGSTOP pauses those that are not being measured.
+Systems that are not being measured are paused with SIGSTOP.
 
-The report shows the CPU time per transaction: of the whole system, of its busiest node or process,
-and of the load, which runs on the same machine: the generator and the participant.
+The report shows the CPU time per transaction for the whole system, its busiest node or process, and the
+load generator and participant, which run on the same machine.
 
 DBOS, Restate's SDK and the nodes of --base must run on the same Python binary as this program, because builds
 differ in speed. For DBOS: .venv/bin/python -m venv ../dbos && ../dbos/bin/pip install dbos
@@ -72,7 +72,7 @@ COSTS = ("system", "busiest", "generator", "participant")
 
 
 def measure(systems: Sequence[System], load: Load, rounds: int) -> dict[str, Any]:
-    """Give all systems the same load in turns, and compare the first one with the others."""
+    """Run the same load against each system in turn, and compare the first one with the others."""
     measured: list[dict[str, Any]] = []
     for order in runner.alternating(systems, rounds):
         figures = {}
@@ -132,9 +132,9 @@ def table(points: Sequence[dict[str, Any]]) -> str:
 
 
 def errors(points: Sequence[dict[str, Any]]) -> list[str]:
-    """Return a sentence for each reason why transactions failed."""
+    """Return one message per distinct transaction error."""
     return [
-        f"{point['model']}, {point['in_flight']} in flight, {name}: {times} times {reason}"
+        f"{point['model']}, {point['in_flight']} in flight, {name}: {times} failed: {reason}"
         for point in points
         for round_ in point["rounds"]
         for name, figures in round_["figures"].items()
@@ -144,7 +144,7 @@ def errors(points: Sequence[dict[str, Any]]) -> list[str]:
 
 def _program(text: str) -> Path:
     if not Path(text).is_file():
-        raise argparse.ArgumentTypeError(f"there is no program {text}")
+        raise argparse.ArgumentTypeError(f"no such program: {text}")
     return Path(text).absolute()
 
 
@@ -166,7 +166,9 @@ def _checkout(text: str) -> Path:
 
 def _require_our_interpreter(python: Path, remedy: str) -> None:
     if problem := mismatch(python):
-        raise argparse.ArgumentTypeError(f"{problem}. Create its environment with ours: {remedy}")
+        raise argparse.ArgumentTypeError(
+            f"{problem}. Recreate its environment with this interpreter: {remedy}"
+        )
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -183,42 +185,42 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--etcd", action="store_true", help="also measure `quorumlog coordinator` on etcd")
     parser.add_argument("--grpc", action="store_true", help="also measure sagas over gRPC")
-    parser.add_argument("--aged", action="store_true", help="also measure nodes whose store is filled first")
+    parser.add_argument("--aged", action="store_true", help="also measure nodes with a prefilled store")
     parser.add_argument(
         "--finished",
         type=positive_int,
         metavar="N",
         default=1_000_000,
-        help="sagas for --aged (default 1,000,000)",
+        help="finished sagas to prefill for --aged (default 1,000,000)",
     )
     parser.add_argument(
         "--remembered",
         type=positive_int,
         metavar="N",
         default=5_000_000,
-        help="ids for --aged (default 5,000,000)",
+        help="tombstones to prefill for --aged (default 5,000,000)",
     )
     parser.add_argument(
         "--dbos",
         type=partial(_python_with, "dbos", "dbos"),
         metavar="PYTHON",
-        help="also measure DBOS, from the environment of this interpreter",
+        help="also measure DBOS, using this Python interpreter",
     )
     parser.add_argument(
         "--restate",
         type=partial(_python_with, "restate", "'restate-sdk[serve]'"),
         metavar="PYTHON",
-        help="also measure Restate, with the SDK of this interpreter",
+        help="also measure Restate, using this Python interpreter",
     )
-    parser.add_argument("--restate-server", type=_program, metavar="PROGRAM", help="needed with --restate")
+    parser.add_argument("--restate-server", type=_program, metavar="PROGRAM", help="required by --restate")
     parser.add_argument(
         "--steps",
         type=positive_int,
         metavar="N",
         default=STEPS,
-        help=f"of a durable function (default {STEPS})",
+        help=f"steps per durable function (default {STEPS})",
     )
-    parser.add_argument("--nodes", type=int, choices=(1, 3), default=3, help="of quorumlog (default 3)")
+    parser.add_argument("--nodes", type=int, choices=(1, 3), default=3, help="cluster size (default 3)")
     parser.add_argument(
         "--target",
         choices=("all", "leader"),
@@ -232,15 +234,15 @@ def _options(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = _parser()
     options = parser.parse_args(argv)
     if options.steps != STEPS and options.model != [WORKFLOW]:
-        parser.error(f"--steps needs --model {WORKFLOW} alone")
+        parser.error(f"--steps requires --model {WORKFLOW}, and no other model")
     if options.etcd and (WORKFLOW in options.model or options.target != "all"):
-        parser.error(f"--etcd works with neither --model {WORKFLOW} nor --target leader")
+        parser.error(f"--etcd cannot be combined with --model {WORKFLOW} or --target leader")
     if options.grpc and options.model != ["saga"]:
-        parser.error("--grpc needs --model saga alone")
+        parser.error("--grpc requires --model saga, and no other model")
     if options.aged and WORKFLOW in options.model:
-        parser.error(f"--aged does not work with --model {WORKFLOW}")
+        parser.error(f"--aged cannot be combined with --model {WORKFLOW}")
     if bool(options.restate) != bool(options.restate_server):
-        parser.error("--restate and --restate-server need each other")
+        parser.error("--restate and --restate-server must be used together")
     if options.restate and not is_isolated():
         parser.error("--restate needs a network namespace with only loopback: see bench/README.md")
     return options
@@ -278,7 +280,7 @@ def _systems(
 
 
 def _benchmark(options: argparse.Namespace) -> Result:
-    """Measure everything. Raises ClusterError, MemberDied, ApplicationDied."""
+    """Run all measurements. Raises ClusterError, MemberDied, ApplicationDied."""
     points = []
     for model in options.model:
         with runner.temporary_directory(options.directory) as directory, ExitStack() as stack:
@@ -322,5 +324,5 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that it stops what it has started
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that cleanup stops the child processes
     sys.exit(main())

@@ -1,8 +1,8 @@
-"""The transaction of coordinator.py as a workflow of DBOS.
+"""The benchmark transaction of coordinator.py, as a DBOS workflow.
 
-    python -m bench.dbos_application URL_OF_THE_DATABASE STEPS PORT_OF_THE_PARTICIPANT
+    python -m bench.dbos_application DATABASE_URL STEPS PARTICIPANT_PORT
 
-Python must have DBOS. The rest of the project need not be installed there.
+Requires DBOS. The project itself need not be installed.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The account of outbox_flow.py as a Kafka consumer of DBOS.
+"""The account service of outbox_flow.py, as a DBOS Kafka consumer.
 
     python bench/dbos_consumer.py ORDERING DATABASE KAFKA SHOP_PORT
 
-Python must have DBOS and confluent-kafka. The rest of the project need not be installed there.
+Requires DBOS and confluent-kafka. The project itself need not be installed.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from sqlalchemy import text
 
 ORDERING, DATABASE, KAFKA, SHOP_PORT, *_ = sys.argv[1:]
 QUEUE_POLL_S = 0.01
-"""With the default, a second, an ordered partition would mostly wait."""
+"""With the default of one second, an ordered partition would be idle most of the time."""
 
 DATABASE = DATABASE.replace("postgresql:", "postgresql+psycopg:")
 settings = {"system_database_url": DATABASE, "kafka_queue_polling_interval_sec": QUEUE_POLL_S}

@@ -75,7 +75,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         type=runner.positive_int,
         default=0,
         metavar="MS",
-        help="the delay of every link between members in each direction, which is half a round trip",
+        help="one-way delay of every link between members",
     )
     arguments = parser.parse_args(argv)
     return runner.run(_benchmark, arguments, starts_etcd=arguments.kind != "quorumlog")
@@ -120,7 +120,7 @@ async def _rounds(cluster: LocalCluster, rounds: range, how: How) -> tuple[list[
         if how == "kill":
             stalls_ms.append(await kill_leader(cluster))
         else:
-            stall_ms, before_ms = await _planned(cluster, how)
+            stall_ms, before_ms = await _planned_handover(cluster, how)
             stalls_ms.append(stall_ms)
             usual_ms.append(before_ms)
         progress(f"{cluster.kind}, round {number + 1}: {stalls_ms[-1]:,.0f} ms")
@@ -129,7 +129,7 @@ async def _rounds(cluster: LocalCluster, rounds: range, how: How) -> tuple[list[
 
 @contextlib.asynccontextmanager
 async def _loaded(cluster: LocalCluster) -> AsyncIterator[tuple[list[Rpc], list[list[float]]]]:
-    """Load all members. Yield the connections, and the times at which each member acknowledged writes."""
+    """Put all members under load. Yield the connections, and when each member acknowledged writes."""
     async with contextlib.AsyncExitStack() as stack:
         rpcs = [
             await stack.enter_async_context(Rpc(member.endpoint, timeout_s=WRITE_TIMEOUT_S))
@@ -142,7 +142,7 @@ async def _loaded(cluster: LocalCluster) -> AsyncIterator[tuple[list[Rpc], list[
             for _ in range(LOADERS)
         ]
         try:
-            await wait_until(lambda: _is_loaded(ends_s), "the load runs")
+            await wait_until(lambda: _is_loaded(ends_s), "the load is running")
             yield rpcs, ends_s
         finally:
             for task in load:
@@ -163,7 +163,7 @@ async def kill_leader(cluster: LocalCluster) -> float:
     return stalled_s * 1000
 
 
-async def _planned(cluster: LocalCluster, how: How) -> tuple[float, float]:
+async def _planned_handover(cluster: LocalCluster, how: How) -> tuple[float, float]:
     """Stop or move the leader. Return the longest stalls after and before that, in milliseconds."""
     leader = await cluster.leader()
     others = [i for i in range(len(cluster.members)) if i != leader]
@@ -242,7 +242,7 @@ async def _write(rpc: Rpc) -> float:
 
 def _table(report: dict[str, list[float]], baseline: dict[str, list[float]], arguments: Any) -> str:
     is_planned = arguments.how != "kill"
-    rows = [["cluster", "rounds", "median", "min", "max", *(["usual, median"] if is_planned else [])]]
+    rows = [["cluster", "rounds", "median", "min", "max", *(["baseline median"] if is_planned else [])]]
     for kind, stalls in report.items():
         figures = [statistics.median(stalls), min(stalls), max(stalls)]
         if is_planned:

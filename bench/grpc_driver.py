@@ -36,16 +36,14 @@ CLIENTS: dict[str, Any] = {"grpc": grpc.aio, "ngrpc": ngrpc}
 
 
 @dataclass(slots=True)
-class Part:
-    """The results of one process."""
-
+class ProcessResult:
     tally: Tally
     seconds: float
     cpu_cores: float
 
 
 def measure(options: Options, driver: str = "grpc") -> Figures:
-    """Run one measurement with the client "grpc" or "ngrpc". Raises DriverError if it cannot be run."""
+    """Run one measurement with the "grpc" or "ngrpc" client. Raises DriverError if it cannot be run."""
     if options.mix.only != "put":
         requests = _requests(options, options.seed)
         asyncio.run(preload(options.endpoints[0], requests, options.timeout_s, CLIENTS[driver]))
@@ -63,10 +61,7 @@ def measure(options: Options, driver: str = "grpc") -> Figures:
     return figures
 
 
-# Several processes
-
-
-def _run_processes(options: Options, driver: str) -> list[Part]:
+def _run_processes(options: Options, driver: str) -> list[ProcessResult]:
     # Spawn instead of fork, which gRPC's threads do not survive.
     context = multiprocessing.get_context("spawn")
     barrier = context.Barrier(options.processes)
@@ -93,7 +88,7 @@ def _run_processes(options: Options, driver: str) -> list[Part]:
     reasons = [result for result in results if isinstance(result, str)]
     if reasons:
         raise DriverError(reasons[0])
-    return [result for result in results if isinstance(result, Part)]
+    return [result for result in results if isinstance(result, ProcessResult)]
 
 
 def _as_completed(pipes: list[Connection]) -> Iterator[Connection]:
@@ -104,12 +99,12 @@ def _as_completed(pipes: list[Connection]) -> Iterator[Connection]:
             yield pipe  # type: ignore[misc] # only connections were waited for
 
 
-def _receive(pipe: Connection) -> Part | str:
+def _receive(pipe: Connection) -> ProcessResult | str:
     try:
-        result: Part | str = pipe.recv()
+        result: ProcessResult | str = pipe.recv()
         return result
     except EOFError:
-        return "a process of the load generator died"
+        return "a load generator process died"
 
 
 def _child(
@@ -130,13 +125,10 @@ def _child(
         barrier.abort()
         pipe.send(str(error))
     except threading.BrokenBarrierError:
-        pipe.send(f"not all {options.processes} processes were connected within {START_TIMEOUT_S:g} s")
+        pipe.send(f"not all {options.processes} processes connected within {START_TIMEOUT_S:g} s")
     finally:
         stopped.set()
         reporter.join()
-
-
-# Progress
 
 
 @contextmanager
@@ -170,10 +162,7 @@ def progress(options: Options, ok_total: Callable[[], int] | None) -> Iterator[N
         reporter.join()
 
 
-# One process
-
-
-def _run(options: Options, driver: str, number: int, tally: Tally, barrier: Barrier | None) -> Part:
+def _run(options: Options, driver: str, number: int, tally: Tally, barrier: Barrier | None) -> ProcessResult:
     import uvloop
 
     def wait_for_others() -> None:
@@ -195,7 +184,7 @@ async def drive(
     tally: Tally,
     number: int = 0,
     on_connected: Callable[[], object] = lambda: None,
-) -> Part:
+) -> ProcessResult:
     """Generate the share of the load that belongs to process `number`, with one of CLIENTS.
 
     `on_connected` is called just before the load starts. Raises DriverError if an endpoint is unreachable.
@@ -207,7 +196,7 @@ async def drive(
         begun_s, cpu_s = time.monotonic(), time.process_time()
         seconds = await _load(options, number, tally, senders)
         cores = (time.process_time() - cpu_s) / (time.monotonic() - begun_s)
-        return Part(tally, seconds, cores)
+        return ProcessResult(tally, seconds, cores)
 
 
 def _requests(options: Options, seed: int) -> MixedRequests:

@@ -1,8 +1,8 @@
-"""Compare ngrpc's server with those of grpcio and grpclib, by a unary call whose handler returns a constant.
+"""Compare ngrpc's server with those of grpcio and grpclib, using a unary call that returns a constant.
 
 Each round restarts the servers one after the other, and loads each with h2load. Every server has one process
-and runs on uvloop. h2load counts the replies, and the kernel the CPU time of the server's threads.
-The project does not depend on grpclib. To include it, give `--grpclib` the interpreter of an environment that
+and runs on uvloop. h2load counts the replies, and the server's CPU time is read from /proc.
+The project does not depend on grpclib. To include it, pass `--grpclib` the interpreter of an environment that
 has grpclib and uvloop. It must be the same Python binary as ours.
 """
 
@@ -59,7 +59,7 @@ def load(port: int, in_flight: int, calls: int, body: Path) -> float:
     output = subprocess.run([*command, url], capture_output=True, text=True, check=True).stdout
     done, rate = _DONE.search(output), _RATE.search(output)
     if done is None or rate is None or done.groups() != (str(calls), "0", "0"):
-        sys.exit(f"h2load did not get all its responses:\n{output}")
+        sys.exit(f"h2load did not receive a successful response to every request:\n{output}")
     return float(rate[1])
 
 
@@ -79,7 +79,7 @@ def measure(
                     break
                 except ConnectionRefusedError:
                     if server.poll() is not None:
-                        sys.exit(f"{name} does not start")
+                        sys.exit(f"{name} failed to start")
                     time.sleep(0.05)
             load(port, CONNECTIONS, calls // 10, body)
             results = {}
@@ -96,10 +96,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = runner.new_parser(__doc__, rounds=5, has_directory=False, has_json=False)
     parser.add_argument("--calls", type=int, default=20_000, help="calls per measurement")
     parser.add_argument(
-        "--in-flight", default="4,32,256", help=f"each a multiple of {CONNECTIONS}, the connections"
+        "--in-flight", default="4,32,256", help=f"multiples of {CONNECTIONS}, the number of connections"
     )
     parser.add_argument(
-        "--grpclib", metavar="PYTHON", help="also measure grpclib, from the environment of this interpreter"
+        "--grpclib", metavar="PYTHON", help="also measure grpclib, using this Python interpreter"
     )
     arguments = parser.parse_args(argv)
     if not shutil.which("h2load"):
@@ -107,7 +107,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     pythons = {"ngrpc": sys.executable, "grpcio": sys.executable}
     if arguments.grpclib:
         if problem := mismatch(Path(arguments.grpclib)):
-            parser.error(f"{problem}. Create its environment with ours: {sys.executable} -m venv DIRECTORY")
+            parser.error(f"{problem}. Recreate its environment with: {sys.executable} -m venv DIRECTORY")
         pythons["grpclib"] = arguments.grpclib
     return runner.run(partial(_benchmark, pythons), arguments)
 

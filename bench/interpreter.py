@@ -23,7 +23,7 @@ def mismatch(python: Path) -> str | None:
             [python.absolute(), "-c", _PRINT_BINARY], capture_output=True, text=True, timeout=_TIMEOUT_S
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        return f"{python} does not run: {error}"
+        return f"cannot run {python}: {error}"
     theirs, ours = done.stdout.strip(), os.readlink("/proc/self/exe")
     if done.returncode or not os.path.isfile(theirs):
         return f"{python} is not a Python interpreter"

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Load any etcd v3 endpoint, and measure throughput, latency percentiles and failures.
+"""Load-test any etcd v3 endpoint, and measure throughput, latency percentiles and failures.
 
     python bench/load.py --endpoints 127.0.0.1:2379 --op put --in-flight 1,32,256
     python bench/load.py --rate 500 --op put=50,get=45,txn=5 --key-distribution zipf --duration 60
@@ -7,7 +7,7 @@
 
 --in-flight N is a closed loop: N requests are always outstanding, and each reply triggers the next request.
 When the server stalls, so does the load, and the percentiles hide how long other clients would have waited.
---rate R is an open loop: requests are due at fixed times, and latencies count from these. The closed loop
+--rate R is an open loop: requests are due at fixed times, and latency is measured from then. The closed loop
 shows the peak throughput, and the open loop the latency below saturation.
 
 The driver `grpc` is grpcio's client, and `ngrpc` the project's own, which needs about half the CPU time.
@@ -60,9 +60,9 @@ def _parser() -> argparse.ArgumentParser:
         "--in-flight",
         default="32",
         metavar="N,...",
-        help="closed loop; several are measured in turn (default 32)",
+        help="closed loop: requests in flight; each value is a separate run (default 32)",
     )
-    loop.add_argument("--rate", metavar="N,...", help="open loop: requests per second; several in turn")
+    loop.add_argument("--rate", metavar="N,...", help="open loop: requests per second, one run per value")
     parser.add_argument(
         "--outstanding-max",
         type=int,
@@ -83,7 +83,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--directory",
         type=Path,
-        help="the servers' data directory, if they run here: the report describes its disk",
+        help="the servers' data directory, if local, so that the report can describe its disk",
     )
     parser.add_argument(
         "--duration", type=float, default=5.0, metavar="S", help="measured seconds (default %(default)g)"
@@ -152,9 +152,9 @@ def _options(arguments: argparse.Namespace) -> Options:
         raise ValueError("--endpoints is empty")
     for name in ("duration", "timeout", "connections", "processes"):
         if getattr(arguments, name) <= 0:
-            raise ValueError(f"--{name} must be above 0")
+            raise ValueError(f"--{name} must be positive")
     if arguments.warmup < 0:
-        raise ValueError("--warmup must not be below 0")
+        raise ValueError("--warmup must not be negative")
     if (
         min(arguments.count, arguments.progress) < 0
         or min(arguments.outstanding_max, arguments.range_keys) < 1
@@ -189,7 +189,7 @@ def _points(arguments: argparse.Namespace, options: Options) -> list[Options]:
     except ValueError:
         rates = [0.0]
     if not 0 < min(rates) <= max(rates) <= 1e6:
-        raise ValueError(f"--rate {arguments.rate}: requests per second, above 0, separated by commas")
+        raise ValueError(f"--rate {arguments.rate}: expected comma-separated rates in (0, 1000000]")
     return [replace(options, rate_per_s=rate) for rate in rates]
 
 
@@ -199,14 +199,14 @@ def in_flight_list(text: str) -> list[int]:
     except ValueError:
         numbers = [0]
     if min(numbers) < 1:
-        raise ValueError(f"--in-flight {text}: numbers from 1 up, separated by commas")
+        raise ValueError(f"--in-flight {text}: expected comma-separated positive integers")
     return numbers
 
 
 def measure(driver: str, options: Options) -> Figures:
     """Run one measurement with this driver. Raises ValueError, DriverError."""
     if options.processes > (options.in_flight if not options.is_open else options.processes):
-        raise ValueError(f"{options.processes} processes for {options.in_flight} in flight")
+        raise ValueError(f"--processes {options.processes} exceeds --in-flight {options.in_flight}")
     return grpc_driver.measure(options, driver)
 
 

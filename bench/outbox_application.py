@@ -1,4 +1,4 @@
-"""The processes of outbox_flow.py: the shop's relay, and the account in each of its forms.
+"""The processes of outbox_flow.py: the shop's relay, and each variant of the account service.
 
 python bench/outbox_application.py ROLE DATABASE KAFKA SHOP_PORT ACCOUNT_PORT
 """
@@ -20,7 +20,7 @@ from quorumlog import Refused, aiohttp_check_back, aiohttp_participant, outbox
 ROLE, DATABASE, KAFKA, SHOP_PORT, ACCOUNT_PORT = sys.argv[1:]
 REVERSE = f"http://127.0.0.1:{SHOP_PORT}/cancel"
 GROUP = {"bootstrap.servers": KAFKA, "group.id": f"account-{os.getpid()}"}
-"""A new group for each run, which need not wait for the killed member of the last one."""
+"""A new consumer group per run, to avoid waiting for the previous run's killed consumer to time out."""
 IS_MYSQL = DATABASE.startswith("mysql")
 
 

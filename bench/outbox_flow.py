@@ -2,22 +2,22 @@
 """Measure the outbox's relay and `outbox.Consumer` on a real Kafka broker, with PostgreSQL and MySQL.
 
     python bench/outbox_flow.py                             all cases but `memory`
-    python bench/outbox_flow.py --dbos ../dbos/bin/python   also DBOS, which needs confluent-kafka there
-    python bench/outbox_flow.py --cases memory --rounds 1   takes some minutes
+    python bench/outbox_flow.py --dbos ../dbos/bin/python   add DBOS (install confluent-kafka with it)
+    python bench/outbox_flow.py --cases memory --rounds 1   takes several minutes
 
 A shop service publishes orders to a topic with eight partitions, and an account service pays them. It refuses
 one in 20, which triggers the shop's compensation. Each process uses default settings and a connection pool.
 
-case       what is measured                                        as a ratio to
+case       what is measured                                        baseline
 ---------  ------------------------------------------------------  -------------------------------------------
 consumer   orders consumed per second by a function (by default,   the guide's plain loop
            with concurrency 8, and also with shared transactions),
            by a URL, and by DBOS (ordered and unordered)
 mysql      the same for a function on MySQL, through SQLAlchemy    the guide's plain loop
 relay      orders sent per second, out of the shop's table
-latency    the median time from the shop's commit to the payment,  a function by default
+latency    the median time from the shop's commit to the payment,  a function with default settings
            at ten orders a second
-memory     the peak of each process, with a backlog of 200,000
+memory     each process's peak RSS, with a backlog of 200,000
 
 The first three cases run with 64 keys and with one. Rates are measured from the first completed order until
 all are complete, for at most ten seconds. Requires Java, and `tests/install-servers sql mysql kafka`.
@@ -139,8 +139,7 @@ class Servers:
         self._connections[database].commit()
         return rows
 
-    def order(self, numbers: range, keys: int) -> None:
-        """Commit orders to the shop's outbox."""
+    def commit_orders(self, numbers: range, keys: int) -> None:
         for number in numbers:
             outbox.add(self._connections["shop"], "kafka://orders", _order(number), key=number % keys)
         self._connections["shop"].commit()
@@ -155,7 +154,7 @@ class Servers:
     def sent(self) -> int:
         return int(self._query("shop", "SELECT COUNT(*) FROM quorumlog_outbox WHERE is_open = 0")[0])
 
-    def ended(self) -> int:
+    def processed(self) -> int:
         return int(self._query("account", "SELECT COUNT(*) FROM payments")[0]) + len(self._cancelled)
 
     def delays_s(self) -> list[float]:
@@ -163,7 +162,7 @@ class Servers:
 
     @contextmanager
     def running(self, role: str) -> Iterator[subprocess.Popen[bytes]]:
-        """Run a role of outbox_application.py, or "DBOS " and an ordering."""
+        """Run outbox_application.py in the given role, or dbos_consumer.py if it is "DBOS <ordering>"."""
         program = [sys.executable, str(_HERE / "outbox_application.py"), role]
         if self._dbos and role.startswith("DBOS "):
             program = [str(self._dbos), "-P", str(_HERE / "dbos_consumer.py"), role.removeprefix("DBOS ")]
@@ -196,31 +195,31 @@ async def _rate(done: Callable[[], int], messages: int) -> float:
 async def _consumer(servers: Servers, system: str, messages: int, keys: int) -> float:
     servers.fill_topic(messages, keys)
     with servers.running(system):
-        return await _rate(servers.ended, messages)
+        return await _rate(servers.processed, messages)
 
 
 async def _relay(servers: Servers, system: str, messages: int, keys: int) -> float:
-    servers.order(range(messages), keys)
+    servers.commit_orders(range(messages), keys)
     with servers.running(system):
         return await _rate(servers.sent, messages)
 
 
 async def _latency(servers: Servers, system: str) -> float:
     with servers.running("relay"), servers.running(system):
-        servers.order(range(1), KEYS)
-        await _wait_until(servers.ended)
+        servers.commit_orders(range(1), KEYS)
+        await _wait_until(servers.processed)
         for number in range(1, LATENCY_ORDERS):
             await asyncio.sleep(0.1)
-            servers.order(range(number, number + 1), KEYS)
-        await _wait_until(lambda: servers.ended() == LATENCY_ORDERS)
+            servers.commit_orders(range(number, number + 1), KEYS)
+        await _wait_until(lambda: servers.processed() == LATENCY_ORDERS)
     return 1000 * median(servers.delays_s())
 
 
 async def _memory(servers: Servers) -> dict[str, float]:
-    """Return the peak of each process in MiB. The consumer starts when the topic has the whole backlog."""
-    servers.order(range(BACKLOG), KEYS)
+    """Return each process's peak RSS in MiB. The consumer starts once the topic holds the backlog."""
+    servers.commit_orders(range(BACKLOG), KEYS)
     peaks = {}
-    for role, done in (("relay", servers.sent), ("function", servers.ended)):
+    for role, done in (("relay", servers.sent), ("function", servers.processed)):
         with servers.running(role) as process:
             await _wait_until(lambda done=done: done() >= BACKLOG, poll_s=2.0)  # type: ignore[misc]
             peaks[role] = rss_mib(process.pid, "VmHWM")
@@ -257,7 +256,7 @@ async def _measure(servers: Servers, arguments: argparse.Namespace) -> dict[str,
 
 def _benchmark(arguments: argparse.Namespace) -> Result:
     if not (Kafka.program and DurablePostgres.program and (Mysql.program or "mysql" not in arguments.cases)):
-        raise ValueError("this needs Java, and `tests/install-servers sql mysql kafka`")
+        raise ValueError("this benchmark requires Java and `tests/install-servers sql mysql kafka`")
     if arguments.dbos and (problem := mismatch(arguments.dbos)):
         raise ValueError(problem)
     with ExitStack() as stack:
@@ -280,7 +279,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         "--dbos",
         type=Path,
         metavar="PYTHON",
-        help="also measure DBOS, from the environment of this interpreter",
+        help="also measure DBOS, using this Python interpreter",
     )
     return runner.run(_benchmark, parser.parse_args(argv))
 

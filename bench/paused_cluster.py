@@ -54,4 +54,4 @@ class PausedCluster:
         """Raise MemberDied if any of `members` has exited. By default, check all members."""
         for member in members or self._cluster.members:
             if not member.is_running:
-                raise MemberDied(f"{self._cluster.kind}: {member.name} ended:\n{member.log_tail()}")
+                raise MemberDied(f"{self._cluster.kind}: {member.name} exited:\n{member.log_tail()}")

@@ -11,7 +11,7 @@ from tests.support.cluster.cluster import ETCD_VARIABLE, ClusterError, etcd_vers
 from tests.support.servers.process import find
 
 NEWEST_ETCD = "etcd-3.7"
-"""The name of its program, and the argument of tests/install-servers that builds it."""
+"""The name of the binary, and of the tests/install-servers target that builds it."""
 
 
 def choose_etcd() -> str:

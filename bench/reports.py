@@ -121,8 +121,7 @@ def write_json(report: Report, target: str) -> None:
         Path(target).write_text(text + "\n", encoding="utf-8")
 
 
-def sentence(report: dict[str, Any]) -> str:
-    """Describe the conditions of a run in a few lines of text."""
+def describe_conditions(report: dict[str, Any]) -> str:
     disk, versions = report["disk"], report["versions"]
     lines = [
         f"{report['date']}, {report['elapsed_s']:g} s; {report['kernel']}; "

@@ -37,7 +37,7 @@ class Mix:
 
     @classmethod
     def parse(cls, text: str) -> Mix:
-        """Read "put", "mixed" (puts and gets, half and half) or "put=50,get=45,txn=5". Raises ValueError."""
+        """Parse "put", "mixed" (puts and gets, half and half) or "put=50,get=45,txn=5". Raises ValueError."""
         if text == "mixed":
             text = "put=50,get=50"
         if "=" not in text:
@@ -52,8 +52,8 @@ class Mix:
                 share = -1.0
             if name not in OPS or name in shares or not 0 < share < math.inf:
                 raise ValueError(
-                    f"workload {text}: OP=SHARE, separated by commas, each of {', '.join(OPS)} at most once, "
-                    f"with a share above 0"
+                    f"workload {text}: expected comma-separated OP=SHARE pairs with positive shares, "
+                    f"using each of {', '.join(OPS)} at most once"
                 )
             shares[name] = share
         return cls(tuple(shares.items()))
@@ -80,14 +80,14 @@ class ValueSize:
 
     @classmethod
     def parse(cls, text: str) -> ValueSize:
-        """Read "256" or "100-1000". Raises ValueError."""
+        """Parse "256" or "100-1000". Raises ValueError."""
         low, dash, high = text.partition("-")
         try:
             size = cls(int(low), int(high if dash else low))
         except ValueError:
             size = cls(1, 0)
         if not 0 <= size.low <= size.high <= VALUE_BYTES_MAX:
-            raise ValueError(f"value size {text}: BYTES or LOW-HIGH, {VALUE_BYTES_MAX} at most")
+            raise ValueError(f"value size {text}: expected BYTES or LOW-HIGH, at most {VALUE_BYTES_MAX}")
         return size
 
     def __str__(self) -> str:
@@ -135,16 +135,16 @@ class Keys:
 
     @classmethod
     def parse(cls, count: int, distribution: str) -> Keys:
-        """Read "uniform", "zipf" (exponent 0.99, as in YCSB) or "zipf:EXPONENT". Raises ValueError."""
+        """Parse "uniform", "zipf" (exponent 0.99, as in YCSB) or "zipf:EXPONENT". Raises ValueError."""
         name, _, exponent = distribution.partition(":")
         try:
             zipf = {"uniform": 0.0, "zipf": float(exponent or 0.99)}[name]
         except KeyError, ValueError:
             zipf = -1.0
         if not 0 <= zipf <= 10 or (name == "uniform" and exponent) or (name == "zipf" and not zipf):
-            raise ValueError(f"key distribution {distribution}: uniform, zipf or zipf:EXPONENT, up to 10")
+            raise ValueError(f"key distribution {distribution}: use uniform, zipf or zipf:EXPONENT (max 10)")
         if not 1 <= count <= KEYS_MAX:
-            raise ValueError(f"{count} keys: from 1 to {KEYS_MAX}")
+            raise ValueError(f"{count} keys: the count must be between 1 and {KEYS_MAX}")
         return cls(count, zipf)
 
     def chooser(self, rng: random.Random) -> Callable[[], int]:

@@ -1,9 +1,9 @@
-"""The transaction of coordinator.py as a workflow of Restate.
+"""The benchmark transaction of coordinator.py, as a Restate workflow.
 
-    python -m bench.restate_application STEPS PORT_OF_THE_PARTICIPANT INGRESS_PORT ADMIN_PORT OWN_PORT
+    python -m bench.restate_application STEPS PARTICIPANT_PORT INGRESS_PORT ADMIN_PORT OWN_PORT
 
 Restate's server calls the function, so this process both serves the function and invokes it through the
-server. Python must have restate-sdk[serve]. The rest of the project need not be installed there.
+server. Requires restate-sdk[serve]. The project itself need not be installed.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ async def main(steps: int, port: int, ingress_port: int, admin_port: int, own_po
     async def work(number: int) -> None:
         await ingress.call(f"/order/{prefix}-{number}/run")
 
-    logging.disable(logging.INFO)  # or each request would write a line
+    logging.disable(logging.INFO)  # otherwise every request is logged
     server = asyncio.create_task(restate.serve(restate.app([order]), host="127.0.0.1", port=own_port))
     await register(admin_port, own_port)
     await run_loads(work)

@@ -46,7 +46,7 @@ class Installation(NamedTuple):
 
 
 def is_isolated() -> bool:
-    """Return whether loopback is the only network. Restate's server looks for updates if it can."""
+    """Return whether loopback is the only network. Restate's server checks for updates when online."""
     return [name for _, name in socket.if_nameindex()] == ["lo"]
 
 
@@ -98,7 +98,7 @@ class Restate(System):
                 if connection.getresponse().status == 200:
                     return
             time.sleep(POLL_S)
-        raise ClusterError("Restate's server does not start")
+        raise ClusterError("the Restate server failed to start")
 
     def _run(self, load: Load) -> dict[str, Any]:
         return self._application.run(load)

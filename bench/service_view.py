@@ -36,7 +36,7 @@ class Stall(NamedTuple):
 
 async def measure(rounds: int, directory: Path) -> str:
     """Return a table with a row for each fault."""
-    rows = [["node", "errors in all", "longest saga, median", "worst", "longest workflow, median", "worst"]]
+    rows = [["node", "total errors", "longest saga, median", "worst", "longest workflow, median", "worst"]]
     for role, fault in product(ROLES, FAULTS):
         results = []
         for number in range(1, rounds + 1):

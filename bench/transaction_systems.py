@@ -171,7 +171,7 @@ class Coordinators(Nodes):
     """Nodes to which a client sends transactions."""
 
     remarks = (
-        "a majority has synced a transaction when it is accepted, and when it has ended. After "
+        "each transaction is synced on a majority when it is accepted and when it finishes. After "
         "a crash, both steps may run again. Each transaction is submitted over HTTP"
     )
 
@@ -249,7 +249,7 @@ class CoordinatorsOnEtcd(Coordinators):
         size = len(self._cluster.members)
         self._etcd = LocalCluster(directory / "etcd", kind="etcd", size=size)
         self._cluster = coordinators.CoordinatorsOnEtcd(directory, self._etcd, size=size)
-        self.version += f", each a coordinator's process and a member of etcd {etcd_version()}"
+        self.version += f", each with a coordinator process and an etcd {etcd_version()} member"
 
     def open(self) -> None:
         self._opened.enter_context(self._etcd)
@@ -326,7 +326,7 @@ def installed(python: Path, package: str) -> str:
     program = f"from importlib.metadata import version; print({package!r}, version({package!r}))"
     done = subprocess.run([str(python), "-c", program], capture_output=True, text=True)
     if done.returncode:
-        raise ClusterError(f"{python} has no {package}: {done.stderr[-300:]}")
+        raise ClusterError(f"{package} is not installed for {python}: {done.stderr[-300:]}")
     return done.stdout.strip()
 
 
@@ -341,7 +341,7 @@ class Dbos(System):
     )
 
     def __init__(self, python: Path, participant: Participant, steps: int) -> None:
-        """`python` is an interpreter that has DBOS."""
+        """`python` is an interpreter with DBOS installed."""
         super().__init__(participant)
         self._python = python
         self._steps = steps

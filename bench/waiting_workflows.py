@@ -4,7 +4,7 @@
     python bench/waiting_workflows.py                       0, 10,000 and 100,000 workflows
     python bench/waiting_workflows.py --counts 0 5000 --json
 
-One node and one worker run. Each workflow executes a step, and then waits for a message, with a timeout of 30
+There is one node and one worker. Each workflow executes a step, then waits for a message for up to 30
 days. Each time the number of waiting workflows reaches one of --counts, the program measures:
 
 worker      its current and peak resident memory
@@ -47,7 +47,7 @@ from tests.support.cluster.coordinators import Coordinators
 
 SCHEMA: Final = "quorumlog-bench-waiting-workflows/1"
 STARTS_IN_FLIGHT: Final = 256
-AHEAD_MAX: Final = 2_000
+BACKLOG_MAX: Final = 2_000
 """The most workflows that may be queued for the worker. A long queue would be mistaken for the
 memory cost of waiting workflows."""
 SAGAS: Final = 2_000
@@ -56,13 +56,13 @@ WAIT_S_MAX: Final = 1_800.0
 COLUMNS: Final = {
     "waiting": "waiting",
     "worker_mib": "worker MiB",
-    "worker_peak_mib": "at most",
+    "worker_peak_mib": "peak",
     "node_mib": "node MiB",
-    "node_private_mib": "without files",
+    "node_private_mib": "anonymous",
     "saga_cpu_us": "saga cpu µs",
     "takeover_s": "takeover s",
     "restart_s": "restart s",
-    "restarted_node_mib": "node MiB then",
+    "restarted_node_mib": "MiB after restart",
 }
 
 
@@ -132,7 +132,7 @@ class Bench:
         suspended."""
         first, self._started = self._started, waiting + self._finished
         for begin in range(first, self._started, STARTS_IN_FLIGHT):
-            await self._until_suspended(begin - AHEAD_MAX)
+            await self._until_suspended(begin - BACKLOG_MAX)
             numbers = range(begin, min(begin + STARTS_IN_FLIGHT, self._started))
             await asyncio.gather(*(client.start(order, f"order-{number}", number) for number in numbers))
         await self._until_suspended(self._started - 1)

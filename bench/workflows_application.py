@@ -1,6 +1,6 @@
-"""The transaction of coordinator.py as a durable function.
+"""The benchmark transaction of coordinator.py, as a durable function.
 
-QUORUMLOG_COORDINATOR=URL,... python -m bench.workflows_application STEPS PORT_OF_THE_PARTICIPANT
+QUORUMLOG_COORDINATOR=URL,... python -m bench.workflows_application STEPS PARTICIPANT_PORT
 """
 
 from __future__ import annotations

@@ -37,7 +37,7 @@ from tests.support.cluster.cluster import ClusterError, Kind, etcd_version
 
 SCHEMA: Final = "quorumlog-bench-distance/1"
 RATE_PER_S_MAX: Final = 5000
-"""One process cannot send more on time."""
+"""The highest rate that one process can send on schedule."""
 _AUTH: Final = {"off": [False], "on": [True], "both": [False, True]}
 
 
@@ -48,7 +48,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         type=partial(_numbers, 0, DELAY_MS_MAX),
         default="0,1,15",
         metavar="MS,...",
-        help="the delay of every link in each direction, which is half a round trip (default 0,1,15)",
+        help="one-way delay of every link (default 0,1,15)",
     )
     parser.add_argument(
         "--rate",
@@ -61,14 +61,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--semi-sync",
         action="store_true",
-        help="give each member of quorumlog its own zone, and require zone:2. etcd has no such policy",
+        help="give each quorumlog member its own zone, and require zone:2. etcd has no such policy",
     )
     parser.add_argument(
         "--duration",
         type=runner.positive_int,
         default=10,
         metavar="SECONDS",
-        help="of each measurement (default 10)",
+        help="length of each measurement (default 10)",
     )
     return runner.run(_benchmark, parser.parse_args(argv), starts_etcd=True)
 

@@ -31,8 +31,6 @@ TIMEOUT_S: Final = 30.0
 
 
 class Arrival(NamedTuple):
-    """A request to send."""
-
     interval_s: float
     """The time since the previous request was due."""
     member: int
@@ -105,7 +103,9 @@ class Clients:
             if isinstance(first, ngrpc.AioRpcError):
                 raise DriverError(f"a request failed: {first.code().name}: {first.details()}") from None
             if isinstance(first, TimeoutError):
-                raise DriverError(f"a watcher still lacked a response after {TIMEOUT_S:g} s") from None
+                raise DriverError(
+                    f"a watcher was still waiting for a response after {TIMEOUT_S:g} s"
+                ) from None
             raise first from None
 
     async def _send(self, channel: Any, arrival: Arrival, due_s: float) -> None:

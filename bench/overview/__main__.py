@@ -3,7 +3,7 @@
     python -m bench.overview            measure, and replace the published results and chart
     python -m bench.overview --resume   after a failure, run only the benchmarks that have no report yet
     python -m bench.overview --redraw   draw the published results again
-    python -m bench.overview --short    try it out on little data, and publish nothing
+    python -m bench.overview --short    smoke-test with little data, and publish nothing
 
 Each benchmark prints its own tables. Its text and its JSON stay in --directory.
 
@@ -37,7 +37,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         charts.save(draw, _read(results), chart)
     except (ValueError, OSError, argparse.ArgumentTypeError) as error:
         return runner.cannot_measure(error)
-    print(f"{chart} shows {results}")
+    print(f"drew {chart} from {results}")
     return 0
 
 
@@ -47,7 +47,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--short", action="store_true", help="write the results and the chart to --directory")
     exclusive = parser.add_mutually_exclusive_group()
     exclusive.add_argument("--resume", action="store_true", help="keep the reports of the last run")
-    exclusive.add_argument("--redraw", action="store_true", help="measure nothing")
+    exclusive.add_argument("--redraw", action="store_true", help="only redraw the chart")
     return parser
 
 
@@ -62,7 +62,7 @@ def _measure(directory: Path, *, is_short: bool, resumes: bool) -> dict[str, Rep
         if not paths[name].exists():
             _run(f"{benchmark.command} {benchmark.short}" if is_short else benchmark.command, paths[name])
     if failed := [name for name, path in paths.items() if not path.exists()]:
-        raise ChildProcessError(f"{' and '.join(failed)} failed. To repeat only that, add --resume")
+        raise ChildProcessError(f"{' and '.join(failed)} failed. Pass --resume to rerun only what failed")
     return {name: _read(path) for name, path in paths.items()}
 
 

@@ -59,9 +59,9 @@ def _steady(label: str, phase_name: str) -> Ratio:
 
     def ratio(reports: Mapping[str, Report]) -> float:
         phase = next(phase for phase in reports["steady"]["phases"] if phase["name"] == phase_name)
-        ours, peer = (measure.of(phase["figures"][system]) for system in (OURS, PEER))
+        ours, peer = (measure.extract(phase["figures"][system]) for system in (OURS, PEER))
         if not (ours and peer):
-            raise ValueError(f"the phase {phase_name!r} of the steady load has no {label!r}")
+            raise ValueError(f"steady-load phase {phase_name!r} has no value for {label!r}")
         return ours / peer if measure.is_rate else peer / ours
 
     return ratio
@@ -133,7 +133,7 @@ def results(reports: Mapping[str, Report]) -> Report:
     conditions = [report["conditions"] for report in reports.values()]
     etcd_versions = sorted({entry["versions"][PEER] for entry in conditions})
     if len(etcd_versions) > 1:
-        raise ValueError(f"the reports are of different releases of etcd: {', '.join(etcd_versions)}")
+        raise ValueError(f"the reports were made with different etcd versions: {', '.join(etcd_versions)}")
     return {
         "schema": SCHEMA,
         "commits": list(dict.fromkeys(entry["versions"]["commit"] for entry in conditions)),

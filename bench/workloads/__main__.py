@@ -1,4 +1,4 @@
-"""Run the workloads of etcd's users against three members of quorumlog and three of etcd, in turns.
+"""Run typical etcd workloads against three-member clusters of quorumlog and etcd, alternating between them.
 
 The load comes from etcd's own Go client, and its replies are verified. The first run installs etcd and builds
 the generator. A ratio above 1 means that quorumlog is better. bench/README.md describes the workloads.
@@ -37,7 +37,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         metavar="PATTERN,...",
         help=f"for example 'put,lock-*'. The workloads are {', '.join(catalog(0))}",
     )
-    parser.add_argument("--duration", type=float, default=1.5, metavar="S", help="of a round (default 1.5)")
+    parser.add_argument("--duration", type=float, default=1.5, metavar="S", help="round length (default 1.5)")
     arguments = parser.parse_args(argv)
     if not 0 < arguments.duration < math.inf:
         parser.error("--duration must be positive")

@@ -36,7 +36,7 @@ from quorumlog_server.archive.survey import Survey
 from tests.support.cluster.cluster import LocalCluster, command_of
 
 SCHEMA = "quorumlog-bench-archive/1"
-SETTLING = Phase("the first compaction", 10, 20)
+WARMUP_PHASE = Phase("the first compaction", 10, 20)
 CATCH_UP_S = 2.0
 """The time allowed for a resumed archiver to catch up, before the next phase is measured."""
 LAST_PHASE_S = 5.0
@@ -44,8 +44,8 @@ PROBE_PAUSE_S = 0.005
 
 _TEXT = """\
 when all members die: the archive lacks at most the writes of the last {lost_s:.3f} s
-the median write, with the archiver to without: {ratio:.2f} (from {low:.2f} to {high:.2f})
-  {with_ms:.2f} ms with it, {without_ms:.2f} ms without, and {base_ms:.2f} ms while a base is taken
+median write latency, ratio with/without the archiver: {ratio:.2f} (from {low:.2f} to {high:.2f})
+  {with_ms:.2f} ms with it, {without_ms:.2f} ms without, and {base_ms:.2f} ms during a base backup
 replay: {speed:.1f} times as fast as the load
   {replay_s:.1f} s ({replay_cpu_s:.1f} s of CPU time) for {load_s:.0f} s; the whole save takes {save_s:.1f} s
 the archiver: at most {archiver_mib:.0f} MiB with a base of {base_mib:.0f} MiB, {archiver_cores:.2f} cores"""
@@ -53,8 +53,8 @@ the archiver: at most {archiver_mib:.0f} MiB with a base of {base_mib:.0f} MiB, 
 
 def main(argv: Sequence[str] | None = None) -> int:
     parser = program.new_parser("bench.workloads.archive", __doc__, keys=140_000, rounds=4)
-    parser.add_argument("--rate", type=runner.positive_int, default=1000, help="per second (default 1000)")
-    parser.add_argument("--seconds", type=runner.positive_int, default=8, help="of each phase (default 8)")
+    parser.add_argument("--rate", type=runner.positive_int, default=1000, help="requests/s (default 1000)")
+    parser.add_argument("--seconds", type=runner.positive_int, default=8, help="phase length (default 8)")
     arguments = parser.parse_args(argv)
     report: Report = {"schema": SCHEMA, "settings": runner.settings(arguments), "figures": {}}
 
@@ -85,9 +85,9 @@ def _load(
                 return samples.summarize(lines, seconds)["latency_us"].get("write", {}).get("p50", 0)
 
         run(Phase("fill", activity="fill"))
-        run(SETTLING)
+        run(WARMUP_PHASE)
         with _archiver(system.cluster, directory) as archiver:
-            base_phases = _until_base(archiver, directory, lambda: run(phase._replace(name="the base")))
+            base_phases = _until_base(archiver, directory, lambda: run(phase._replace(name="base backup")))
             cpu_before_s = cpu_s(archiver.pid)
             for order in runner.alternating((True, False), rounds):
                 for is_on in order:
@@ -95,7 +95,7 @@ def _load(
                     time.sleep(CATCH_UP_S)
                     if not is_on:
                         archiver.send_signal(signal.SIGSTOP)
-                    name = "with the archiver" if is_on else "without it"
+                    name = "with the archiver" if is_on else "without the archiver"
                     medians_us[is_on].append(run(phase._replace(name=name)))
             archiver.send_signal(signal.SIGCONT)
             time.sleep(CATCH_UP_S)
@@ -126,11 +126,13 @@ def _archiver(cluster: LocalCluster, directory: Path) -> Iterator[subprocess.Pop
 
 
 def _until_base(archiver: subprocess.Popen[bytes], directory: Path, run: Callable[[], int]) -> list[int]:
-    """Repeat a phase until the first base is complete, and return its results."""
+    """Repeat a phase until the first base backup is complete, and return its results."""
     results = [run()]
     while not list(directory.glob("*.qbase")):
         if archiver.poll() is not None or len(results) > 100:
-            raise DriverError(f"the archiver took no base: {directory.with_suffix('.log').read_text()}")
+            raise DriverError(
+                f"the archiver did not complete a base backup: {directory.with_suffix('.log').read_text()}"
+            )
         results.append(run())
     return results
 

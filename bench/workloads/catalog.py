@@ -45,11 +45,11 @@ class Workload:
         return self.load.scenario.startswith("beside-")
 
 
-USUAL = Clients()
+DEFAULT_CLIENTS = Clients()
 LEADER = Clients(256, connections=1, is_leader_only=True)
 SPREAD = Clients(1000, connections=100)
-ALONE = Clients(1, connections=1, is_leader_only=True)
-BESIDE = Clients(1, connections=2, is_leader_only=True)
+SINGLE = Clients(1, connections=1, is_leader_only=True)
+PROBE = Clients(1, connections=2, is_leader_only=True)
 
 KEYS_MIN = 1000
 """With fewer, the clients of k8s-update would not each have a key."""
@@ -67,25 +67,25 @@ def catalog(keys: int) -> dict[str, Workload]:
     pods = Keys("/registry/pods/default/", keys // 10, 2048)
     former_holders = Load("fill-and-delete", Keys("/used/00000000/", keys // 10, 8))
 
-    def filled(scenario: str, on: Keys, clients: Clients = USUAL) -> Workload:
+    def filled(scenario: str, on: Keys, clients: Clients = DEFAULT_CLIENTS) -> Workload:
         return Workload(Load(scenario, on, clients), setup=Load("fill", on))
 
     return {
         "get": filled("get", base, LEADER),
         "get-spread": filled("get", base, SPREAD),
-        "get-alone": filled("get", base, ALONE),
+        "get-alone": filled("get", base, SINGLE),
         "get-serializable": filled("get-serializable", base, SPREAD),
         "list-10": filled("list-10", base),
         "list-10-rewritten": Workload(Load("list-10", Keys("/members/", 10, 64), rewrites=keys // 100)),
         "list-pages": filled("list-pages", pods, Clients(3)),
         "count": filled("count", base, Clients(3)),
-        "beside-list": filled("beside-list", pods, BESIDE),
-        "beside-compaction": filled("beside-compaction", Keys("/old/", keys // 5), BESIDE),
-        "aged-lock": Workload(Load("lock", Keys("/used/"), ALONE), former_holders),
+        "beside-list": filled("beside-list", pods, PROBE),
+        "beside-compaction": filled("beside-compaction", Keys("/old/", keys // 5), PROBE),
+        "aged-lock": Workload(Load("lock", Keys("/used/"), SINGLE), former_holders),
         "aged-neighbour": Workload(Load("list-10", Keys("/use/", 10), rewrites=1), former_holders),
         "put": filled("put", base, LEADER),
         "put-spread": filled("put", base, SPREAD),
-        "put-alone": filled("put", base, ALONE),
+        "put-alone": filled("put", base, SINGLE),
         "put-deadlines": filled("put", base, replace(LEADER, timeouts="4s,5s,10s")),
         "ycsb-a": filled("ycsb-a", base),
         "k8s-update": filled("k8s-update", pods),

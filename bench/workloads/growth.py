@@ -1,4 +1,4 @@
-"""Fill three members of quorumlog with many keys, then three of etcd, and compare what the size costs.
+"""Fill three members of quorumlog with many keys, then three of etcd, and compare the cost of a large store.
 
 The report shows a follower's memory, disk space and restart time. Then every key is overwritten, and it shows
 the cost of a compaction, a backup and a new member's catch-up. Everything is measured with a tenth of the
@@ -44,18 +44,18 @@ LABELS = {
     "anonymous_mib": "the same without mapped files, MiB",
     "disk_mib": "its disk space, MiB",
     "json_disk_mib": "the same with JSON values, MiB",
-    "restart_s": "a killed follower serves after, s",
+    "restart_s": "restart time of a killed follower, s",
     "overwrite_s": "overwriting the keys, s",
     "compaction_s": "physical compaction of the old versions, s",
     "compaction_cpu_s": "its CPU time, s",
     "compacted_disk_mib": "a follower's disk space afterwards, MiB",
     "backup_s": "a backup, s",
-    "catch_up_s": "a new member serves after, s",
+    "catch_up_s": "catch-up time of a new member, s",
 }
 SUSTAINED_LABELS = {
     "sustained_per_s": "sustained overwrites with compactions, per second",
     "sustained_cpu_us": "CPU time for each, µs",
-    "sustained_state_mib": "the largest size of the state meanwhile, MiB",
+    "sustained_state_mib": "peak state size, MiB",
     "sustained_disk_mib": "a follower's disk space afterwards, MiB",
 }
 
@@ -70,10 +70,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     settings = {"keys": keys, "small_keys": small_keys, "sustain_s": arguments.sustain}
     report: Report = {"schema": SCHEMA, "settings": settings, "figures": large, "small_figures": small}
     parts: list[tuple[Callable[[System, int, Figures], None], int, dict[str, Figures]]] = [
-        (_measure_upkeep, small_keys, small),
+        (_measure_maintenance, small_keys, small),
         (_measure_json, small_keys, small),
         (partial(_measure_sustained, duration_s=arguments.sustain), small_keys, small),
-        (_measure_upkeep, keys, large),
+        (_measure_maintenance, keys, large),
         (_measure_json, keys, large),
     ]
     if arguments.footprint:
@@ -126,7 +126,7 @@ def _measure_footprint(system: System, keys: int, figures: Figures) -> None:
     figures["disk_mib"] = disk_mib(member.data_dir)
 
 
-def _measure_upkeep(system: System, keys: int, figures: Figures) -> None:
+def _measure_maintenance(system: System, keys: int, figures: Figures) -> None:
     cluster = system.cluster
     _measure_footprint(system, keys, figures)
 

@@ -1,4 +1,4 @@
-"""Run a steady load like Kubernetes' against three members of quorumlog, then against three of etcd.
+"""Run a steady Kubernetes-like load against a three-member cluster of quorumlog, then one of etcd.
 
 Each cluster is filled with values of 1 to 100 KB: 140 keys make a megabyte. Then come phases of requests at
 fixed rates, with watchers, leases and compactions. bench/README.md describes the method.
@@ -70,7 +70,7 @@ def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
         metavar="RATE[+ACTIVITY]:SECONDS,...",
         help=f"a long phase is reported minute by minute (default {PHASES})",
     )
-    parser.add_argument("--system", choices=(OURS, PEER), help="measure only this one")
+    parser.add_argument("--system", choices=(OURS, PEER), help="measure only this system")
     parser.add_argument(
         "--light",
         action="store_true",

@@ -13,7 +13,7 @@ from bench.workloads import OURS, PEER
 
 class Measure(NamedTuple):
     label: str
-    of: Callable[[dict[str, Any]], float | None]
+    extract: Callable[[dict[str, Any]], float | None]
     is_rate: bool = False
     """Whether more is better."""
 
@@ -56,7 +56,7 @@ COMPARED = [measure for table in TABLES for measure in table if measure not in (
 
 
 def _value(measure: Measure, phase: dict[str, Any], system: str) -> float | None:
-    return measure.of(phase["figures"][system]) if system in phase["figures"] else None
+    return measure.extract(phase["figures"][system]) if system in phase["figures"] else None
 
 
 def _ratio(measure: Measure, phase: dict[str, Any]) -> float | None:
@@ -89,10 +89,10 @@ def _warnings(phase: dict[str, Any]) -> Iterator[str]:
         where = f"{phase['name']}: {system}"
         for error in figures["errors"]:
             errors = "errors" if error["count"] > 1 else "error"
-            yield f"{where} had {error['count']:,} {errors} of {error['reason']}"
+            yield f"{where} had {error['count']:,} {errors}: {error['reason']}"
         if figures["elections"]:
             reason = figures.get("leader_reason")
-            yield f"{where} held an election" + (f". The new leader leads because {reason}" if reason else "")
+            yield f"{where} held an election" + (f", which was triggered because {reason}" if reason else "")
         if (backup := figures.get("backup")) and not backup["complete"]:
             yield f"{where} had sent {backup['mib']:,.0f} MiB of an unfinished backup"
 

@@ -46,7 +46,7 @@ class System:
             self.turns.check_members()
             raise DriverError(f"{self.name}: {error.stderr.strip() or error}") from None
         except subprocess.TimeoutExpired:
-            raise DriverError(f"{self.name}: {load.scenario} did not end within {timeout_s:g} s") from None
+            raise DriverError(f"{self.name}: {load.scenario} did not finish within {timeout_s:g} s") from None
         finally:
             self.turns.pause()
         figures: dict[str, Any] = json.loads(output)
@@ -64,7 +64,7 @@ class System:
                 with suppress(BrokenPipeError):  # the generator has exited; the reason is reported below
                     generator.stdin.write(f"{line}\n".encode())
                 if not select.select([generator.stdout], [], [], OVERHEAD_S_MAX)[0]:
-                    raise DriverError(f"{self.name}: the generator was silent for {OVERHEAD_S_MAX:g} s")
+                    raise DriverError(f"{self.name}: no reply from the generator in {OVERHEAD_S_MAX:g} s")
                 reply: bytes = generator.stdout.readline()
                 if not reply:
                     raise DriverError(f"{self.name}: {generator.stderr.read().decode().strip()}")

@@ -228,18 +228,18 @@ def test_the_table_has_medians_and_ratios() -> None:
     assert new.split() == ["saga", "8", "new", "20", "2.0", "2.0", "2.0", "0.50", "0.50", "-", "-"]
     assert old.split()[:6] == ["saga", "8", "old", "5", "3.00", "2.0"]
     assert remarks == ["saga, new: 1; nothing is equal.", "saga, old: 1; nothing is equal."]
-    assert coordinator.errors([point]) == ["saga, 8 in flight, old: 3 times HTTP 500"] * 3
+    assert coordinator.errors([point]) == ["saga, 8 in flight, old: 3 failed: HTTP 500"] * 3
 
 
 @pytest.mark.parametrize(
     ("words", "problem"),
     [
-        (["--in-flight", "0"], "'0' is not a number from 1 up"),
-        (["--rounds", "-1"], "'-1' is not a number from 1 up"),
+        (["--in-flight", "0"], "'0' is not a positive integer"),
+        (["--rounds", "-1"], "'-1' is not a positive integer"),
         (["--base", "/none"], "/none has no .venv/bin/quorumlog"),
-        (["--dbos", "/none"], "there is no program /none"),
-        (["--steps", "3"], "--steps needs --model workflow alone"),
-        (["--restate-server", sys.executable], "--restate and --restate-server need each other"),
+        (["--dbos", "/none"], "no such program: /none"),
+        (["--steps", "3"], "--steps requires --model workflow, and no other model"),
+        (["--restate-server", sys.executable], "--restate and --restate-server must be used together"),
     ],
 )
 def test_wrong_options_are_told_at_once(
@@ -274,7 +274,7 @@ async def test_an_application_runs_the_loads_that_it_is_sent(
 
 def test_an_application_that_ends_is_told() -> None:
     application = Application(Path(sys.executable), "bench", environment={})  # a package, not a program
-    with pytest.raises(ApplicationDied, match="bench ended with status 1"):
+    with pytest.raises(ApplicationDied, match="bench exited with status 1"):
         application.run(Load("saga", 1, 1, 1.0))
     application.close()
 

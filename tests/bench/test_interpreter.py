@@ -37,7 +37,7 @@ def test_a_wrapper_of_our_interpreter_is_accepted(tmp_path: Path) -> None:
 
 def test_a_program_that_is_not_python_is_refused(tmp_path: Path) -> None:
     assert "not a Python interpreter" in mismatch(script(tmp_path / "other", "exit 0"))
-    assert "does not run" in mismatch(tmp_path / "missing")
+    assert "cannot run" in mismatch(tmp_path / "missing")
 
 
 @pytest.mark.parametrize("option", ["--dbos", "--base"])

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from bench.figures import Figures, Options
-from bench.reports import ratios, sentence, table, write_json
+from bench.reports import describe_conditions, ratios, table, write_json
 from bench.request_mix import Mix
 from quorumlog_cli.bench.conditions import Conditions
 from quorumlog_cli.bench.loops import Tally
@@ -101,7 +101,7 @@ def test_conditions_say_what_the_figures_came_about_on(tmp_path: Path) -> None:
 
 def test_conditions_do_not_name_the_machine(tmp_path: Path) -> None:
     report = Conditions(tmp_path).report()
-    everything = json.dumps(report) + sentence(report)
+    everything = json.dumps(report) + describe_conditions(report)
     assert str(tmp_path) not in everything
     assert not re.search(r"\d+\.\d+\.\d+\.\d+", everything)
 

@@ -98,8 +98,8 @@ def test_a_phase_in_which_nothing_succeeds_is_the_worst_case():
     assert "| completed/s | 0.00 | 0.00 | 1/s, backup |" in text
     assert "| 1/s, backup | 15.0 / - |" in text
     assert re.findall("WARNING: 1/s, backup: quorumlog (.*)", text) == [
-        "had 1 error of get: busy",
-        "held an election. The new leader leads because the last one was slow",
+        "had 1 error: get: busy",
+        "held an election, which was triggered because the last one was slow",
         "had sent 30 MiB of an unfinished backup",
     ]
 

@@ -56,7 +56,7 @@ def test_selection_keeps_the_order_of_the_catalog() -> None:
     [
         ("--only=get,gte", "no workload matches 'gte'"),
         ("--keys=999", "at least 1000"),
-        ("--rounds=0", "not a number from 1 up"),
+        ("--rounds=0", "not a positive integer"),
         ("--duration=nan", "must be positive"),
     ],
 )
