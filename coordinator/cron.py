@@ -68,13 +68,15 @@ def parse(text: str, zone: str) -> Times:
     try:
         time_zone = ZoneInfo(zone)
     except LookupError, OSError, ValueError:
-        raise ValueError(f"there is no time zone {zone!r} here: write e.g. UTC or Europe/Berlin") from None
+        raise ValueError(f"there is no time zone {zone!r} here: use e.g. UTC or Europe/Berlin") from None
     line = normalize(text).lower()
     fields = _NICKNAMES.get(line, line).split()
     if fields[:1] == ["@every"]:
         seconds = duration_s(" ".join(fields[1:]))
         if not 1 <= seconds <= INTERVAL_S_MAX or seconds % 1:
-            raise ValueError(f"{text!r}: an interval has whole seconds, at least one, and at most a year")
+            raise ValueError(
+                f"{text!r}: an interval must be in whole seconds, at least one and at most a year"
+            )
         return _Interval(int(seconds))
     _check_field_count(text, fields)
     for name, field in zip(_FIELDS, fields, strict=True):
@@ -186,7 +188,7 @@ type Times = _Interval | _Cron
 class Firing(NamedTuple):
     """The action to take for a schedule that is due."""
 
-    begins: int | None
+    run_time: int | None
     """The scheduled time of the run to start now; None to start none."""
     next: int
     """When the schedule is due next."""

@@ -47,7 +47,7 @@ class Releases:
         """
         release = release or (OUTDATED if 0 < journal_format < UNNUMBERED_FORMAT else 0)
         if why := why_incompatible(worker, release):
-            text = f"{why}. It gets no workflows: install quorumlog-client 0.{RELEASE} there, and restart it"
+            text = f"{why}. It cannot run workflows: install quorumlog-client 0.{RELEASE} and restart it"
             self._log(text)
             raise BadRequest(text)
 

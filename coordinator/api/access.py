@@ -50,7 +50,7 @@ class Role(StrEnum):
     """Submit and read, and also intervene in transactions."""
 
 
-_USAGE: Final = f"after the token come its roles: {', '.join(Role)}; then optionally service=SERVICE"
+_USAGE: Final = f"expected roles after the token: {', '.join(Role)}; then optionally service=SERVICE"
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +92,7 @@ class Access:
         if role in (Role.SUBMIT, Role.OPERATE) and _is_cross_site(request):
             # Cross-site request forgery: any web page can make a visitor's browser send requests here, with
             # the rights of this machine or user. The page cannot read the responses, but they take effect.
-            raise Forbidden("a page of another site may not change anything here")
+            raise Forbidden("cross-site requests may not modify anything")
         if role is not None:
             self.check_store(request)
         if self._needs_token:
@@ -104,7 +104,7 @@ class Access:
             # server as same-origin, and the page can read all responses. The Host header exposes the attack.
             # Tokens also prevent it, since the page has none, and so does TLS, since the certificate does not
             # match the page's name.
-            raise Forbidden("the Host header has neither an address nor a name that this server was given")
+            raise Forbidden("the Host header is not an IP address or a configured name of this server")
         return request.caller
 
     @property
@@ -196,7 +196,7 @@ def read_tokens(path: Path) -> list[Token]:
     if not tokens:
         raise ValueError(f"{path} has no token, so nobody could use the API")
     if len({token.digest for token in tokens}) < len(tokens):
-        raise ValueError(f"{path} has a token twice")
+        raise ValueError(f"{path} has a duplicate token")
     return tokens
 
 
@@ -221,7 +221,7 @@ def _parse_lines(lines: Iterable[str], path: str) -> Iterator[Token]:
 
 def _parse_token(secret: str, rest: str, default_name: str) -> Token:
     if len(secret) < TOKEN_CHARACTERS_MIN:
-        raise ValueError(f"a token has at least {TOKEN_CHARACTERS_MIN} characters")
+        raise ValueError(f"a token must have at least {TOKEN_CHARACTERS_MIN} characters")
     match = _RIGHTS.fullmatch(rest)
     if match is None:
         raise ValueError(_USAGE)
@@ -229,7 +229,7 @@ def _parse_token(secret: str, rest: str, default_name: str) -> Token:
     name = unquoted(match["name"] or "")
     if name.partition(" ")[0].lower() in set(Role) - roles and Role.OPERATE not in roles:
         # `submit read` means both roles. Taking `read` as the name would silently drop that role.
-        raise ValueError("put a comma between roles, and no role at the beginning of a name")
+        raise ValueError("put a comma between roles, and do not start a name with a role")
     return Token(sha256(secret.encode()).digest(), roles, name or scope.service or default_name, scope)
 
 
@@ -261,5 +261,5 @@ def _service_name(text: str) -> str:
     """Parse a service name, in which spaces and commas are percent-encoded."""
     name = unquote(text.strip("\"'"))
     if not 0 < len(name) <= NAME_CHARACTERS_MAX or not name.isprintable():
-        raise ValueError(f"the name of a service has 1 to {NAME_CHARACTERS_MAX} printable characters")
+        raise ValueError(f"a service name must have 1 to {NAME_CHARACTERS_MAX} printable characters")
     return name

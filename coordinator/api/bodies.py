@@ -142,7 +142,7 @@ def _payload(value: object, where: str, urls: Iterable[str]) -> Payload:
     if payload and isinstance(payload, str) and any(map(method_of, urls)):
         raise BadRequest(
             f'{where} is text, but a gRPC method takes a protobuf message: in JSON, {{"base64": "CAM="}}.'
-            " A URL for HTTP begins with http:// or https://"
+            " An HTTP URL must begin with http:// or https://"
         )
     return payload
 
@@ -155,10 +155,10 @@ def _branches(body: Fields, call: Mapping[str, str], protocol: str, check_url: C
     if model == "saga" and not steps:
         raise BadRequest("steps is missing: a saga needs at least one")
     if len(steps) > STEPS_MAX:
-        raise BadRequest(f"steps: {len(steps)} are more than {STEPS_MAX}")
+        raise BadRequest(f"steps: {len(steps)} exceeds the limit of {STEPS_MAX}")
     payloads = body.items("payloads")
     if payloads and len(payloads) != len(steps):
-        raise BadRequest(f"payloads: there are {len(payloads)} for {len(steps)} steps")
+        raise BadRequest(f"payloads: got {len(payloads)} for {len(steps)} steps")
     parsed_steps = _cached_steps(steps, model, check_url) or _read_steps(steps, call, check_url)
     branches = []
     for position, (branch_id, urls, check_back, is_check) in enumerate(parsed_steps):
@@ -209,7 +209,7 @@ def _read_steps(steps: Sequence[object], call: Mapping[str, str], check_url: Che
                 f"steps[{position}]: {min(names - allowed_fields)} is not one of {', '.join(ops)}"
             )
         if parsed and "then" in parsed[-1].urls and "then" not in ops:
-            raise BadRequest(f"steps[{position}] comes after a step with `then`, and these follow all others")
+            raise BadRequest(f"steps[{position}] follows a step with `then`, but such steps must come last")
         branch_id = f"{position + 1:02d}"
         call_params = {**call, "branch_id": branch_id}
         if model == "msg" and fields.text("action").startswith(TOPIC_SCHEME):
@@ -283,16 +283,14 @@ def _orders(custom: Fields, steps: int) -> Mapping[int, tuple[int, ...]]:
     valid_steps = {*numbers.values()}
     for name, earlier in custom.mapping("orders").items():
         if name not in numbers or not isinstance(earlier, list):
-            raise BadRequest(
-                f"custom_data.orders: {name!r} is not the number of a step with a list of others"
-            )
+            raise BadRequest(f"custom_data.orders: {name!r} must be a step number that maps to a list")
         if {*map(type, earlier)} - {int} or not valid_steps.issuperset(earlier):
-            raise BadRequest(f"custom_data.orders.{name} must have numbers from 0 to {steps - 1}")
+            raise BadRequest(f"custom_data.orders.{name} must list step numbers from 0 to {steps - 1}")
         orders[numbers[name]] = {*earlier}
     try:
         return transitive_reduction(orders, steps)
     except Cycle as error:
-        raise BadRequest(f"custom_data.orders lets steps wait for each other: {error}") from None
+        raise BadRequest(f"custom_data.orders has a dependency cycle: {error}") from None
 
 
 def _headers(body: Fields) -> Mapping[str, str]:
@@ -300,7 +298,7 @@ def _headers(body: Fields) -> Mapping[str, str]:
         return {}
     headers = body.text_mapping("branch_headers")
     if len(headers) > HEADERS_MAX:
-        raise BadRequest(f"branch_headers: {len(headers)} are more than {HEADERS_MAX}")
+        raise BadRequest(f"branch_headers: {len(headers)} exceeds the limit of {HEADERS_MAX}")
     try:
         check_headers(headers)
     except ValueError as error:
@@ -317,11 +315,11 @@ def check_new_message(message: Transaction) -> None:
 def check_limits(branches: Sequence[Branch]) -> None:
     """Raise BadRequest if there are too many steps, or if they are larger than a request may be."""
     if len(branches) > STEPS_MAX:
-        raise BadRequest(f"steps: {len(branches)} are more than {STEPS_MAX}")
+        raise BadRequest(f"steps: {len(branches)} exceeds the limit of {STEPS_MAX}")
     steps = [(*branch.urls.values(), write_payload(branch.payload)) for branch in branches]
     size = len(json.dumps(steps, ensure_ascii=False).encode())
     if size > REQUEST_BYTES_MAX:
-        raise BadRequest(f"steps and payloads have {size} bytes together, over {REQUEST_BYTES_MAX}")
+        raise BadRequest(f"steps and payloads total {size} bytes, over the limit of {REQUEST_BYTES_MAX}")
 
 
 def targets_topic(branch: Branch) -> bool:

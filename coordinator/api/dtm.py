@@ -131,7 +131,7 @@ class Transactions:
             raise BadRequest("trans_type: a saga is submitted without being prepared")
         if transaction.model == "msg" and not transaction.query_prepared:
             raise BadRequest(
-                "query_prepared is missing: the coordinator asks there whether the sender has committed"
+                "query_prepared is missing: the coordinator calls it to check whether the sender committed"
             )
         await self._fill_in(transaction, request)
         accepts_digest = body.flag(redeliveries.ACCEPTS_DIGEST_FIELD)
@@ -354,7 +354,7 @@ class DtmWorkflows:
     async def register(self, body: Fields, scope: Scope) -> dict[str, Any]:
         key = CallKey(body.text("branch_id"), body.text("op"))
         if not key.op or max(map(len, key)) > TAG_CHARACTERS_MAX or body.text("status") not in _STATUSES:
-            raise BadRequest("op and status are needed; status is succeed or failed")
+            raise BadRequest("op and status are required, and status must be succeed or failed")
         now = time.time_ns() // 1_000_000
         outcome = Outcome("step", "", _STATUSES[body.text("status")], body.text("data"), now, now)
         await self._coordinator.workflows.dtm.note(bodies.read_gid(body), key, outcome, scope)
@@ -395,7 +395,7 @@ class JsonRpc:
         try:
             call_id, method = call.text("id"), call.text("method")
             if not call_id or call.text("jsonrpc") != "2.0":
-                raise BadRequest('jsonrpc must be "2.0", and id a string that is not empty')
+                raise BadRequest('jsonrpc must be "2.0", and id must be a non-empty string')
             params = Fields(call.mapping("params"), "params")
         except BadRequest as error:
             return _rpc_error("", _INVALID_REQUEST, str(error))

@@ -118,7 +118,7 @@ def _fingerprint(gid: str, headers: Mapping[str, str]) -> dict[str, str]:
     if _FINGERPRINT not in headers:
         return {}
     if not headers[_FINGERPRINT]:
-        raise BadRequest(f"the metadata {_FINGERPRINT} is empty: leave it out to have no fingerprint")
+        raise BadRequest(f"the {_FINGERPRINT} metadata is empty: omit it if there is no fingerprint")
     return {fingerprints.FIELD: fingerprints.hash_fingerprint(gid, headers[_FINGERPRINT])}
 
 
@@ -247,15 +247,13 @@ class GrpcServer:
         _copy_call_metadata(request, context)
         handler = self._http.begin(request)
         if len(self._running) >= CALLS_MAX or self._http.bodies_bytes + len(data) > BODIES_BYTES_MAX:
-            raise TooMany("too many requests are being answered")
+            raise TooMany("too many requests are in progress")
         if method.body is not None:
             fields = method.body(message)
             fields |= _fingerprint(fields["gid"], request.headers)
             request.fields, request.body = Fields(fields, ""), encode(fields)
             if len(request.body) > REQUEST_BYTES_MAX:  # the store holds it in roughly this form
-                raise TooLarge(
-                    f"the request has more than {REQUEST_BYTES_MAX} bytes as JSON, with payloads in base64"
-                )
+                raise TooLarge(f"the request exceeds {REQUEST_BYTES_MAX} bytes as JSON with base64 payloads")
         return request, handler
 
     async def _execute(self, request: Request, handler: Handler, context: ngrpc.ServerContext) -> Response:

@@ -33,7 +33,7 @@ _RETRY_HINT: Final = "Once it works, a retry skips the backoff."
 _ROLLBACK_SUMMARIES: Final = {
     "tcc": "every reservation was cancelled",
     "xa": "every database has rolled back",
-    "msg": "its initiator decided against it, and nothing was sent",
+    "msg": "its initiator aborted it, and nothing was sent",
 }
 
 COMPENSATIONS: Final = ("compensate", "cancel", "rollback")
@@ -92,7 +92,7 @@ def obstacle(state: State) -> str | None:
     if state.is_paused:
         return "the coordinator is paused after a restore, until `quorumlog tx resume`"
     if not state.executor[0] and state.unfinished:
-        return "no node executes transactions now; one takes over when the cluster has a leader"
+        return "no node is executing transactions; one will take over when the cluster has a leader"
     return None
 
 
@@ -165,8 +165,7 @@ def why_no_rollback(situation: Situation) -> str | None:
 
 
 def awaited_calls(transaction: Transaction, at: int) -> Sequence[CallKey]:
-    """Return the calls that a transaction will be waiting for at time `at`, assuming no response arrives
-    first."""
+    """Return the calls that a transaction will be waiting for at time `at`, if no response arrives first."""
     if transaction.status.is_final:
         return ()
     return MODELS[transaction.model].next_calls(_project_state(transaction, at), at)
@@ -203,7 +202,7 @@ def _timeout(situation: Situation) -> int:
 def next_event(situation: Situation, awaited: Sequence[CallKey]) -> Next:
     transaction, participant = situation.transaction, situation.participant
     if transaction.status.is_final:
-        return Next("nothing: it is over")
+        return Next("nothing: it has finished")
     if situation.obstacle:
         return Next(f"nothing: {situation.obstacle}")
     if situation.location:
@@ -212,7 +211,7 @@ def next_event(situation: Situation, awaited: Sequence[CallKey]) -> Next:
         return Next("waits for an operator")
     if running := [str(key) for key in transaction.running() if not transaction.call(key).is_write_ahead]:
         more = f" and {len(running) - _LISTED_CALLS_MAX} more" if len(running) > _LISTED_CALLS_MAX else ""
-        return Next(f"waits for the answer of {', '.join(running[:_LISTED_CALLS_MAX])}{more}")
+        return Next(f"waits for a response from {', '.join(running[:_LISTED_CALLS_MAX])}{more}")
     if not awaited:
         return _next_without_call(situation)
     attempts = next_attempts(situation, awaited)
@@ -282,11 +281,11 @@ def advice(situation: Situation, awaited: Sequence[CallKey], expected: str) -> A
     if situation.attention:
         return _advice_for_calls(situation, failing or next(iter(awaited), None))
     if transaction.model == "workflow":
-        return Advice("nobody: the service continues by itself")
+        return Advice("nobody: the service continues automatically")
     if transaction.status is Status.PREPARED:
         return Advice("its initiator, the application that began it")
     yet = " yet" if failing or (participant and participant.failing_since_unix_ms) else ""
-    return Advice(f"nobody{yet}: the coordinator continues by itself")
+    return Advice(f"nobody{yet}: the coordinator continues automatically")
 
 
 def _advice_for_calls(situation: Situation, blocking_call: CallKey | None) -> Advice:
@@ -317,7 +316,7 @@ def _repair_advice(address: str) -> Advice:
 def _advice_for_workflow(situation: Situation, location: Location, expected: str) -> Advice:
     owner = f"whoever runs the service {location.service}"
     if situation.has_reason(*REASONS_AFTER_RESTORE, WENT_ON, DIFFERS):
-        return Advice("an operator, as the reason for attention says")
+        return Advice("an operator: see the reason for attention")
     if location.waits_for == "operator":
         return Advice("an operator, after checking what the service has done")
     if location.state is RunState.HALTED:
@@ -326,7 +325,7 @@ def _advice_for_workflow(situation: Situation, location: Location, expected: str
         if situation.attention or not (location.process or location.waits_for):
             return Advice("an operator" if location.waits_for == "lock" else owner)
         return Advice(
-            f"whoever sends the {expected}" if expected else "nobody: the service continues by itself"
+            f"whoever sends the {expected}" if expected else "nobody: the service continues automatically"
         )
     step = failing_step(situation.attention)
     if step is None:
@@ -411,7 +410,7 @@ def _completed_state(transaction: Transaction, key: CallKey) -> str:
 def relevant_steps(transaction: Transaction, steps: Sequence[Step]) -> list[Step]:
     """Omit calls that were not made and are not expected to be, and empty compensations."""
     is_rollback = transaction.status in (Status.ABORTING, Status.FAILED) and transaction.model != "msg"
-    needed = left_standing(transaction, steps)
+    needed = uncompensated_steps(transaction, steps)
     branches = {step.key.branch_id for step, _ in needed}
 
     def is_relevant(step: Step) -> bool:
@@ -428,7 +427,7 @@ def relevant_steps(transaction: Transaction, steps: Sequence[Step]) -> list[Step
     return [*filter(is_relevant, steps)]
 
 
-def left_standing(transaction: Transaction, steps: Sequence[Step]) -> Iterator[tuple[Step, str]]:
+def uncompensated_steps(transaction: Transaction, steps: Sequence[Step]) -> Iterator[tuple[Step, str]]:
     """Yield the steps that would stay uncompensated if the transaction ended now, each with its state."""
     compensations: Mapping[str, Step] = {
         step.key.branch_id: step
@@ -449,7 +448,7 @@ def left_standing(transaction: Transaction, steps: Sequence[Step]) -> Iterator[t
 
 def pending_compensations(transaction: Transaction, steps: Sequence[Step]) -> list[Step]:
     """Return the compensations that a rollback has yet to call."""
-    branches = {step.key.branch_id for step, _ in left_standing(transaction, steps)}
+    branches = {step.key.branch_id for step, _ in uncompensated_steps(transaction, steps)}
     return [
         step
         for step in steps

@@ -28,7 +28,7 @@ from quorumlog._protocol.stored_text import split_stored
 STEPS_DEFAULT: Final = 100
 STEPS_MAX: Final = 1_000
 LISTED_MAX: Final = 100
-"""The most waits, children, and unreceived events and messages in a response."""
+"""The limit on each list in a response: waits, children, and unreceived events and messages."""
 VALUE_CHARACTERS_MAX: Final = 2_000
 """Values in a step list are truncated to this length. 1,000 full results could take 400 MB."""
 _TIME_MS_MAX: Final = 253_402_300_799_000

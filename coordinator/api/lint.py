@@ -42,7 +42,7 @@ def lint(request: bytes) -> list[str]:
     """Return the error and warnings that submitting this request would produce. Checks that need a cluster
     (the allow list, topics and id conflicts) are skipped."""
     if len(request) > bodies.REQUEST_BYTES_MAX:
-        return [f"a request may have {bodies.REQUEST_BYTES_MAX} bytes, and this one has more"]
+        return [f"the request exceeds the limit of {bodies.REQUEST_BYTES_MAX} bytes"]
     misspelt = []
     try:
         body = Fields({"gid": "any", **parse_object(request, "the file")}, "")  # templates have no id
@@ -71,7 +71,7 @@ def literal_results(transaction: Transaction) -> list[str]:
     if transaction.model != "saga" or transaction.options.passes_results:
         return []
     return [
-        f'the payload of step {branch.branch_id} is sent as it is, with {{"$result": ...}}. To fill in the'
+        f'the payload of step {branch.branch_id} is sent with a literal {{"$result": ...}}. To fill in the'
         ' result, set passes_results=True in Python, or "results": true in custom_data'
         for branch in transaction.branches
         if payloads.has_reference(branch.payload)
@@ -95,8 +95,8 @@ def late_refusals(body: Fields, options: Options) -> list[str]:
             other = steps[(later_steps & -later_steps).bit_length() - 1]
             warnings.append(
                 f"{steps[position].path('action')} has no compensate, and would stay done if"
-                f" {other.path('')[:-1]} refused. Give it one, or let it follow the steps as `then`. If it"
-                " changes nothing, call it `check`"
+                f" {other.path('')[:-1]} refused. Add one, or run it after the steps as `then`. If it"
+                " changes nothing, declare it as `check`"
             )
     return warnings
 

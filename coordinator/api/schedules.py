@@ -83,7 +83,7 @@ CHANGES: Final = ("pause", "resume", "remove")
 def _name(body: Fields) -> str:
     name = read_name(body, "schedule")
     if " " in name or "/" in name:
-        raise BadRequest("the name of a schedule must have neither spaces nor slashes: ids begin with it")
+        raise BadRequest("a schedule name cannot contain spaces or slashes, since it prefixes workflow ids")
     return name
 
 

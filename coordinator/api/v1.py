@@ -119,14 +119,12 @@ class V1:
                 if transaction and (
                     request.body.strip() not in (b"", b"{}") or Params(request).flag("dry_run")
                 ):
-                    raise BadRequest(
-                        "only the steps of unfinished workflows take a result, or have a dry run"
-                    )
+                    raise BadRequest("only the steps of unfinished workflows accept a result or a dry run")
             params = Params(request, ("step", "reason", "url") if how == "redirect" else ("step", "reason"))
             branch_id, _, op = params.text("step").rpartition("/")
             reason, url = params.text("reason")[:REASON_CHARACTERS_MAX], params.text("url")
             if not branch_id or not reason:
-                raise BadRequest("name the step, such as 02/action, and the reason")
+                raise BadRequest("specify the step, such as 02/action, and the reason")
             if how == "redirect":
                 try:
                     self._check_url(url)
@@ -143,9 +141,9 @@ class V1:
         params = Params(request, ("id", *PURGE_FILTERS, "finished_before", "limit", "cursor", "dry_run"))
         query = read_query(params, request.scope, limit=PURGE_PAGE_MAX, limit_max=PURGE_PAGE_MAX)
         if bool(query.gids) == any(map(params.text, PURGE_FILTERS)):
-            raise BadRequest(f"give either ids, or some of the filters {', '.join(PURGE_FILTERS)}")
+            raise BadRequest(f"pass either ids or at least one of the filters {', '.join(PURGE_FILTERS)}")
         if len(query.gids) > PURGE_PAGE_MAX:
-            raise BadRequest(f"give at most {PURGE_PAGE_MAX} ids")
+            raise BadRequest(f"pass at most {PURGE_PAGE_MAX} ids")
         if query.status is not None and not query.status.is_final:
             raise BadRequest(f"only finished transactions can be purged: status cannot be {query.status}")
         for name in ("until", "finished_before"):
@@ -192,7 +190,7 @@ class V1:
         try:
             await self._coordinator.catch_up()
         except Unavailable:
-            raise Unavailable("this node reaches no majority, or has not caught up with it", "no") from None
+            raise Unavailable("this node cannot reach a majority, or has not caught up", "no") from None
         return answer({"ready": True})
 
     async def resume(self, request: Request) -> Response:

@@ -222,11 +222,12 @@ def _explained_steps(
 
     steps = explanations.all_steps(with_calls, timeline)
     relevant = explanations.relevant_steps(with_calls, steps)
+    uncompensated = explanations.uncompensated_steps(with_calls, steps)
     return {
         "progress": explanations.progress(situation, relevant),
         "steps": [*map(view, relevant)],
         "compensations": [*map(view, explanations.pending_compensations(with_calls, steps))],
-        "left_standing": [view(step, state) for step, state in explanations.left_standing(with_calls, steps)],
+        "left_standing": [view(step, state) for step, state in uncompensated],
     }
 
 

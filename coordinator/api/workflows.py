@@ -1,4 +1,4 @@
-"""The endpoints with which programs and operators start, signal, cancel, repair and count workflows."""
+"""Endpoints for starting, signalling, cancelling, repairing and counting workflows."""
 
 from __future__ import annotations
 
@@ -52,8 +52,6 @@ CENSUS_LIMIT_MAX: Final = 10_000
 
 
 class Workflows:
-    """The endpoints with which programs start, signal and cancel workflows."""
-
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
 
@@ -175,7 +173,7 @@ def _digest(service: str, function: str, arguments_hash: str) -> str:
 
 
 class WorkflowActions:
-    """The endpoints with which an operator acts on a workflow (`coordinator.workflows.actions`).
+    """The endpoints for operator actions on a workflow (`coordinator.workflows.actions`).
 
     Values such as event data are sent as the JSON request body, which keeps them out of URLs and logs.
     """
@@ -196,7 +194,7 @@ class WorkflowActions:
     async def send(self, request: Request) -> Response:
         params = Params(request, ("event", "message", "message_id", "reason", "dry_run"))
         if bool(params.text("event")) == bool(params.text("message")):
-            raise BadRequest("name either the event or the message")
+            raise BadRequest("specify either an event or a message")
         data = _read_value(request)
         if params.text("event"):
             if params.text("message_id"):
@@ -235,7 +233,7 @@ class WorkflowActions:
         gid, reason = request.path_params["gid"], params.text("reason")[:REASON_CHARACTERS_MAX]
         operator = Operator(request.caller, reason, params.flag("dry_run"))
         if not (reason or operator.is_dry_run):
-            raise BadRequest("give the reason, which is recorded in the timeline")
+            raise BadRequest("a reason is required: it is recorded in the timeline")
         transaction = await self._coordinator.get(gid)
         if transaction is None:
             raise NotFound(f"there is no transaction {gid}")

@@ -176,7 +176,7 @@ async def test_what_is_refused() -> None:
         with pytest.raises(BadRequest, match="does not have five fields"):
             await schedules.put("r", replace(TENTH, cron="often"))
         await schedules.put("r", TENTH)
-        with pytest.raises(Conflict, match="shop has a schedule r already"):
+        with pytest.raises(Conflict, match="shop already has a schedule r"):
             await schedules.put("r", replace(TENTH, service="bank"))
         with pytest.raises(Conflict, match="belongs to shop"):
             await schedules.remove("r", "bank")

@@ -91,11 +91,11 @@ def test_a_name_may_begin_with_a_role_that_the_token_has(token_file) -> None:
         (f"{READER} submit read\n", "line 1: put a comma between roles"),
         (f"{READER} submit read shop\n", "line 1: put a comma between roles"),
         ("# none\n", "has no token"),
-        (f"{READER} read\nshort read\n", "line 2: a token has at least 16 characters"),
-        (READER, "line 1: after the token come its roles: submit, read, operate"),
-        (f"{READER} root\n", "line 1: after the token come its roles"),
-        (f"{READER} read,\n", "line 1: after the token come its roles"),
-        (f"{READER} read\n{READER} submit\n", "a token twice"),
+        (f"{READER} read\nshort read\n", "line 2: a token must have at least 16 characters"),
+        (READER, "line 1: expected roles after the token: submit, read, operate"),
+        (f"{READER} root\n", "line 1: expected roles after the token"),
+        (f"{READER} read,\n", "line 1: expected roles after the token"),
+        (f"{READER} read\n{READER} submit\n", "a duplicate token"),
         (f"# é\n{READER} read".encode("cp1252"), "not UTF-8 text, because of line 1"),
     ],
 )
@@ -230,7 +230,7 @@ def test_pages_of_this_server_may_change_something(headers) -> None:
 )
 def test_a_page_of_another_site_changes_nothing(headers) -> None:
     for role in (Role.SUBMIT, Role.OPERATE):
-        with pytest.raises(Forbidden, match="another site"):
+        with pytest.raises(Forbidden, match="cross-site requests"):
             admit(role, Host="localhost:36789", **headers)
     assert admit(Role.READ, Host="localhost:36789", **headers)  # the browser does not show it the answer
 

@@ -165,14 +165,14 @@ FAILS = "02/action, {}: 6 failures in a row, the last one: OSError"
         (SHOP, FAILS.format("charge"), "runs in", "the errors of charge"),
         (NOWHERE, "", "when a worker of shop can run it", "whoever runs the service shop"),
         (HALTED, "KeyError", "when a fix is deployed", "Deploy a fix to shop"),
-        (HALTED, holds.DIFFERS, "tx accept`", "as the reason"),
+        (HALTED, holds.DIFFERS, "tx accept`", "see the reason"),
         (HALTED._replace(waits_for="operator"), "x", "tx retry` or `tx rollback`", "an operator"),
         (HALTED._replace(waits_for="operator", is_irreversible=True), "x", "`tx stop`", "an operator"),
         (NOWHERE._replace(waits_for="turn"), "", "queued behind", "nobody"),
         (NOWHERE._replace(waits_for="lock", blocked_by=("a", "b")), "", "behind a, b", "nobody"),
-        (SHOP, holds.WENT_ON, "runs in", "as the reason"),
+        (SHOP, holds.WENT_ON, "runs in", "see the reason"),
         *(
-            (HALTED, f"{flag}{reason}", "held after a restore", "as the reason")
+            (HALTED, f"{flag}{reason}", "held after a restore", "see the reason")
             for reason in holds.REASONS_AFTER_RESTORE[::3]
             for flag in ("", "it has no worker. Before that: ")
         ),
@@ -182,7 +182,7 @@ async def test_workflows(show, coordinator, where, attention, follows, advice) -
     coordinator.location, coordinator.attention = lambda _: where, lambda _: attention
     told = (await show(saga({})))["explanation"]
     assert follows in told["next"] and advice in told["who_acts"] + told["what_to_do"]
-    assert not (advice == "as the reason" and told["what_to_do"])
+    assert not (advice == "see the reason" and told["what_to_do"])
     assert ("point of no return" in told["no_rollback"]) == where.is_irreversible
 
 

@@ -111,7 +111,7 @@ async def test_a_deploy_gets_a_workflow_past_a_message_of_the_wrong_type(world: 
 @pytest.mark.parametrize(
     ("action", "body", "expected"),
     [
-        ("send?event=a&message=b", "", "400 name either"),
+        ("send?event=a&message=b", "", "400 specify either"),
         ("send?event=a&message_id=1", "", "400 an event has no"),
         ("send?event=a", "yes", "400 the body is not JSON"),
         ("send?event=a&dryrun=true", "", "400 there is no parameter"),
