@@ -1,8 +1,7 @@
 """The errors that the API returns to clients.
 
 Codes and messages are part of the API: Go, Node and Patroni clients compare the message, Python clients the
-code. So each is defined here once, as a `Fault`, exactly with etcd 3.5's wording. A few quorumlog-specific
-errors follow.
+code. So each is defined here once, with etcd 3.5's exact wording. A few quorumlog-specific errors follow.
 
 An `ApiError` also reports what etcd leaves unspecified: whether the write was applied, and whether a retry
 may succeed. "unknown" never becomes "no" (known bug 46). The gRPC server sends both in trailers.
@@ -67,7 +66,7 @@ class ApiError(Exception):
         retryable: bool = False,
         trailers: Trailers = (),
     ) -> None:
-        assert applied != "yes" or code is not Code.UNAVAILABLE, "clients retry what is UNAVAILABLE"
+        assert applied != "yes" or code is not Code.UNAVAILABLE, "clients would retry an applied write"
         super().__init__(message)
         self.code = code
         self.message = message
@@ -142,7 +141,7 @@ BACKUP_ABORTED = Fault(
 )
 HASH_ABORTED = Fault(
     Code.RESOURCE_EXHAUSTED,
-    "the state is not hashed: hashing was aborted to free space on this member's full disk",
+    "hashing was aborted to free space on this member's full disk",
 )
 TOO_MANY_REQUESTS = Fault(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests", retryable=True)
 
@@ -201,16 +200,14 @@ INVALID_SESSION = _invalid("the session metadata is missing or malformed")
 SESSION_EXPIRED = _precondition("the session has expired")
 INVALID_ALARM = _invalid("unknown action or type in alarm request")
 TOO_MANY_ALARMS = _precondition("too many alarms are active, disarm some first")
-STATE_LOST = _unavailable("this member has lost its state, and is waiting for a snapshot from another")
-DISK_FULL = _unavailable(
-    "the disk of this member is full: it only serves reads until somebody frees space there"
-)
+STATE_LOST = _unavailable("this member has lost its state, and is waiting for a snapshot from a peer")
+DISK_FULL = _unavailable("the disk of this member is full: it only serves reads until space is freed")
 STATE_REPLACED = _unavailable("the state was replaced while it was read")
 ACKS_MISSING = _unavailable(
     "too few members acknowledge, and the ack policy rejects new writes until they do"
 )
-ACKS_IMPOSSIBLE = _precondition("the ack policy asks for more members, or other labels, than there are")
-ACKS_CHANGED = _unavailable("somebody else has changed the ack policy at the same time")
+ACKS_IMPOSSIBLE = _precondition("the ack policy requires members or labels that the cluster does not have")
+ACKS_CHANGED = _unavailable("the ack policy was changed concurrently by another client")
 LEADER_ACK_DENIED = _precondition("x-ack: leader is not allowed here; see serve --unsafe-allow-leader-ack")
 INVALID_COMMAND = _invalid("the log holds a command that this version does not understand")
 INTERNAL = Fault(Code.INTERNAL, "etcdserver: internal error, see the log of this member")
@@ -218,10 +215,10 @@ UNPARSABLE = Fault(Code.INTERNAL, "grpc: error unmarshalling request")
 """The client is at fault, but INTERNAL is the code that every gRPC server returns in this case."""
 
 # Entries for the `errors` field of a member's status. The member still responds.
-ALARM_ACTIVATED: Final = "writes are refused, since a client has activated the alarm "
+ALARM_ACTIVATED: Final = "writes are refused, because a client activated the alarm "
 LOG_STALLED: Final = "log stalled: the disk of this member hangs"
 DISK_LOST: Final = "data directory lost: it was deleted, or its disk is gone"
-RECOVERING: Final = "recovering: this member lost durable data, and has no vote until it has it back"
+RECOVERING: Final = "recovering: this member lost durable data, and cannot vote until it has caught up"
 MISSING: Final = "no cluster yet: it begins when all its members have met; not met yet: "
 
 

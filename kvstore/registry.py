@@ -46,7 +46,7 @@ class ServiceInstance:
         if not is_address(self.address):
             raise ValueError(f"address {self.address!r} is not HOST:PORT, e.g. 10.0.0.7:8080")
         if not all(isinstance(text, str) for label in self.labels.items() for text in label):
-            raise TypeError("labels must be str, and so must their values")
+            raise TypeError("label names and values must be str")
 
     @property
     def key(self) -> bytes:
@@ -61,7 +61,7 @@ class ServiceInstance:
 
 def check_name(name: str) -> None:
     if len(name) > NAME_CHARACTERS_MAX or not _NAME.fullmatch(name):
-        raise ValueError(f'service {name!r}: a name has lower-case letters, digits, "-", "_" and "." only')
+        raise ValueError(f'service {name!r}: use only lower-case letters, digits, "-", "_" and "."')
 
 
 def prefix_of(name: str) -> bytes:

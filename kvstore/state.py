@@ -108,7 +108,7 @@ class State(ABC):
     """The read-only base class of Store. Everything that changes the state is in Store."""
 
     __slots__ = ("__dict__", "__weakref__", "applied_index", "auth", "base", "compact_revision", "revision")
-    """Attributes on the hot path are slots, which are faster."""
+    """Hot-path attributes use slots for speed."""
 
     applied_index: int
     revision: int
@@ -240,7 +240,7 @@ class State(ABC):
                 files.prefetch(stub)
 
     def looks_small(self, request: RangeRequest) -> bool:
-        """Whether `range_nowait` will probably answer `request`."""
+        """Whether `range_nowait` can probably serve `request`."""
         known = self._database.known_keys
         if request.revision or known is None or not known.is_complete:
             return False
@@ -334,10 +334,7 @@ class State(ABC):
         return await self.read(lambda view: leases.keys_of(view, lease_id))
 
     async def deleted(self, delete: DeferredDelete) -> int:
-        """Return the number of keys that a deferred delete has deleted.
-
-        Raises ApiError, with `applied="yes"`.
-        """
+        """Return the number of keys that a deferred delete removed. Raises ApiError with `applied="yes"`."""
         try:
             for tombstone in self._range_tombstones:
                 if tombstone.revision == delete.revision and tombstone.is_deferred:
@@ -349,7 +346,7 @@ class State(ABC):
             raise STATE_REPLACED.error()
         except (ApiError, StateError) as error:
             reason = error.message if isinstance(error, ApiError) else SERVER_STOPPED.message
-            text = f"the keys are deleted, but their number is unknown: {reason} (revision {delete.revision})"
+            text = f"the keys were deleted, but the count is unknown: {reason} (revision {delete.revision})"
             raise applied_fault(text) from error
 
     def published_members(self) -> Mapping[int, PublishRequest]:
@@ -621,7 +618,7 @@ class State(ABC):
         permanently, unless only a single value is corrupt, or `database` has already been replaced."""
         if database is not self._database:
             # A snapshot has replaced it, and the client can retry on the new state.
-            logger.warning("a state that was replaced could not be read: %s", error)
+            logger.warning("failed to read a state that a snapshot has replaced: %s", error)
             return STATE_REPLACED.error()
         if isinstance(error, ValueDamaged):
             self.damage.add(error)

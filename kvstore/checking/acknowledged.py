@@ -97,13 +97,11 @@ class _Check:
         for operation in self._history.operations:
             if operation.outcome == "ok":
                 for kv in result_kvs(operation.result):
-                    yield from self._check_writer(kv, operation, f"{operation.node} showed")
+                    yield from self._check_writer(kv, operation, f"{operation.node} returned")
         for state in states:
             yield from self._check_lost_writes(state)
             for kv in state.kvs.values():
                 yield from self._check_writer(kv, None, f"{state.name} holds")
-
-    # Collecting the writes
 
     def _record(self, operation: Operation) -> None:
         request, result = operation.request, operation.result
@@ -151,13 +149,10 @@ class _Check:
         if previous is None or last.revision >= previous.revision:
             self._last[key] = last
 
-    # Checking
-
     def _check_lost_writes(self, state: State) -> Iterator[Violation]:
         if self._highest is not None and state.revision < self._highest.revision:
-            text = (
-                f"{state.name} is at revision {state.revision}, and {self._highest.revision} was acknowledged"
-            )
+            highest = self._highest.revision
+            text = f"{state.name} is at revision {state.revision}, behind acknowledged revision {highest}"
             yield Violation("lost-write", text, (self._highest,))
         for key in sorted(self._last.keys() | state.kvs.keys()):
             last, kv = self._last_write(key), state.kvs.get(key)
@@ -177,7 +172,7 @@ class _Check:
                 )
                 yield Violation("lost-write", text, (last.operation,))
             elif kv.mod_revision == last.revision and kv.value != last.value:
-                text = f"{state.name} has another value of {data_text(key)} at revision {last.revision}"
+                text = f"{state.name} has the wrong value for {data_text(key)} at revision {last.revision}"
                 yield Violation("lost-write", text, (last.operation,))
 
     def _last_write(self, key: bytes) -> _LastWrite | None:
@@ -204,14 +199,16 @@ class _Check:
         writer = writers.by_status.get("taken")
         if writer is not None and kv.mod_revision != writer.revision:
             text = (
-                f"{source} the value of {data_text(kv.key)} of revision {writer.revision} as written by "
-                f"revision {kv.mod_revision}, too"
+                f"{source} {data_text(kv.key)} at revision {kv.mod_revision} with the value that was already "
+                f"written at revision {writer.revision}"
             )
             yield Violation("doubled-write", text, (writer, *readers))
             return
         first, earlier = self._first_reads.setdefault(key_value, (kv.mod_revision, reader))
         if first != kv.mod_revision:
-            text = f"{source} one write of {data_text(kv.key)} at revision {kv.mod_revision} and at {first}"
+            text = (
+                f"{source} the same write to {data_text(kv.key)} at revisions {kv.mod_revision} and {first}"
+            )
             culprits = (writers.by_status.get("possible"), earlier, reader)
             yield Violation("doubled-write", text, tuple(entry for entry in culprits if entry is not None))
 

@@ -60,18 +60,18 @@ def request_text(request: Request) -> str:
         return shown(text)
     if isinstance(request, Put):
         text = f"put {data_text(request.key)} = {data_text(request.value)}"
-        text += f" with the lease {request.lease}" if request.lease else ""
-        return text + (", with the old value" if request.prev_kv else "")
+        text += f" with lease {request.lease}" if request.lease else ""
+        return text + (", returning the previous value" if request.prev_kv else "")
     if isinstance(request, Grant):
-        return f"grant a lease of {request.ttl_s} s"
+        return f"grant a lease with TTL {request.ttl_s} s"
     if isinstance(request, Renew | Revoke | LeaseEnd):
-        verb = {Renew: "renew", Revoke: "revoke", LeaseEnd: "the end of"}[type(request)]
-        return f"{verb} the lease {request.lease}"
+        verb = {Renew: "renew", Revoke: "revoke", LeaseEnd: "end of"}[type(request)]
+        return f"{verb} lease {request.lease}"
     keys = keys_text(request.key, request.range_end)
     if isinstance(request, Watch):
         return f"watch {keys} from revision {request.start_revision}"
     if isinstance(request, Delete):
-        return f"delete {keys}" + (", with the old values" if request.prev_kv else "")
+        return f"delete {keys}" + (", returning the previous values" if request.prev_kv else "")
     return f"{'serializable ' if request.serializable else ''}read {keys}"
 
 
@@ -84,9 +84,9 @@ def result_text(result: Result) -> str:
     if isinstance(result, RangeResult):
         return _kvs_text(result.kvs) + ("" if result.count is None else f"; {result.count} in the range")
     if isinstance(result, LeaseResult):
-        return f"the lease {result.lease} has {result.ttl_s} s" if result.ttl_s else "the lease is over"
+        return f"lease {result.lease} has TTL {result.ttl_s} s" if result.ttl_s else "the lease has ended"
     if isinstance(result, Events):
-        return shown("; ".join(map(change_text, result.changes)) or "nothing new")
+        return shown("; ".join(map(change_text, result.changes)) or "no events")
     parts = "; ".join(result_text(part) for part in result.results)
     return shown(f"{'then' if result.succeeded else 'else'}: {parts or 'nothing'}")
 

@@ -51,7 +51,7 @@ def check_states(states: Sequence[State]) -> list[Violation]:
             key = differing[0]
             text = (
                 f"{first.name} and {state.name} differ at revision {state.revision} in {len(differing)} "
-                f"keys; {data_text(key)}: {_describe_key(first, key)} there, {_describe_key(state, key)} here"
+                f"keys; {data_text(key)}: {_describe_key(first, key)} vs. {_describe_key(state, key)}"
             )
             violations.append(Violation("nodes-differ", text))
     return violations[:DIFFERENCES_SHOWN]

@@ -33,7 +33,7 @@ _FIELDS: Final = {"create": "create_revision", "mod": "mod_revision"}
 
 
 class Kv(NamedTuple):
-    """A key with the fields that etcd reports."""
+    """A key-value pair with its etcd metadata."""
 
     key: bytes
     value: bytes
@@ -60,7 +60,7 @@ class Delete:
 
 @dataclass(frozen=True, slots=True)
 class RangeOptions:
-    """How a read filters, sorts and limits its keys. History files have no such reads."""
+    """How a read filters, sorts and limits its keys. History files do not support these options."""
 
     limit: int = 0
     sort_field: str = "key"
@@ -269,7 +269,7 @@ def apply(state: State, request: Request, revision: int) -> tuple[Result, Effect
         ended = [key for key, kv in state.items() if kv.lease == request.lease]
         return DeleteResult(len(ended)), dict.fromkeys(ended)
     if not isinstance(request, Txn):
-        assert isinstance(request, Put | Delete | Range), "not a request for keys"
+        assert isinstance(request, Put | Delete | Range), "not a key-value request"
         return _apply_one(state, request, revision)
     succeeded = all(_holds(state, compare) for compare in request.compares)
     working = dict(state)

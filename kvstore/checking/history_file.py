@@ -42,7 +42,7 @@ from kvstore.checking.history import (
     TxnResult,
     Watch,
 )
-from kvstore.checking.json_fields import Fault, Fields
+from kvstore.checking.json_fields import FieldError, Fields
 from quorumlog._text.files import NotText, decoded_lines, parse
 
 FORMAT: Final = "quorumlog-history"
@@ -237,7 +237,7 @@ def _encode_request(request: Request) -> dict[str, Any]:
         return {"ttl": request.ttl_s}
     if isinstance(request, Renew | Revoke):
         return {"lease": request.lease}
-    assert isinstance(request, Put | Delete | Range), "not a request of a client"
+    assert isinstance(request, Put | Delete | Range), "not a client request"
     encoded: dict[str, Any] = {"key": _encode_bytes(request.key)}
     if isinstance(request, Put):
         encoded["value"] = _encode_bytes(request.value)
@@ -266,7 +266,7 @@ def _encode_result(result: Result) -> dict[str, Any]:
         return {"kvs": [_encode_kv(kv) for kv in result.kvs]}
     if isinstance(result, LeaseResult):
         return {"lease": result.lease, "ttl": result.ttl_s}
-    assert isinstance(result, TxnResult), "not an answer to a call"
+    assert isinstance(result, TxnResult), "not the result of a call"
     return {"succeeded": result.succeeded, "results": [_encode_result(part) for part in result.results]}
 
 
@@ -315,7 +315,7 @@ class _Reader:
         try:
             try:
                 fields = _parse_object(line)
-            except Fault:
+            except FieldError:
                 if self._has_header and not line.endswith("\n"):
                     return  # torn: the writer was killed
                 raise
@@ -324,24 +324,22 @@ class _Reader:
             else:
                 self._read_event(fields, number)
             fields.end()
-        except Fault as fault:
-            where = f", field {fault.field!r}" if fault.field else ""
-            raise HistoryUnreadable(f"{self._name}, line {number}{where}: {fault}") from None
+        except FieldError as error:
+            where = f", field {error.field!r}" if error.field else ""
+            raise HistoryUnreadable(f"{self._name}, line {number}{where}: {error}") from None
 
     def end(self) -> History:
         if not self._has_header:
-            raise HistoryUnreadable(
-                f"{self._name} is empty: a history begins with a line that says what it is"
-            )
+            raise HistoryUnreadable(f"{self._name} is empty: a history must start with a header line")
         self._history.operations.sort(key=lambda operation: operation.call_ns)
         return self._history
 
     def _read_header(self, fields: Fields) -> None:
         if fields.text("format", "") != FORMAT:
-            raise Fault("format", f'the first line of a history has "format":"{FORMAT}"')
+            raise FieldError("format", f'the first line of a history must have "format":"{FORMAT}"')
         version = fields.number("version")
         if version != VERSION:
-            raise Fault("version", f"is {version}; this program reads version {VERSION}")
+            raise FieldError("version", f"is {version}; this program reads version {VERSION}")
         self._history.first_revision = fields.number("first_revision", default=1)
         self._has_header = True
 
@@ -361,17 +359,17 @@ class _Reader:
         elif kind == "initial":
             kv = _parse_kv(fields.object("kv"))
             if self._by_id:
-                raise Fault("type", "initial keys must come before the first call")
+                raise FieldError("type", "initial keys must come before the first call")
             if self._history.initial.setdefault(kv.key, kv) is not kv:
-                raise Fault("kv.key", "is there twice")
+                raise FieldError("kv.key", "is a duplicate")
         else:
-            raise Fault("type", "is not one of invoke, ok, fail, info, watch, events, mark, initial")
+            raise FieldError("type", "is not one of invoke, ok, fail, info, watch, events, mark, initial")
 
     def _read_call(self, fields: Fields, line: int) -> None:
         number = fields.number("id", low=_NUMBER_MIN)
         self._check_unique_id(number)
         if len(self._by_id) >= OPERATIONS_MAX:
-            raise Fault("", f"more than {OPERATIONS_MAX} calls")
+            raise FieldError("", f"more than {OPERATIONS_MAX} calls")
         operation = Operation(
             number,
             fields.number("process", low=_NUMBER_MIN),
@@ -385,7 +383,7 @@ class _Reader:
 
     def _check_unique_id(self, number: int) -> None:
         if number in self._by_id or number in self._watches:
-            raise Fault("id", f"{number} is the id of an earlier call")
+            raise FieldError("id", f"{number} is the id of an earlier call")
 
     def _read_watch(self, fields: Fields) -> None:
         number = fields.number("id", low=_NUMBER_MIN)
@@ -396,9 +394,9 @@ class _Reader:
     def _read_reply(self, fields: Fields, line: int) -> None:
         number = fields.number("id", low=_NUMBER_MIN)
         if number not in self._watches:
-            raise Fault("id", f"there is no watch {number} before this")
+            raise FieldError("id", f"watch {number} has not been started")
         if len(self._history.replies) >= OPERATIONS_MAX:
-            raise Fault("", f"more than {OPERATIONS_MAX} replies to watches")
+            raise FieldError("", f"more than {OPERATIONS_MAX} replies to watches")
         changes = tuple(_parse_change(item) for item in fields.objects("events", OPERATIONS_MAX))
         last = changes[-1].revision if changes else None
         revision = fields.number("revision", low=last or 1, default=last)
@@ -413,14 +411,14 @@ class _Reader:
         number = fields.number("id", low=_NUMBER_MIN)
         operation = self._by_id.get(number)
         if operation is None:
-            raise Fault("id", f"there is no call {number} before this")
+            raise FieldError("id", f"call {number} has not been invoked")
         if number in self._ended:
-            raise Fault("id", f"call {number} ended before")
+            raise FieldError("id", f"call {number} has already ended")
         self._ended.add(number)
         default = operation.call_ns if kind == "info" else None
         at_ns = fields.number("t", low=_NUMBER_MIN, default=default)
         if at_ns < operation.call_ns:
-            raise Fault("t", f"before the call, which was at {operation.call_ns}")
+            raise FieldError("t", f"is earlier than the invocation at {operation.call_ns}")
         if kind == "info":
             operation.gave_up_ns = at_ns
         else:
@@ -442,12 +440,12 @@ def _parse_object(line: str) -> Fields:
         line.encode()  # fails for the surrogates that represent invalid bytes
         value = parse(json.loads, line.rstrip(", \r\n"))
     except UnicodeEncodeError as error:
-        raise Fault("", f"is not UTF-8 at byte {len(line[: error.start].encode())}") from None
+        raise FieldError("", f"is not UTF-8 at byte {len(line[: error.start].encode())}") from None
     except RecursionError:
-        raise Fault("", "is nested too deeply") from None
+        raise FieldError("", "is nested too deeply") from None
     except ValueError as error:  # also raised for a number with thousands of digits
         text = error.msg if isinstance(error, json.JSONDecodeError) else "a number that is too long"
-        raise Fault("", f"is not JSON: {text}") from None
+        raise FieldError("", f"is not JSON: {text}") from None
     return Fields(value, "")
 
 
@@ -482,7 +480,7 @@ def _parse_op(kind: str, fields: Fields, where: str) -> Put | Delete | Range:
         request = Range(fields.data("key"), fields.data("range_end", b""), fields.flag("serializable"))
     else:
         more = ", txn, grant, renew, revoke" if where == "f" else ""
-        raise Fault(where, f"is not one of put, delete, range{more}")
+        raise FieldError(where, f"is not one of put, delete, range{more}")
     fields.end()
     return request
 
@@ -495,7 +493,7 @@ def _parse_compare(fields: Fields) -> Compare:
     elif target in ("create", "mod", "version"):
         expected = fields.number("expected")
     else:
-        raise Fault(f"{fields.path}.target", "is not one of value, create, mod, version")
+        raise FieldError(f"{fields.path}.target", "is not one of value, create, mod, version")
     fields.end()
     return Compare(key, target, expected)  # type: ignore[arg-type] # validated above
 
@@ -508,7 +506,7 @@ def _parse_result(request: Request, fields: Fields) -> Result:
         result = DeleteResult(fields.number("deleted"), _parse_kvs(fields, "prev"))
     elif isinstance(request, Range):
         if not fields.has("kvs"):
-            raise Fault(f"{fields.path}.kvs", "is missing")
+            raise FieldError(f"{fields.path}.kvs", "is missing")
         result = RangeResult(_parse_kvs(fields, "kvs"))
     elif isinstance(request, Grant):
         result = LeaseResult(fields.number("lease", low=_NUMBER_MIN), fields.number("ttl", low=1))
@@ -516,14 +514,12 @@ def _parse_result(request: Request, fields: Fields) -> Result:
         fields.number("lease", low=_NUMBER_MIN, default=request.lease)
         result = LeaseResult(request.lease, fields.number("ttl", default=0))
     else:
-        assert isinstance(request, Txn), "no request of a client"
+        assert isinstance(request, Txn), "not a client request"
         succeeded = fields.flag("succeeded", is_required=True)
         branch = request.success if succeeded else request.failure
         parts = fields.objects("results", TXN_OPS_MAX)
         if len(parts) != len(branch):
-            raise Fault(
-                f"{fields.path}.results", f"has {len(parts)}, and the branch {len(branch)} operations"
-            )
+            raise FieldError(f"{fields.path}.results", f"has {len(parts)} items, expected {len(branch)}")
         results = [_parse_result(op, part) for op, part in zip(branch, parts, strict=True)]
         result = TxnResult(succeeded, tuple(results))  # type: ignore[arg-type] # txns are not nested
     fields.end()

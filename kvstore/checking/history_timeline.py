@@ -18,7 +18,7 @@ OPERATIONS_DRAWN_MAX: Final = 200_000
 drawn."""
 TRUNCATION_THRESHOLD: Final = 20_000
 TRUNCATED_CHARACTERS: Final = 120
-FAULTS_SHOWN: Final = 20
+VIOLATIONS_SHOWN: Final = 20
 
 _KINDS: Final[dict[str, Kind]] = {"ok": "ok", "fail": "refused", "info": "unknown"}
 _VERDICTS: Final = {
@@ -27,9 +27,9 @@ _VERDICTS: Final = {
     "not decided": Verdict("not decided", "open"),
 }
 _SUMMARIES: Final = {
-    "correct": "Every answer fits one order of the calls, and nothing that was acknowledged is missing.",
-    "wrong": "The answers cannot all come from one store that is linearizable and loses nothing.",
-    "not decided": "No fault was found, but a check could not be finished. This proves nothing.",
+    "correct": "All responses are consistent with one ordering of the calls; no acknowledged write was lost.",
+    "wrong": "No linearizable, durable store could have returned these responses.",
+    "not decided": "No violation was found, but a check did not finish, so the result is inconclusive.",
 }
 
 
@@ -49,10 +49,10 @@ def draw(report: Report, name: str) -> str:
             [operation_text(op, origin_ns) for op in violation.operations],
             _gap_interval(violation, origin_ns),
         )
-        for violation in report.violations[:FAULTS_SHOWN]
+        for violation in report.violations[:VIOLATIONS_SHOWN]
     ]
-    if len(report.violations) > FAULTS_SHOWN:
-        hint += f" The first {FAULTS_SHOWN} of {len(report.violations)} faults are shown."
+    if len(report.violations) > VIOLATIONS_SHOWN:
+        hint += f" The first {VIOLATIONS_SHOWN} of {len(report.violations)} violations are shown."
     hint = f"{hint} {report.hint}"
     timeline = Timeline(
         f"History {shown(name, 120)}",
@@ -101,7 +101,7 @@ def _select_operations(report: Report) -> tuple[list[Operation], str]:
     marked = [op.call_ns for violation in report.violations for op in violation.operations]
     around = next((i for i, op in enumerate(operations) if marked and op.call_ns >= marked[0]), 0)
     start = max(0, min(around - OPERATIONS_DRAWN_MAX // 2, len(operations) - OPERATIONS_DRAWN_MAX))
-    hint = f"{OPERATIONS_DRAWN_MAX:,} of {len(operations):,} calls are drawn, from number {start + 1:,} on."
+    hint = f"{OPERATIONS_DRAWN_MAX:,} of {len(operations):,} calls are drawn, starting at call {start + 1:,}."
     return operations[start : start + OPERATIONS_DRAWN_MAX], hint
 
 
@@ -157,19 +157,19 @@ def _lane_name(group: tuple[bool, str], processes: Sequence[int]) -> str:
 
 
 def _span(operation: Operation, lane: int, characters_max: int | None) -> Span:
-    request, answer = request_text(operation.request), answer_text(operation)
+    request, response = request_text(operation.request), answer_text(operation)
     if characters_max is not None:
-        request, answer = shown(request, characters_max), shown(answer, characters_max)
+        request, response = shown(request, characters_max), shown(response, characters_max)
     is_watch = isinstance(operation.request, Watch)
     labels = [] if is_watch else [f"client {operation.process}"]
     labels += [shown(operation.node, 40)] if operation.node else []
-    outcome = "told" if is_watch else OUTCOMES[operation.outcome]
+    outcome = "received" if is_watch else OUTCOMES[operation.outcome]
     return Span(
         lane,
         operation.call_ns,
         _end_ns(operation),
         _KINDS[operation.outcome],
         f"#{operation.id} {outcome} ({', '.join(labels)})" if labels else f"#{operation.id} {outcome}",
-        f"{request}\n{answer}",
+        f"{request}\n{response}",
         is_watch or isinstance(operation.request, Range),
     )

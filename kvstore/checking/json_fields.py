@@ -8,8 +8,8 @@ from typing import Any, Final
 NUMBER_MAX: Final = 2**63 - 1
 
 
-class Fault(ValueError):
-    """A field is invalid. The caller adds the line number."""
+class FieldError(ValueError):
+    """A JSON field is missing or invalid. The caller adds the line number."""
 
     def __init__(self, field: str, text: str) -> None:
         super().__init__(text)
@@ -22,7 +22,7 @@ class Fields:
 
     def __init__(self, value: object, path: str) -> None:
         if not isinstance(value, dict):
-            raise Fault(path, "is not a JSON object")
+            raise FieldError(path, "is not a JSON object")
         self._unread: dict[str, Any] = value
         self.path = path
 
@@ -32,21 +32,21 @@ class Fields:
     def number(self, name: str, *, low: int = 0, default: int | None = None) -> int:
         value = self._take(name, default)
         if not isinstance(value, int) or isinstance(value, bool):
-            raise Fault(self._field_path(name), "is not a whole number")
+            raise FieldError(self._field_path(name), "is not a whole number")
         if not low <= value <= NUMBER_MAX:
-            raise Fault(self._field_path(name), f"is not from {low} to 2^63-1")
+            raise FieldError(self._field_path(name), f"must be between {low} and 2^63-1")
         return value
 
     def text(self, name: str, default: str | None = None) -> str:
         value = self._take(name, default)
         if not isinstance(value, str):
-            raise Fault(self._field_path(name), "is not a string")
+            raise FieldError(self._field_path(name), "is not a string")
         return value
 
     def flag(self, name: str, *, is_required: bool = False) -> bool:
         value = self._take(name, None if is_required else False)
         if not isinstance(value, bool):
-            raise Fault(self._field_path(name), "is neither true nor false")
+            raise FieldError(self._field_path(name), "is neither true nor false")
         return value
 
     def data(self, name: str, default: bytes | None = None) -> bytes:
@@ -60,10 +60,10 @@ class Fields:
             if isinstance(value, dict) and value.keys() == {"base64"}:
                 return base64.b64decode(value["base64"], validate=True)
         except UnicodeEncodeError:
-            raise Fault(self._field_path(name), 'holds half a surrogate pair; use {"base64": ...}') from None
+            raise FieldError(self._field_path(name), 'has a lone surrogate; use {"base64": ...}') from None
         except TypeError, ValueError:
-            raise Fault(self._field_path(name), "is not base64") from None
-        raise Fault(self._field_path(name), 'is neither a string nor {"base64": ...}')
+            raise FieldError(self._field_path(name), "is not base64") from None
+        raise FieldError(self._field_path(name), 'is neither a string nor {"base64": ...}')
 
     def base64(self, name: str, default: bytes | None = None) -> bytes:
         """Return bytes from base64, as in etcd's JSON."""
@@ -73,7 +73,7 @@ class Fields:
         try:
             return base64.b64decode(text, validate=True)
         except ValueError:
-            raise Fault(self._field_path(name), "is not base64") from None
+            raise FieldError(self._field_path(name), "is not base64") from None
 
     def object(self, name: str) -> Fields:
         return Fields(self._take(name, None), self._field_path(name))
@@ -83,19 +83,19 @@ class Fields:
         value = self._take(name, [])
         path = self._field_path(name)
         if not isinstance(value, list):
-            raise Fault(path, "is not a list")
+            raise FieldError(path, "is not a list")
         if len(value) > count_max:
-            raise Fault(path, f"has more than {count_max}")
+            raise FieldError(path, f"has more than {count_max} items")
         return [Fields(item, f"{path}[{i}]") for i, item in enumerate(value)]
 
     def end(self) -> None:
         for name in self._unread:
-            raise Fault(self._field_path(name[:60]), "is not known")
+            raise FieldError(self._field_path(name[:60]), "is not recognized")
 
     def _take(self, name: str, default: Any) -> Any:
         value = self._unread.pop(name, default)
         if value is None:
-            raise Fault(self._field_path(name), "is missing")
+            raise FieldError(self._field_path(name), "is missing")
         return value
 
     def _field_path(self, name: str) -> str:

@@ -38,8 +38,8 @@ LEASE_END_ID_MAX: Final = -(2**61)
 
 
 def lease_ends(operations: Sequence[Operation], initial: Iterable[Kv]) -> list[Operation]:
-    """Return a write with an unknown outcome for the end of each lease that has keys. `check_leases` decides
-    whether the end came too early."""
+    """Model the end of each lease that has keys as a write with an unknown outcome. `check_leases` decides
+    whether the lease ended too early."""
     begin_ns = min((call.call_ns for call in operations), default=0)
     first_ns = {kv.lease: begin_ns for kv in initial if kv.lease}
     for operation in operations:
@@ -105,11 +105,11 @@ def check_leases(operations: Sequence[Operation], replies: Sequence[Operation]) 
         until_ns, renewal = max(renewals[end.lease], key=lambda pair: pair[0], default=(0, end.evidence))
         if observed_ns < until_ns and revoked_ns.get(end.lease, until_ns) > observed_ns:
             early_s = (until_ns - observed_ns) / SECOND_NS
-            text = f"the lease {end.lease} ended at least {early_s:.3f} s early"
+            text = f"lease {end.lease} ended at least {early_s:.3f} s early"
             violations.append(Violation("lease-ended-early", text, (renewal, end.evidence)))
         if end.survivor is not None:
             key, put = end.survivor
-            text = f"{data_text(key)} is still there after the end of its lease {end.lease}"
+            text = f"{data_text(key)} still exists after its lease {end.lease} ended"
             violations.append(Violation("outlived-lease", text, (put, end.evidence)))
     return violations + list(_check_survivors(operations, ends))
 
@@ -148,5 +148,5 @@ def _check_survivors(operations: Sequence[Operation], ends: Sequence[_End]) -> I
     for operation in operations if first_ends else ():
         for kv in result_kvs(operation.result):
             if kv.lease in first_ends and operation.revision >= first_ends[kv.lease].revision:
-                text = f"{data_text(kv.key)} has the lease {kv.lease}, which was over"
+                text = f"{data_text(kv.key)} is attached to lease {kv.lease}, which had already ended"
                 yield Violation("outlived-lease", text, (first_ends[kv.lease].evidence, operation))

@@ -102,7 +102,7 @@ def check_linearizable(
             violations.append(_violation(key, _shortest_failing_prefix(calls, steps_max, value), len(calls)))
     if undecided and not violations:
         raise Undecided(
-            f"{steps_max} steps were not enough for {data_text(undecided[0])} ({len(undecided)} such keys)"
+            f"hit the limit of {steps_max} steps on {len(undecided)} keys, e.g. {data_text(undecided[0])}"
         )
     return violations
 
@@ -112,8 +112,8 @@ def _violation(key: bytes, calls: Sequence[_Call], total: int) -> Violation:
     shown = [call.operation for call in calls[-CALLS_SHOWN:]]
     last = max((call for call in calls if call.return_ns is not None), key=lambda call: call.return_ns or 0)
     text = (
-        f"no order explains the replies on {data_text(key)} up to that of #{last.operation.id}, "
-        f"{len(calls)} calls of {total}"
+        f"no order explains the replies on {data_text(key)} up to call #{last.operation.id} "
+        f"({len(calls)} of {total} calls)"
     )
     if last.operation not in shown:
         shown.insert(0, last.operation)
@@ -191,7 +191,7 @@ def _split_by_key(operation: Operation) -> list[tuple[bytes, Request, Result | N
 def _parts(request: Request) -> list[Put | Delete | Range | Compare]:
     if isinstance(request, Txn):
         return [*request.compares, *request.success, *request.failure]
-    assert isinstance(request, Put | Delete | Range), "not a request for keys"
+    assert isinstance(request, Put | Delete | Range), "not a key-value request"
     return [request]
 
 
@@ -199,7 +199,7 @@ def _step(request: Request, result: Result | None, key: bytes) -> Step:
     if isinstance(request, Txn):
         for compare in request.compares:
             if compare.target != "value" and compare.expected != 0:
-                raise ValueError(f"compares a number, which a register does not have: {compare}")
+                raise ValueError(f"compares a revision or version, which a register lacks: {compare}")
     observed = None if result is None else _values_only(result)
 
     def step(value: Value) -> tuple[bool, Value]:

@@ -6,7 +6,7 @@ import json
 
 from kvstore.checking.acknowledged import State
 from kvstore.checking.history import Kv
-from kvstore.checking.json_fields import Fault, Fields
+from kvstore.checking.json_fields import FieldError, Fields
 from quorumlog._text.files import decoded, parse
 
 
@@ -20,11 +20,11 @@ def parse_state(text: bytes, name: str) -> State:
         fields = Fields(parse(json.loads, decoded(text)), "")
         revision = fields.object("header").number("revision", low=1)
         if fields.flag("more"):
-            raise Fault("more", "says that keys are missing: it was read with a limit")
+            raise FieldError("more", "says that keys are missing: it was read with a limit")
         kvs = {kv.key: kv for kv in (_kv(one) for one in fields.objects("kvs", len(text)))}
-    except Fault as fault:
-        where = f", field {fault.field!r}" if fault.field else ""
-        raise StateUnreadable(f"{name}{where}: {fault}") from None
+    except FieldError as error:
+        where = f", field {error.field!r}" if error.field else ""
+        raise StateUnreadable(f"{name}{where}: {error}") from None
     except ValueError, RecursionError:
         raise StateUnreadable(f"{name} is not the output of `get --from-key '' -o json`") from None
     return State(name, revision, kvs, is_file=True)

@@ -149,24 +149,24 @@ def test_a_writer_that_was_killed_leaves_unknown_outcomes() -> None:
         pytest.param([b"\x1f\x8b\x08\x00"], "is compressed (gzip): unpack it first", id="gzip"),
         pytest.param([b"\x28\xb5\x2f\xfd"], "is compressed (zstd)", id="zstd"),
         pytest.param([b"\xff\x00"], "line 1: is not UTF-8 at byte 0", id="binary"),
-        pytest.param([CALL], "field 'format': the first line of a history has", id="no header"),
+        pytest.param([CALL], "field 'format': the first line of a history must", id="no header"),
         pytest.param([{**HEADER, "version": 2}], "field 'version': is 2; this program reads", id="version"),
         pytest.param([[1]], "line 1: is not a JSON object", id="list"),
         pytest.param([HEADER, b"[" * 100_000], "line 2: is nested too deeply", id="nested"),
         pytest.param([HEADER, b'{"t":' + b"9" * 5000 + b"}"], "line 2: is not JSON: a number", id="digits"),
-        pytest.param([HEADER, {**CALL, "t": 2**63}], "field 't': is not from", id="large"),
+        pytest.param([HEADER, {**CALL, "t": 2**63}], "field 't': must be between", id="large"),
         pytest.param([HEADER, {**CALL, "t": 1.5}], "field 't': is not a whole number", id="float"),
         pytest.param([HEADER, b'{"type":"mark","t":NaN,"text":""}'], "field 't': is not a whole", id="nan"),
         pytest.param([HEADER, {**CALL, "t": True}], "field 't': is not a whole number", id="bool"),
         pytest.param([HEADER, {**CALL, "node": 7}], "field 'node': is not a string", id="no string"),
-        pytest.param([HEADER, {**CALL, "typo": 1}], "field 'typo': is not known", id="typo"),
+        pytest.param([HEADER, {**CALL, "typo": 1}], "field 'typo': is not recognized", id="typo"),
         pytest.param([HEADER, {**CALL, "type": "begin"}], "line 2, field 'type': is not one of", id="type"),
         pytest.param([HEADER, {**CALL, "f": "compact"}], "field 'f': is not one of put, delete", id="f"),
         pytest.param([HEADER, {"type": "invoke"}], "field 'id': is missing", id="id"),
         pytest.param([HEADER, CALL, CALL], "line 3, field 'id': 0 is the id of an earlier call", id="twice"),
-        pytest.param([HEADER, END], "line 2, field 'id': there is no call 0 before this", id="no call"),
-        pytest.param([HEADER, CALL, END, END], "line 4, field 'id': call 0 ended before", id="ended"),
-        pytest.param([HEADER, CALL, {**END, "t": 4}], "field 't': before the call", id="backwards"),
+        pytest.param([HEADER, END], "line 2, field 'id': call 0 has not been invoked", id="no call"),
+        pytest.param([HEADER, CALL, END, END], "line 4, field 'id': call 0 has already ended", id="ended"),
+        pytest.param([HEADER, CALL, {**END, "t": 4}], "field 't': is earlier than the invoc", id="backwards"),
         pytest.param([HEADER, CALL, {**END, "revision": 0}], "field 'revision'", id="revision"),
         pytest.param([HEADER, {**CALL, "arg": {"key": "a"}}], "field 'arg.value': is missing", id="value"),
         pytest.param(
@@ -175,7 +175,7 @@ def test_a_writer_that_was_killed_leaves_unknown_outcomes() -> None:
             id="base64",
         ),
         pytest.param(
-            [HEADER, {**CALL, "arg": {"key": "\ud800", "value": ""}}], "half a surrogate", id="surrogate"
+            [HEADER, {**CALL, "arg": {"key": "\ud800", "value": ""}}], "a lone surrogate", id="surrogate"
         ),
         pytest.param(
             [HEADER, {**TXN, "arg": {"success": [{"f": "txn"}]}}],
@@ -189,7 +189,7 @@ def test_a_writer_that_was_killed_leaves_unknown_outcomes() -> None:
         ),
         pytest.param(
             [HEADER, TXN, {**END, "resp": {"succeeded": True}}],
-            "field 'resp.results': has 0, and the branch 1 operations",
+            "field 'resp.results': has 0 items, expected 1",
             id="results",
         ),
         pytest.param(

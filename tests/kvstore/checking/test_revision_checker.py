@@ -244,7 +244,7 @@ def test_the_search_shows_the_shortest_wrong_prefix(scribe: Scribe) -> None:
     for one in scribe.operations[23:26]:  # these outcomes are unknown anyway
         one.outcome, one.return_ns, one.result = "info", None, None
     (violation,) = check_linearizable(scribe.operations)
-    assert "up to that of #20, 22 calls of 40" in violation.text
+    assert "up to call #20 (22 of 40 calls)" in violation.text
     assert [one.id for one in violation.operations] == list(range(14, 22))
 
 

@@ -129,7 +129,7 @@ def test_the_picture_marks_what_a_watch_was_told() -> None:
     assert [lane["name"] for lane in page.data["lanes"]] == ["clients 1, 3", "client 2", "watch 100"]
     [fault] = page.data["faults"]
     titles = [page.data["spans"]["title"][span] for span in fault["spans"]]
-    assert titles == ["#5 acknowledged (client 1)", "#100 told"]
+    assert titles == ["#5 acknowledged (client 1)", "#100 received"]
 
 
 @pytest.mark.parametrize(
@@ -137,7 +137,7 @@ def test_the_picture_marks_what_a_watch_was_told() -> None:
     [
         (2, '"id":100', '"id":1', "line 3, field 'id': 1 is the id of an earlier call"),
         (2, '"start_revision":2', '"start_revision":0', "line 2, field 'start_revision'"),
-        (9, '"id":100', '"id":101', "there is no watch 101 before this"),
+        (9, '"id":100', '"id":101', "watch 101 has not been started"),
         (9, '"put"', '"putt"', "line 9, field 'events[0].delete': is missing"),
         (10, '"t"', '"revision":2,"t"', "line 10, field 'revision'"),
         (11, '"lease"', '"ttl"', "line 11, field 'arg.lease': is missing"),

@@ -146,7 +146,7 @@ def test_the_status_says_what_is_wrong_with_the_member(server: LocalServer, clie
     server.replica.missing = ("n2", "n3")
     assert list(client.call("Maintenance/Status", StatusRequest()).errors) == [
         "log stalled: the disk of this member hangs",
-        "recovering: this member lost durable data, and has no vote until it has it back",
+        "recovering: this member lost durable data, and cannot vote until it has caught up",
         "no cluster yet: it begins when all its members have met; not met yet: n2, n3",
     ]
 

@@ -51,7 +51,7 @@ async def test_a_full_disk_ends_hashes(store: Store, monkeypatch: pytest.MonkeyP
         store.report_space(is_short=True, is_critical=True)
         assert not store._database._views
         for each in hashes:
-            with pytest.raises(ApiError, match="the state is not hashed"):
+            with pytest.raises(ApiError, match="hashing was aborted"):
                 await each
     store.report_space(is_short=False)
     assert await store.hash_in_background() == (await store.hash_all())[0]

@@ -206,7 +206,7 @@ async def test_a_damaged_state_makes_way_for_a_snapshot_once_a_majority_is_intac
     asked, set_aside = deny_being_intact(cluster.stores[2]), cluster.path / "state3" / "slot-000001"
     await cluster.start(3, has_space=lambda: not set_aside.exists())
     await until(lambda: len(asked) >= 3)
-    assert set_aside.exists() and f"beside the damaged one in {set_aside}" in caplog.text
+    assert set_aside.exists() and f"alongside the damaged one in {set_aside}" in caplog.text
     del cluster.stores[2].answer_query
     await cluster.settle()
     assert await content(cluster.stores[3]) == VALUES
