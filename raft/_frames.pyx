@@ -185,14 +185,14 @@ cdef class _Layout:
         self.message_class, self.number, self.count = message_class, body.number, len(fields)
         self.names = tuple([sys.intern(field.name) for field in fields])
         if self.names[:len(envelope)] != ("sender", "to", "term"):
-            raise ValueError("an unknown envelope")
+            raise ValueError("unexpected envelope fields")
         if set(self.names) != set(message_class.__dataclass_fields__):
             raise ValueError(f"{message_class.__name__} and its descriptor must have the same fields")
         numbers = [field.number for field in fields]
         if self.count > FIELDS_MAX or numbers != [1, 2, 3, *range(1, self.count - ENVELOPE_FIELDS + 1)]:
-            raise ValueError("fields must be few, and numbered without a gap")
+            raise ValueError("too many fields, or field numbers are not consecutive")
         if any([field.has_presence for field in fields]):
-            raise ValueError("a field that is 0 must count as missing")
+            raise ValueError("fields with explicit presence are not supported")
         if "entries" in self.names:
             if "payloads" in self.names:
                 raise ValueError("a message cannot have both entries and payloads")

@@ -39,8 +39,8 @@ their outcome would be unknown."""
 def _silence_grpcio() -> None:
     """Keep grpcio from logging forks and lost connections to the application's stderr.
 
-    It reads the variable when its core starts, which the first channel causes. That must not happen at
-    import, since the process may still fork.
+    grpcio reads GRPC_VERBOSITY when the first channel initializes its core. That must not happen at import
+    time, since the process may still fork.
     """
     if "GRPC_VERBOSITY" not in os.environ:
         os.environ["GRPC_VERBOSITY"] = "NONE"
@@ -111,8 +111,8 @@ def _check_process() -> None:
     _process_id = _process_id or os.getpid()
     if _process_id != os.getpid():
         raise RuntimeError(
-            "grpcio cannot be used both before and after a fork. Open the client only in the new process, or "
-            "start that by 'spawn'. ngrpc.WHY_GRPCIO says why grpcio is used here"
+            "grpcio cannot be used both before and after a fork. Open the client only in the child process, "
+            "or use the 'spawn' start method. ngrpc.WHY_GRPCIO explains why grpcio is in use"
         )
 
 
@@ -134,7 +134,6 @@ class Channel:
 
     @property
     def is_ready(self) -> bool:
-        """Whether the channel is connected."""
         return self._channel.get_state() is grpc.ChannelConnectivity.READY
 
     async def channel_ready(self) -> None:
@@ -158,7 +157,7 @@ class Channel:
             await self._channel.unary_unary(_DUMMY_METHOD)(b"", timeout=1.0)
         except grpc.aio.AioRpcError as error:
             return error.details() or ""
-        return "the connection was lost at once"
+        return "the connection was lost immediately"
 
 
 def insecure_channel(
@@ -206,7 +205,7 @@ def _refuse(restrictions: Restrictions) -> None:
     if restrictions != UNRESTRICTED:
         raise ValueError(
             "grpcio cannot restrict TLS versions, cipher suites, names or revoked certificates: that needs "
-            "the compiled part of ngrpc"
+            "ngrpc's compiled extension"
         )
 
 

@@ -250,6 +250,6 @@ class _IdentityInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg
     async def _context_for(self, context: Any) -> _Context:
         client = self._clients.get(context.peer())
         if client is None:
-            await context.abort(grpc.StatusCode.UNAVAILABLE, "this connection did not come through a port")
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "this connection bypassed the relay")
         assert client is not None
         return _Context(context, client)

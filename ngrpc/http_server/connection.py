@@ -33,7 +33,7 @@ REFUSED_BODY_S_MAX: Final = 10.0
 and the client could lose the response."""
 
 _CHUNK_BYTES_MAX: Final = 8
-"""The overhead of a chunk with a single byte."""
+"""The maximum framing overhead per body byte, which is reached with one-byte chunks."""
 
 type _Handler = Callable[[Request], Awaitable[Response]]
 
@@ -117,7 +117,9 @@ class Connection(asyncio.Protocol):
         self._server.connections.add(self)
         self._set_deadline(self._settings.idle_s_max, self.abort)
         if len(self._server.connections) > (limit := self._settings.connections_max):
-            self._refuse_rest(_too_many_requests(f"this node has reached its limit of {limit} connections"))
+            self._refuse_and_stop(
+                _too_many_requests(f"this node has reached its limit of {limit} connections")
+            )
 
     def data_received(self, data: bytes) -> None:
         if self._is_done_reading:
@@ -127,10 +129,10 @@ class Connection(asyncio.Protocol):
             self._parse(data)
         except httptools.HttpParserError as error:
             if not self._is_done_reading:
-                self._refuse_rest(_as_http_error(error))
+                self._refuse_and_stop(_as_http_error(error))
             return
         if self._non_body_bytes > HEAD_BYTES_MAX + _CHUNK_BYTES_MAX * self._body_bytes:
-            self._refuse_rest(_bad_request(f"the headers have more than {HEAD_BYTES_MAX} bytes"))
+            self._refuse_and_stop(_bad_request(f"the headers exceed {HEAD_BYTES_MAX} bytes"))
         elif self._is_paused:
             # While reading is paused, a disconnect goes unnoticed, so a timeout must end the connection.
             if self._settings.stalled_s_max is not None:
@@ -186,7 +188,7 @@ class Connection(asyncio.Protocol):
         if key not in self._headers:
             self._headers[key] = text
         elif key == "host" and self._settings.requires_host:
-            raise _bad_request("there are two Host headers")
+            raise _bad_request("duplicate Host header")
         else:
             self._repeated_headers.append((key, text))
 
@@ -217,10 +219,10 @@ class Connection(asyncio.Protocol):
         """Wait for the body of an admitted request whose head arrived first."""
         settings = self._settings
         if int(self._headers.get("content-length", 0)) > settings.body_bytes_max:
-            self._refuse_size()
+            self._refuse_too_large()
             return
         timeout_error = _bad_request(f"the body did not arrive within {settings.body_s_max:g} s")
-        self._set_deadline(settings.body_s_max, lambda: self._refuse_rest(timeout_error))
+        self._set_deadline(settings.body_s_max, lambda: self._refuse_and_stop(timeout_error))
         if self._headers.get("expect", "").lower() == "100-continue" and self.answering is None:
             # Skipped while an earlier response is pending, as the client could confuse the two. Clients send
             # the body after a short wait anyway.
@@ -235,9 +237,9 @@ class Connection(asyncio.Protocol):
         self._body += part
         self._server.bodies_bytes += len(part)
         if self._body_bytes > self._settings.body_bytes_max:
-            self._refuse_size()
+            self._refuse_too_large()
         elif self._server.bodies_bytes > self._settings.bodies_bytes_max:
-            self._refuse(_too_many_requests("too many large requests are being answered"))
+            self._refuse(_too_many_requests("too many large requests are in progress"))
 
     def on_message_complete(self) -> None:
         if self._parser.should_upgrade():
@@ -258,11 +260,11 @@ class Connection(asyncio.Protocol):
         self._handler = None
         self._queue(self._request, _error_handler(error))
 
-    def _refuse_size(self) -> None:
+    def _refuse_too_large(self) -> None:
         reason = f"the body has more than {self._settings.body_bytes_max} bytes"
         self._refuse(HttpError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, reason))
 
-    def _refuse_rest(self, error: HttpError) -> None:
+    def _refuse_and_stop(self, error: HttpError) -> None:
         """Refuse the current request, and stop reading: the start of the next one cannot be found."""
         self._refuse(error)
         self._is_done_reading = True
@@ -426,6 +428,5 @@ def _too_many_requests(reason: str) -> HttpError:
 
 
 def _as_http_error(error: Exception) -> HttpError:
-    """Convert a parser error to an HttpError."""
     cause = error.__context__
     return cause if isinstance(cause, HttpError) else _bad_request(f"this is not HTTP/1.1: {error}")

@@ -80,7 +80,6 @@ class Call:
             stream.deliver_to(None, None)
 
     def _maybe_decompress(self, message: bytes) -> bytes:
-        """Decompress a message if necessary."""
         if type(message) is bytes:
             return message
         assert self._stream is not None

@@ -117,7 +117,6 @@ class StreamRequestMethod(Method):
         wait_for_ready: bool | None = None,
         compression: int | None = None,
     ) -> Any:
-        """Start a call."""
         call = self._begin(None, timeout, metadata, compression)
         if request_iterator is not None:
             call.feed(request_iterator)
@@ -324,7 +323,7 @@ class Channel:
         try:
             await link.ready
         except asyncio.CancelledError:
-            link.end("nobody waits for it any more")
+            link.end("the connection attempt was cancelled")
             raise
         if link.http2.is_leaving:
             link.end("the server is shutting down")

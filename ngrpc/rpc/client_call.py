@@ -58,17 +58,19 @@ class Outcome(NamedTuple):
     code: StatusCode
     details: str
     trailing: Metadata = ()
-    is_given_up: bool = False
+    is_cancelled_locally: bool = False
     """Whether the client cancelled the call."""
 
 
-_CANCELLED: Final = Outcome(StatusCode.CANCELLED, "Locally cancelled by application!", is_given_up=True)
+_CANCELLED: Final = Outcome(
+    StatusCode.CANCELLED, "Locally cancelled by application!", is_cancelled_locally=True
+)
 RETRIES_MAX: Final = 3
 """The limit on transparent retries of a call that was refused before processing. Several servers may shut
 down in succession."""
 
 _EXPIRED: Final = Outcome(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
-_CLOSED: Final = Outcome(StatusCode.CANCELLED, "the channel was closed", is_given_up=True)
+_CLOSED: Final = Outcome(StatusCode.CANCELLED, "the channel was closed", is_cancelled_locally=True)
 
 
 class ClientCall(Call):
@@ -95,8 +97,7 @@ class ClientCall(Call):
         self._request = request
         self._retries_left = RETRIES_MAX
         self._early_link: Link | None = None
-        """The connection on which the call was sent while the channel is still dialling
-        (ngrpc.early_method)."""
+        """The connection that carries this call while the channel is still dialling (ngrpc.early_method)."""
         self._outcome: asyncio.Future[Outcome] = loop.create_future()
         self._headers_received: asyncio.Future[None] | None = None
         """Resolved when the response headers arrive. None if no task waits for them."""
@@ -136,10 +137,8 @@ class ClientCall(Call):
             # Usually the write failed because the call had finished, and then this does nothing.
             self.cancel()
         except Exception as error:
-            logger.exception("the requests of a call cannot be made: %s", type(error).__name__)
-            self._give_up(
-                Outcome(StatusCode.CANCELLED, f"the requests cannot be made: {type(error).__name__}")
-            )
+            logger.exception("the request iterator raised %s", type(error).__name__)
+            self._abort(Outcome(StatusCode.CANCELLED, f"the request iterator raised {type(error).__name__}"))
 
     # Public API ----------------------------------------------------------------------------------------
 
@@ -151,7 +150,7 @@ class ClientCall(Call):
             try:
                 message = await self._next_message()
             except CompressionError as error:
-                self._give_up(Outcome(error.code, str(error)))
+                self._abort(Outcome(error.code, str(error)))
         if message is None:
             self._raise_unless_ok(await self._wait_for_outcome())
             return EOF
@@ -163,10 +162,10 @@ class ClientCall(Call):
             await self.wait_for_connection()
         if self._outcome.done():
             self._raise_unless_ok(self._outcome.result())
-            raise UsageError("the call is over")
+            raise UsageError("the call has already finished")
         assert self._stream is not None
         if self._stream.is_answered:
-            raise UsageError("done_writing was called")
+            raise UsageError("done_writing was already called")
         message = request if self._serializer is None else convert(self._serializer, request)
         await self._send(compress(message, self._encoding) if self._encoding else message)
 
@@ -201,7 +200,7 @@ class ClientCall(Call):
         """Cancel the call. Return False if it had already finished."""
         if self._outcome.done():
             return False
-        self._give_up(_CANCELLED)
+        self._abort(_CANCELLED)
         return True
 
     def cancelled(self) -> bool:
@@ -298,7 +297,7 @@ class ClientCall(Call):
         stream = self._stream
         assert stream is not None
         if stream.fault is not None:
-            self._give_up(Outcome(CODES[stream.fault_status], stream.fault))
+            self._abort(Outcome(CODES[stream.fault_status], stream.fault))
         elif not self._outcome.done() and (stream.is_ended or stream.is_closed):
             if stream.error_code == _http2.REFUSED_STREAM and not stream.is_begun and self._retry():
                 return
@@ -311,7 +310,6 @@ class ClientCall(Call):
         super().wake()
 
     def _derive_outcome(self, stream: _http2.Stream) -> Outcome:
-        """Derive the call's outcome from its finished stream."""
         headers = stream.headers if stream.trailers is None else stream.trailers
         by_name = dict(headers)
         status = by_name.get(b"grpc-status")
@@ -328,7 +326,7 @@ class ClientCall(Call):
             return _CLOSED if self._channel.is_closed else Outcome(StatusCode.UNAVAILABLE, self._link.cause)
         if stream.error_code or not stream.is_ended:
             code = _RESET_TO_STATUS.get(stream.error_code, StatusCode.INTERNAL)
-            return Outcome(code, f"the stream was reset, with error {stream.error_code} of HTTP/2")
+            return Outcome(code, f"the stream was reset with HTTP/2 error code {stream.error_code}")
         http_status = dict(stream.headers).get(b":status", b"")
         text = (
             f"the server answered without a status of gRPC, and with {http_status.decode('latin-1')} of HTTP"
@@ -336,9 +334,9 @@ class ClientCall(Call):
         return Outcome(_HTTP_TO_STATUS.get(http_status, StatusCode.UNKNOWN), text)
 
     def _expire(self) -> None:
-        self._give_up(_EXPIRED)
+        self._abort(_EXPIRED)
 
-    def _give_up(self, outcome: Outcome) -> None:
+    def _abort(self, outcome: Outcome) -> None:
         if self._outcome.done():
             return
         self._finish(outcome)
@@ -360,7 +358,7 @@ class ClientCall(Call):
         return () if self._stream is None else from_headers(self._stream.headers)
 
     def _raise_unless_ok(self, outcome: Outcome) -> None:
-        if outcome.is_given_up:
+        if outcome.is_cancelled_locally:
             raise asyncio.CancelledError(outcome.details)
         if outcome.code is not StatusCode.OK:
             raise AioRpcError(outcome.code, self._parse_initial_metadata(), outcome.trailing, outcome.details)
@@ -400,7 +398,7 @@ class UnaryCall(ClientCall):
         self._raise_unless_ok(outcome)
         message = None if self._stream is None else self._stream.take()
         if message is None:
-            raise self._response_error(StatusCode.INTERNAL, "the server answered with no message", outcome)
+            raise self._response_error(StatusCode.INTERNAL, "the server sent no response message", outcome)
         try:
             return convert(self._deserializer, self._maybe_decompress(message))
         except CompressionError as error:

@@ -45,16 +45,16 @@ def decompress(data: bytes, encoding: bytes | None, bytes_max: int) -> bytes:
     """Decompress a message. Raises CompressionError if it is invalid or exceeds `bytes_max`."""
     bits = _WINDOW_BITS.get(encoding or b"")
     if bits is None:
-        text = "a compressed message came with a grpc-encoding that is not supported"
+        text = "received a compressed message with an unsupported grpc-encoding"
         raise CompressionError(StatusCode.UNIMPLEMENTED, text)
     inflater = zlib.decompressobj(bits)
     try:
         message = inflater.decompress(data, bytes_max + 1)
     except zlib.error:
-        raise CompressionError(StatusCode.INTERNAL, "a message cannot be decompressed") from None
+        raise CompressionError(StatusCode.INTERNAL, "failed to decompress a message") from None
     if len(message) > bytes_max:
         text = f"received message larger than max ({bytes_max}) after decompression"
         raise CompressionError(StatusCode.RESOURCE_EXHAUSTED, text)
     if not inflater.eof:
-        raise CompressionError(StatusCode.INTERNAL, "a compressed message ends too early")
+        raise CompressionError(StatusCode.INTERNAL, "the compressed message is truncated")
     return message

@@ -116,7 +116,7 @@ class Link(_http2.LinkBase, asyncio.Protocol):
     def _check(self) -> None:
         """Check periodically that the connection is alive, has completed the handshake, and accepts data."""
         now_s = self.loop.time()
-        cause = self._fault(now_s)
+        cause = self._close_reason(now_s)
         if cause is not None:
             self.end(cause)
             return
@@ -128,7 +128,7 @@ class Link(_http2.LinkBase, asyncio.Protocol):
             interval_s = min(interval_s, settings.keepalive_timeout_s)
         self._next_check = self.loop.call_later(max(interval_s / 4, 0.01), self._check)
 
-    def _fault(self, now_s: float) -> str | None:
+    def _close_reason(self, now_s: float) -> str | None:
         """Return the reason to close the connection, or None. Send a ping if one is due."""
         settings, http2 = self._settings, self.http2
         if self._is_stalled(now_s):
@@ -141,12 +141,12 @@ class Link(_http2.LinkBase, asyncio.Protocol):
             return "it was idle"
         if self.pinged_s is not None:
             return "keepalive timeout" if now_s - self.pinged_s > settings.keepalive_timeout_s else None
-        if self._silence_s(now_s) >= settings.keepalive_s and (settings.pings_idle or http2.streams):
+        if self._keepalive_idle_s(now_s) >= settings.keepalive_s and (settings.pings_idle or http2.streams):
             self.pinged_s = now_s
             http2.ping()
         return None
 
-    def _silence_s(self, now_s: float) -> float:
+    def _keepalive_idle_s(self, now_s: float) -> float:
         """Return the time since data was last received or, on a server, last sent if that was earlier.
 
         A server pings even while it is receiving. On a slow link, the client's own ping is queued behind its

@@ -43,7 +43,7 @@ def to_headers(metadata: Iterable[tuple[str, str | bytes]]) -> list[tuple[bytes,
 def _encode_key(key: str) -> bytes:
     name = key.encode("ascii", "replace")
     if not _KEY.fullmatch(key) or name in _RESERVED:
-        raise ValueError(f"metadata cannot have the key {key!r}")
+        raise ValueError(f"invalid metadata key {key!r}")
     return name
 
 
@@ -57,9 +57,9 @@ def _encode_header(key: str, value: str | bytes) -> tuple[bytes, bytes]:
     elif isinstance(value, bytes | bytearray):
         text = value.decode("latin-1")
     else:
-        raise TypeError(f"the value of the metadata {key!r} must be a str, not {type(value).__name__}")
+        raise TypeError(f"the value of metadata key {key!r} must be a str, not {type(value).__name__}")
     if not (text.isascii() and text.isprintable()):
-        raise ValueError(f"the value of the metadata {key!r} is not printable ASCII")
+        raise ValueError(f"the value of metadata key {key!r} is not printable ASCII")
     return name, text.encode()
 
 

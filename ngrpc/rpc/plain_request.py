@@ -36,7 +36,7 @@ class PlainRequest(asyncio.Transport):
         self._stream = stream
         self._head: bytes | None = b""
         """The response headers written so far; None when they are complete."""
-        self._is_received = self._is_paused = self._is_over = False
+        self._is_received = self._is_paused = self._is_closed = False
         self._is_reading = True
         self._is_chunked = False
         self._protocol: Any = http1()
@@ -49,14 +49,14 @@ class PlainRequest(asyncio.Transport):
     def wake(self) -> None:
         """Handle a change to the stream."""
         stream = self._stream
-        if self._is_over:
+        if self._is_closed:
             self._discard_rest()
             return
         if stream.is_closed or stream.is_answered or stream.fault is not None:
             self.abort()
             return
         if self._is_reading and not self._is_received:
-            self._pass_body_on()
+            self._forward_body()
         if self._is_paused and stream.unsent_bytes <= UNSENT_BYTES_MAX:
             self._is_paused = False
             self._protocol.resume_writing()
@@ -74,7 +74,7 @@ class PlainRequest(asyncio.Transport):
                 lines.append(b"content-length: %d" % len(body))
         self._protocol.data_received(b"\r\n".join(lines) + _HEAD_END + body)
 
-    def _pass_body_on(self) -> None:
+    def _forward_body(self) -> None:
         """Forward the body received so far, which lets the client send more."""
         data = b"".join(iter(self._stream.take, None))
         self._is_received = self._stream.is_ended
@@ -85,8 +85,8 @@ class PlainRequest(asyncio.Transport):
             self._protocol.data_received(data)
 
     def _end(self) -> None:
-        if not self._is_over:
-            self._is_over = True
+        if not self._is_closed:
+            self._is_closed = True
             self._discard_rest()
             self._link.loop.call_soon(self._protocol.connection_lost, None)
 
@@ -102,7 +102,7 @@ class PlainRequest(asyncio.Transport):
     # Transport interface -------------------------------------------------------------------------------
 
     def write(self, data: Any) -> None:
-        if self._is_over:
+        if self._is_closed:
             return
         body = bytes(data)
         if self._head is not None:
@@ -128,7 +128,7 @@ class PlainRequest(asyncio.Transport):
     def close(self) -> None:
         if self._head is not None:
             self.abort()
-        elif not self._is_over:
+        elif not self._is_closed:
             self._stream.finish()
             self._end()
 
@@ -139,12 +139,12 @@ class PlainRequest(asyncio.Transport):
         self.close()
 
     def abort(self) -> None:
-        if not self._is_over:
+        if not self._is_closed:
             self._stream.reset(_http2.INTERNAL_ERROR)
             self._end()
 
     def is_closing(self) -> bool:
-        return self._is_over
+        return self._is_closed
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         transport = self._link.transport
@@ -164,7 +164,7 @@ class PlainRequest(asyncio.Transport):
         return protocol
 
     def is_reading(self) -> bool:
-        return self._is_reading and not self._is_over
+        return self._is_reading and not self._is_closed
 
     def pause_reading(self) -> None:
         self._is_reading = False

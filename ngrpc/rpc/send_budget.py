@@ -21,7 +21,7 @@ from ngrpc.options import MIB, Settings
 BULK_BYTES: Final = 4 * MIB
 """gRPC's default limit for a message. Only clients that expect bulk data accept more."""
 
-UNREAD: Final = "too much data on this connection waits for the client to read it"
+UNREAD: Final = "too much data on this connection is waiting for the client to read it"
 
 
 class Kind(Enum):

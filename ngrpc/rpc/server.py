@@ -257,7 +257,7 @@ class Server:
             transport.abort()
             return False
         if len(self.links) + len(self.undecided) >= self.settings.connections_max:
-            logger.warning("a connection is refused: there are %d already", len(self.links))
+            logger.warning("refusing a connection: %d are already open", len(self.links))
             transport.abort()
             return False
         return True

@@ -75,7 +75,7 @@ async def reserve_room(context: ServerContext, size_bytes: int) -> None:
     """Wait for send budget for a response of about this size, or for one stream message at a time. The
     reservation lasts until the call completes. Call this at most once."""
     if context._budget is not None:
-        raise UsageError("the call has reserved room already")
+        raise UsageError("reserve_room was already called")
     kind = Kind.BULK if context._handler.response_streaming else Kind.for_unary_response(size_bytes)
     context._budget = context._link.send_budget(kind)
     await context._budget.reserve(context._stream, size_bytes)
@@ -122,7 +122,7 @@ class ServerContext(ServerCall, Identities):
     async def write(self, message: Any) -> None:
         """Send a message, and wait until the call's send buffer is below its limit."""
         if self._stream.is_answered or self._stream.is_closed:
-            raise UsageError("the call is over")
+            raise UsageError("the call has already finished")
         data = convert(self._handler.response_serializer, message)
         if self._compression:
             data = self._maybe_compress(data)
@@ -160,7 +160,7 @@ class ServerContext(ServerCall, Identities):
     async def send_initial_metadata(self, initial_metadata: Metadata) -> None:
         """Send the response headers. Call this at most once, before the first message."""
         if self._stream.is_answering:
-            raise UsageError("the initial metadata was sent already")
+            raise UsageError("the initial metadata was already sent")
         self._begin(initial_metadata)
 
     def set_trailing_metadata(self, trailing_metadata: Metadata) -> None:
@@ -186,7 +186,7 @@ class ServerContext(ServerCall, Identities):
     def set_compression(self, compression: int) -> None:
         """Compress messages if the client supports it. Call this before anything is sent."""
         if self._stream.is_answering:
-            raise UsageError("the headers, which name the compression, were sent already")
+            raise UsageError("cannot set the compression after the headers were sent")
         self._compression = Compression(compression)
 
     def disable_next_message_compression(self) -> None:

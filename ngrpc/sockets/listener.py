@@ -112,7 +112,7 @@ class Listener:
                 return
             except OSError as error:
                 self._warn_of_shortage(
-                    "no connection can be accepted on %s, with %d descriptors for them: " + str(error)
+                    "cannot accept connections on %s (descriptor budget: %d): " + str(error)
                 )
                 self._loop.remove_reader(self._listening)
                 self._resume_timer = self._loop.call_later(_BACKOFF_S, self._listen)
@@ -125,13 +125,11 @@ class Listener:
             self._make_room()
         if fd >= self._refusal_fd_min:
             accepted.close()
-            self._warn_of_shortage(
-                "connections on %s are refused: there are none left of the %d descriptors for them"
-            )
+            self._warn_of_shortage("connections on %s are refused: all %d available descriptors are in use")
             return
         if fd >= self._reclaim_fd_min:
             self._warn_of_shortage(
-                "connections on %s will soon be refused: most of the %d descriptors for them are in use"
+                "connections on %s will soon be refused: most of the %d available descriptors are in use"
             )
         accepted.setblocking(False)
         enable_keepalive(accepted)
@@ -144,7 +142,7 @@ class Listener:
             # Let the task start first: if it were cancelled earlier, it would never close its socket.
             self._loop.call_soon(oldest.cancel)
             if self._should_log("handshakes"):
-                logger.warning("too many TLS handshakes are in progress on %s: ending the oldest", self._name)
+                logger.warning("too many TLS handshakes in progress on %s: aborting the oldest", self._name)
 
     async def _begin(self, accepted: socket.socket) -> None:
         with contextlib.suppress(OSError):  # clients may disconnect at any time, or time out

@@ -121,21 +121,20 @@ class _ReloadingContext(ssl.SSLContext):
 
     def wrap_bio(self, *arguments: Any, **options: Any) -> ssl.SSLObject:
         """Start a connection. Event loops call this."""
-        self._renew()
+        self._reload_if_changed()
         wrap = super().wrap_bio if self._newest is None else self._newest.wrap_bio
         return wrap(*arguments, **options)
 
     def wrap_socket(self, *arguments: Any, **options: Any) -> ssl.SSLSocket:
-        self._renew()
+        self._reload_if_changed()
         wrap = super().wrap_socket if self._newest is None else self._newest.wrap_socket
         return wrap(*arguments, **options)
 
     def current_pem(self) -> tuple[bytes, bytes]:
-        self._renew()
+        self._reload_if_changed()
         return self._pem
 
-    def _renew(self) -> None:
-        """Read the files if they have changed."""
+    def _reload_if_changed(self) -> None:
         try:
             stamp = self._files.stamp()
             if stamp == self._stamp:
@@ -146,7 +145,7 @@ class _ReloadingContext(ssl.SSLContext):
             fresh.set_alpn_protocols(self._protocols)
             self._newest = fresh
             path = self._files.certificate or self._files.authorities
-            logger.info("the certificate in %s is new, and used from now on", path)
+            logger.info("reloaded the certificate from %s", path)
         except (OSError, ValueError) as error:
             logger.warning("the previous certificate remains in use: %s", error)
 
@@ -158,8 +157,8 @@ def _load_certificate(context: ssl.SSLContext, certificate: str, key: str) -> No
         context.load_cert_chain(certificate, key, password="")
     except ssl.SSLError as error:
         if error.reason == _MISMATCH:
-            raise ValueError(f"{key}: the key is not that of the certificate in {certificate}") from error
-        text = f"{certificate} and {key} are not a certificate and its key in PEM, without a password"
+            raise ValueError(f"{key}: the key does not match the certificate in {certificate}") from error
+        text = f"{certificate} and {key} are not a PEM certificate and its unencrypted key"
         raise ValueError(text) from error
 
 
@@ -168,7 +167,7 @@ def _load_authorities(context: ssl.SSLContext, path: str) -> None:
     try:
         context.load_verify_locations(path)
     except ssl.SSLError as error:
-        raise ValueError(f"{path} has no certificates in PEM") from error
+        raise ValueError(f"{path} contains no PEM certificates") from error
 
 
 def _read(path: str) -> bytes:

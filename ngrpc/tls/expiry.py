@@ -127,5 +127,5 @@ def _elements(encoded: bytes) -> Iterator[tuple[int, bytes]]:
             length = int.from_bytes(encoded[end + 2 : start])
         end = start + length
         if end > len(encoded):
-            raise ValueError("an element is cut off")
+            raise ValueError("truncated DER element")
         yield tag, encoded[start:end]

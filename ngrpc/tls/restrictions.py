@@ -54,7 +54,7 @@ class Restrictions(NamedTuple):
         """Return the reason to reject the peer's certificate, or None."""
         certificate: Mapping[str, Any] | None = connection.getpeercert()
         if not certificate:
-            return "there is none"
+            return "no certificate was presented"
         if revoked and any(serial in revoked for serial in _serials(connection)):
             return "it is revoked"
         names = [value for part in certificate["subject"] for key, value in part if key == "commonName"]
@@ -63,7 +63,7 @@ class Restrictions(NamedTuple):
             return f"its common name {name!r} is not allowed"
         alternatives = certificate.get("subjectAltName", ())
         if self.hosts and not any(_matches(host, *san) for host in self.hosts for san in alternatives):
-            return "it names none of the allowed hosts"
+            return "it matches none of the allowed hosts"
         return None
 
 

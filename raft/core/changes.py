@@ -38,7 +38,7 @@ def apply_change(current: Membership, change: MembershipChange, learners_max: in
         return _with_kinds(current, change)
     if retired := sorted(change.retires.difference(current.members, current.removed)):
         current = replace(current, removed=(*current.removed, *retired))
-    _check_names(current, change)
+    _check_node_ids(current, change)
     voters = (current.voters | change.voters) - change.removes - change.learners
     learners = (current.learners | change.learners) - change.removes - change.voters
     if not voters:
@@ -140,7 +140,7 @@ def _shortfalls(requirement: AckRequirement, membership: Membership, eligible: S
     for rule in requirement.rules:
         values = [value for name, value in labels if name == rule.label]
         if (values.count(rule.value) if rule.value else len(set(values))) < rule.count:
-            reasons.append(f"{rule}: too few members that count have such a label")
+            reasons.append(f"{rule}: too few eligible members have a matching label")
     return reasons
 
 
@@ -179,7 +179,7 @@ def _initial_ack_state(policy: AckPolicy, before: AckSettings) -> AckState:
     return before.state if policy.is_on and guarantee(policy) == guarantee(before.policy) else AckState.SYNC
 
 
-def _check_names(current: Membership, change: MembershipChange) -> None:
+def _check_node_ids(current: Membership, change: MembershipChange) -> None:
     groups = (change.voters, change.learners, change.removes)
     named = frozenset[NodeId]().union(*groups)
     detailed = [node_id for node_id, _ in change.details]

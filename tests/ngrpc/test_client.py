@@ -322,7 +322,7 @@ async def test_requests_that_cannot_be_made(serve: Serve, caplog: pytest.LogCapt
         with caplog.at_level(logging.CRITICAL):
             assert await status_of(channel.stream_unary("/a")(failing())) == (
                 "CANCELLED",
-                "the requests cannot be made: KeyError",
+                "the request iterator raised KeyError",
             )
         await ended.wait()
         assert await channel.stream_unary("/a")([b"one", b"two"]) == b"2"
@@ -339,7 +339,7 @@ async def test_a_request_that_cannot_be_serialized_begins_no_call(serve: Serve) 
             channel.unary_unary("/a", lambda request: 1 // request)(0)
         with pytest.raises(TypeError, match="must be bytes, not str"):
             channel.unary_unary("/a")("text")
-        with pytest.raises(ValueError, match="metadata cannot have the key"):
+        with pytest.raises(ValueError, match="invalid metadata key"):
             channel.unary_unary("/a")(b"", metadata=(("Bad", "x"),))
         assert channel.live_link is not None
         assert not channel.live_link.http2.streams
@@ -440,7 +440,7 @@ async def test_simultaneous_reads_are_refused(serve: Serve) -> None:
         assert await first is ngrpc.EOF
         assert await headers == ()
         assert not call.cancelled()
-        with pytest.raises(ngrpc.UsageError, match="the call is over"):
+        with pytest.raises(ngrpc.UsageError, match="the call has already finished"):
             await call.write(b"")
 
 

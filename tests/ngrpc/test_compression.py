@@ -47,12 +47,12 @@ def test_a_decompression_bomb_is_refused_before_it_fills_the_memory(encoding: by
 @pytest.mark.parametrize(
     ("data", "encoding", "text"),
     [
-        (gzip.compress(b"x" * 100, mtime=0)[:-9], b"gzip", "ends too early"),
-        (b"plain", b"gzip", "cannot be decompressed"),
-        (zlib.compress(b"x"), b"gzip", "cannot be decompressed"),
-        (b"", b"deflate", "ends too early"),
-        (b"x", b"snappy", "not supported"),
-        (b"x", None, "not supported"),
+        (gzip.compress(b"x" * 100, mtime=0)[:-9], b"gzip", "is truncated"),
+        (b"plain", b"gzip", "failed to decompress"),
+        (zlib.compress(b"x"), b"gzip", "failed to decompress"),
+        (b"", b"deflate", "is truncated"),
+        (b"x", b"snappy", "unsupported grpc-encoding"),
+        (b"x", None, "unsupported grpc-encoding"),
     ],
 )
 def test_data_that_cannot_be_decompressed_is_refused(data: bytes, encoding: bytes | None, text: str) -> None:

@@ -263,7 +263,7 @@ async def test_uploads_that_nobody_reads(serve: Serve, service: Service) -> None
         (b"\0\0", b"13", b"the last message ended too early"),
         (b"\x07\0\0\0\0", b"13", b"received message with an invalid prefix"),
         (b"", b"13", b"the call ended without a request"),
-        (b"\x01\0\0\0\x01x", b"12", b"a compressed message came with a grpc-encoding that is not supported"),
+        (b"\x01\0\0\0\x01x", b"12", b"received a compressed message with an unsupported grpc-encoding"),
     ],
 )
 @pytest.mark.parametrize("deadline", [[], [(b"grpc-timeout", b"1H")]])

@@ -193,10 +193,10 @@ async def test_a_connection_stays_open_after_a_refusal_of_a_whole_request() -> N
         (b"no HTTP at all\r\n\r\n", 400, "Invalid method"),
         (b"\x16\x03\x01\x02\x00\x01\x00", 400, "Invalid method"),  # TLS
         (b"GET /a HTTP/1.1\r\n\r\n", 400, "the Host header is missing"),
-        (b"GET /a HTTP/1.1\r\n" + HOST * 2 + b"\r\n", 400, "two Host headers"),
+        (b"GET /a HTTP/1.1\r\n" + HOST * 2 + b"\r\n", 400, "duplicate Host header"),
         (b"CONNECT a:1 HTTP/1.1\r\n" + HOST + b"\r\n", 400, "not a proxy"),
         (POST + b"Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n", 400, "Transfer-Encoding"),
-        (GET[:-2] + b"X: " + b"y" * 8 * http.HEAD_BYTES_MAX, 400, "the headers have more than"),
+        (GET[:-2] + b"X: " + b"y" * 8 * http.HEAD_BYTES_MAX, 400, "the headers exceed"),
         (
             POST.replace(b" 4", b" 9999999") + b"\r\n" + b"y" * (REQUEST_BYTES_MAX + 1),
             413,

@@ -40,7 +40,7 @@ def test_invalid_metadata_is_refused(key: str, value: str | bytes) -> None:
 
 
 def test_a_number_is_no_metadata() -> None:
-    with pytest.raises(TypeError, match="the value of the metadata 'user-id' must be a str, not int"):
+    with pytest.raises(TypeError, match="the value of metadata key 'user-id' must be a str, not int"):
         to_headers([("user-id", 42)])  # type: ignore[list-item]
 
 

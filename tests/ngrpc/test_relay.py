@@ -113,7 +113,7 @@ async def test_a_call_that_bypasses_the_ports_is_refused(keys: Path) -> None:
     ):
         # The stream sends nothing: if a write meets the refusal, grpcio loses the status.
         for call in (own.unary_unary("/who")(b""), own.stream_stream("/echo")()):
-            assert await call.details() == "this connection did not come through a port"
+            assert await call.details() == "this connection bypassed the relay"
 
 
 async def test_pages_are_served_on_both_ports(keys: Path) -> None:

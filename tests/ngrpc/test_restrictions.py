@@ -57,7 +57,7 @@ async def test_an_intermediate_ca_admits_its_own_certificates_and_not_those_of_i
         (Restrictions(crl="bob.crl"), "it is revoked"),
         (Restrictions(crl="bob.der"), "it is revoked"),
         (Restrictions(common_names=("bo", "ada")), "its common name 'bob' is not allowed"),
-        (Restrictions(hosts=("other", "ada.EXAMPLE")), "it names none of the allowed hosts"),
+        (Restrictions(hosts=("other", "ada.EXAMPLE")), "it matches none of the allowed hosts"),
     ],
 )
 async def test_a_server_refuses_clients(

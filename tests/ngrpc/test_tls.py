@@ -103,7 +103,7 @@ async def test_a_changed_certificate_is_used(port: int, caplog: pytest.LogCaptur
     shutil.copy("server2.crt", "server.crt")
     with caplog.at_level(logging.WARNING):  # half of the change: as before
         assert await ask(port, "ca.crt", *own) == b"client"
-    assert "server.key: the key is not that of the certificate in server.crt" in caplog.text
+    assert "server.key: the key does not match the certificate in server.crt" in caplog.text
     shutil.copy("server2.key", "server.key")
     assert await ask(port, "other-ca.crt", *own) == b"client"
     shutil.copy("other-ca.crt", "ca.crt")
@@ -144,17 +144,17 @@ def test_errors_name_the_bad_file(files: Path, module: object) -> None:
     for arguments, text in (
         (("none.crt", "server.key"), "No such file or directory: 'none.crt'"),
         (("server.crt", "none.key"), "No such file or directory: 'none.key'"),
-        (("server.crt", "client.key"), "client.key: the key is not that of the certificate in server.crt"),
-        (("server.crt", "locked.key"), "without a password"),
-        (("server.key", "server.key"), "are not a certificate and its key"),
-        (("server.crt", "server.key", "server.key"), "server.key has no certificates in PEM"),
+        (("server.crt", "client.key"), "client.key: the key does not match the certificate in server.crt"),
+        (("server.crt", "locked.key"), "unencrypted key"),
+        (("server.key", "server.key"), "are not a PEM certificate and its unencrypted key"),
+        (("server.crt", "server.key", "server.key"), "server.key contains no PEM certificates"),
         (("server.crt", "server.key", "none"), "No such file or directory: 'none'"),
     ):
         with pytest.raises((OSError, ValueError)) as caught:
             module.server_credentials(*arguments)  # type: ignore[attr-defined]
         assert text in str(caught.value)
         assert not isinstance(caught.value, ssl.SSLError)
-    with pytest.raises(ValueError, match="has no certificates in PEM"):
+    with pytest.raises(ValueError, match="contains no PEM certificates"):
         module.channel_credentials("client.key")  # type: ignore[attr-defined]
 
 

@@ -147,7 +147,7 @@ async def test_other_clients_learn_why_they_are_refused(url: str) -> None:
 
 async def test_a_member_does_not_start_without_its_files(config: ServeConfig, files: Path) -> None:
     assert config.client_tls is not None
-    for key, text in (("none.key", "none.key: No such file"), ("client.key", "the key is not that")):
+    for key, text in (("none.key", "none.key: No such file"), ("client.key", "the key does not match")):
         wrong = replace(config, client_tls=config.client_tls._replace(key=str(files / key)))
         with pytest.raises(ConfigError, match=text):
             await Member(wrong).run()

@@ -83,7 +83,7 @@ def test_new_certificate_files_are_used_once_they_match(
     shutil.copy("other-member.crt", "ca-member.crt")
     with caplog.at_level(logging.WARNING):
         assert tls.channel_credentials() is before
-    assert "the key is not that of the certificate" in caplog.text
+    assert "the key does not match the certificate" in caplog.text
     shutil.copy("other-member.key", "ca-member.key")
     assert tls.channel_credentials() is not before
     os.unlink("ca.crt")
