@@ -52,14 +52,14 @@ def encode_entries(
     if not entries:
         return b""
     if len(entries) > BLOCK_ENTRIES_MAX:
-        raise ValueError(f"{len(entries)} entries in one block, at most {BLOCK_ENTRIES_MAX}")
+        raise ValueError(f"{len(entries)} entries exceed the limit of {BLOCK_ENTRIES_MAX} per block")
     pack = _HEADER.pack
     parts: list[bytes] = []
     add = parts.append
     expected = entries[0][0]
     last_term = 1
     if expected < 1:
-        raise ValueError(f"an entry cannot have the index {expected}")
+        raise ValueError(f"invalid entry index {expected}")
     try:
         for index, term, kind, data in entries:
             length = len(data)
@@ -73,7 +73,7 @@ def encode_entries(
             add(pack(index, term, kind, length))
             add(data)
     except struct.error as error:
-        raise ValueError(f"entry {expected - 1} does not fit the format: {error}") from None
+        raise ValueError(f"entry {expected - 1} cannot be encoded: {error}") from None
     return b"".join(parts)
 
 
@@ -88,7 +88,7 @@ def decode_entries(block: bytes) -> list[Entry]:
     expected = 0
     while offset < size:
         if size - offset < ENTRY_HEADER_BYTES:
-            raise ValueError(f"block ends within the header of an entry, at byte {offset}")
+            raise ValueError(f"truncated entry header at byte {offset}")
         index, term, kind, length = unpack(block, offset)
         offset += ENTRY_HEADER_BYTES
         end = offset + length
@@ -127,7 +127,7 @@ def scan_entries(block: bytes | memoryview) -> BlockScan:
     memberships: list[tuple[LogIndex, bytes]] = []
     while offset < size:
         if size - offset < ENTRY_HEADER_BYTES:
-            raise ValueError(f"block ends within the header of an entry, at byte {offset}")
+            raise ValueError(f"truncated entry header at byte {offset}")
         index, term, kind, length = unpack(block, offset)
         if not count:
             expected = first_index = index
@@ -142,13 +142,13 @@ def scan_entries(block: bytes | memoryview) -> BlockScan:
         expected += 1
         count += 1
     if offset != size:
-        raise ValueError("block ends within the data of its last entry")
+        raise ValueError("the last entry of the block is truncated")
     if count and first_index < 1:
-        raise ValueError(f"an entry cannot have the index {first_index}")
+        raise ValueError(f"invalid entry index {first_index}")
     if count and (not runs or runs[0][0] != first_index):
-        raise ValueError(f"entry {first_index} has the term 0")
+        raise ValueError(f"entry {first_index} has invalid term 0")
     if count > BLOCK_ENTRIES_MAX:
-        raise ValueError(f"{count} entries in one block, at most {BLOCK_ENTRIES_MAX}")
+        raise ValueError(f"{count} entries exceed the limit of {BLOCK_ENTRIES_MAX} per block")
     return BlockScan(first_index, count, runs, memberships)
 
 
@@ -159,13 +159,13 @@ def _check(index: int, term: int, kind: int, length: int, expected: int, last_te
 
 def _describe_violation(index: int, term: int, kind: int, length: int, expected: int, last_term: int) -> str:
     if index != expected:
-        return f"entry {index} stands where {expected} was expected"
+        return f"expected entry {expected}, got entry {index}"
     if index < 1:
-        return f"an entry cannot have the index {index}"
+        return f"invalid entry index {index}"
     if term < max(last_term, 1):
-        return f"entry {index} has the term {term} after {last_term}"
+        return f"entry {index} has invalid term {term} after term {last_term}"
     if kind > _KIND_MAX:
-        return f"entry {index} has the unknown kind {kind}"
+        return f"entry {index} has unknown kind {kind}"
     if length > ENTRY_DATA_BYTES_MAX:
-        return f"entry {index} claims {length} bytes, at most {ENTRY_DATA_BYTES_MAX}"
-    return f"entry {index} of {length} bytes runs over the end of its block, or the block has too many"
+        return f"entry {index} has {length} bytes; the limit is {ENTRY_DATA_BYTES_MAX}"
+    return f"entry {index} of {length} bytes overruns its block, or the block has too many entries"

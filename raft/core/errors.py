@@ -138,11 +138,11 @@ class ChangeRefused(ProposalDropped):
 
 _REFUSALS = {
     ChangeRefusal.NOT_LEADER: "this member is not the leader",
-    ChangeRefusal.NOT_READY: "the leader was elected a moment ago; try again",
+    ChangeRefusal.NOT_READY: "the leader has just been elected; try again",
     ChangeRefusal.PENDING: "another change is in progress; try again when it is done",
-    ChangeRefusal.NOT_JOINT: "the configuration is not joint, there is nothing to leave",
+    ChangeRefusal.NOT_JOINT: "the configuration is not joint, so there is nothing to leave",
     ChangeRefusal.UNKNOWN_MEMBER: "there is no such member",
-    ChangeRefusal.ALREADY_MEMBER: "it is a member already",
+    ChangeRefusal.ALREADY_MEMBER: "it is already a member",
     ChangeRefusal.ID_USED: "its id belonged to a removed member, and cannot be reused",
     ChangeRefusal.NO_VOTERS: "no voter would be left",
     ChangeRefusal.TOO_MANY_LEARNERS: "the maximum number of learners is reached",
@@ -152,8 +152,8 @@ _REFUSALS = {
     ChangeRefusal.TRANSFERRING: "a leadership transfer is in progress; try again",
     ChangeRefusal.NOTHING_TO_DO: "the requested state is already in effect",
     ChangeRefusal.MALFORMED: "the change contradicts itself, or is too large",
-    ChangeRefusal.ACKS_IMPOSSIBLE: "the ack policy asks for more members, or other labels, than there are",
-    ChangeRefusal.ACKS_CHANGED: "somebody else has changed the ack policy; check it, and try again",
+    ChangeRefusal.ACKS_IMPOSSIBLE: "the cluster lacks the members or labels that the ack policy requires",
+    ChangeRefusal.ACKS_CHANGED: "the ack policy was changed concurrently; check it and try again",
 }
 
 _TRANSIENT_REFUSALS = frozenset(
@@ -187,11 +187,11 @@ class LogsDiverged(RaftError):
 
     def __init__(self, index: LogIndex, own_id: NodeId, other: NodeId) -> None:
         super().__init__(
-            f"conflict with committed entries: entry {index} of this member, {own_id:x}, is not that of "
-            f"member {other:x}. A member came back with an older copy of its data directory, "
-            "or without one, and the cluster went on without writes that had been acknowledged. This "
-            "member still has them; it stops, and changes nothing. What to do: keep a copy of its data "
-            "directory, see what the cluster lacks, then remove this member and add it again with an "
+            f"conflict with committed entries: entry {index} of this member, {own_id:x}, differs from "
+            f"that of member {other:x}. A member restarted with an older copy of its data directory, "
+            "or without one, and the cluster has lost acknowledged writes. This "
+            "member still has them; it stops without changing anything. What to do: keep a copy of its data "
+            "directory, find the missing writes, then remove this member and add it again with an "
             "empty data directory"
         )
         self.index = index
@@ -213,7 +213,7 @@ class StateDiverged(Stopping):
 
 
 class StateDisputed(StateDiverged):
-    """The read barrier has passed, but this member's state differs from a voter's, and no majority shares it.
+    """The read barrier succeeded, but this member's state differs from a voter's, and no majority shares it.
     The member's view of the membership is current."""
 
 

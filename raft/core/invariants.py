@@ -26,7 +26,7 @@ def check_invariants(core: Raft, before: HardState) -> None:
     ):
         raise InvariantViolation(
             f"the log is [{log.first_index}, {log.last_index}], durable through {log.stable_index}, and"
-            f" handed to the writer below {log.next_write_index}: commit index {log.commit_index}, applying"
+            f" passed to the writer below {log.next_write_index}: commit index {log.commit_index}, applying"
             f" {log.applying_index}, applied {log.applied_index}"
         )
     # The term and commit index never decrease, and a member votes once per term.
@@ -36,10 +36,10 @@ def check_invariants(core: Raft, before: HardState) -> None:
         or (core.voted_for != before.voted_for and before.voted_for != NO_NODE and core.term == before.term)
     ):
         current = HardState(core.term, core.voted_for, log.commit_index)
-        raise InvariantViolation(f"the hard state goes from {before} to {current}")
+        raise InvariantViolation(f"the hard state regressed from {before} to {current}")
     if core.leadership is not None and core.voted_for != core.node_id:
         raise InvariantViolation(
-            f"member {core.node_id:x} leads term {core.term}, and its vote is {core.voted_for:x}"
+            f"member {core.node_id:x} leads term {core.term}, but voted for {core.voted_for:x}"
         )
 
 
@@ -48,6 +48,6 @@ def check_progress(leadership: Leadership, last_index: LogIndex) -> None:
     for member, progress in leadership.progress.items():
         if not 0 <= progress.match_index < progress.next_index <= last_index + 1:
             raise InvariantViolation(
-                f"member {member:x} matches through {progress.match_index}, next is"
+                f"member {member:x} has match index {progress.match_index} and next index"
                 f" {progress.next_index}; the leader's log ends at {last_index}"
             )

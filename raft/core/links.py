@@ -32,11 +32,11 @@ IDLE_PROBES_PER_TIMEOUT: Final = 2
 class Links:
     """On a voter, probes the other members. On the leader, collects the voters' reports."""
 
-    __slots__ = ("_answer_left_ticks", "_core", "_reports", "are_wanted")
+    __slots__ = ("_core", "_reply_ttl_ticks", "_reports", "are_wanted")
 
     def __init__(self, core: Raft) -> None:
         self._core = core
-        self._answer_left_ticks: dict[NodeId, int] = {}
+        self._reply_ttl_ticks: dict[NodeId, int] = {}
         """On a follower: the ticks left until each member's last reply expires."""
         self._reports: dict[NodeId, frozenset[NodeId] | None] = {}
         """On the leader: the peers that each responsive member can reach, according to its last report. A
@@ -51,18 +51,18 @@ class Links:
         if sender not in membership.members or core.is_recovering:  # a recovering member does not count
             return
         if isinstance(message, LinkProbe):
-            core.send(LinkReport(core.node_id, sender, core.term, sorted(self._answer_left_ticks)))
+            core.send(LinkReport(core.node_id, sender, core.term, sorted(self._reply_ttl_ticks)))
             if sender == core.leader and core.node_id in membership.voters:
                 self._probe(membership.members - {sender})
         elif core.leadership is None:
-            self._answer_left_ticks[sender] = core.config.election_timeout_ticks
+            self._reply_ttl_ticks[sender] = core.config.election_timeout_ticks
         else:
             self._reports[sender] = frozenset(message.reached) if sender in self._reports else None
 
     def tick(self) -> None:
         core, leadership = self._core, self._core.leadership
-        self._answer_left_ticks = {
-            member: remaining - 1 for member, remaining in self._answer_left_ticks.items() if remaining
+        self._reply_ttl_ticks = {
+            member: remaining - 1 for member, remaining in self._reply_ttl_ticks.items() if remaining
         }
         if leadership is None or not (self.are_wanted or self._has_many_voters(leadership)):
             self._reports.clear()

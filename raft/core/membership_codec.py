@@ -1,9 +1,9 @@
 """Encodes a Membership: the data of a MEMBERSHIP entry, which is also kept after the entry is compacted.
 
     version u8 | flags u8 | six counts u16: voters, learners, outgoing, learners next, removed, details
-    ids u64 each, in this order; then of each member with details: id u64, length u32, bytes
-    version 2: count u16, of each member with labels: id u64, labels; then the ack policy    (acks/codec.py)
-    version 3: the same as version 2, but each part may be empty; then count u16, kinds of commands u8 each
+    ids u64 each, in this order; then for each member with details: id u64, length u32, bytes
+    version 2: count u16, for each member with labels: id u64, labels; then the ack policy    (acks/codec.py)
+    version 3: the same as version 2, but each part may be empty; then count u16, command kinds u8 each
 
 Numbers are little-endian, and the ids of a set are sorted, so each Membership has exactly one encoding.
 Invalid input raises ValueError.
@@ -34,7 +34,6 @@ VERSION_WITH_ACKS = 2
 VERSION_WITH_KINDS = 3
 
 KIND_MAX = 255
-"""The highest command kind."""
 
 MEMBERS_MAX = 256
 """The limit on members per configuration. 3 to 7 voters are sensible; this only catches mistakes."""
@@ -44,7 +43,6 @@ REMOVED_MAX = 4096
 a cluster that replaces a member every day reaches this limit after eleven years."""
 
 DETAILS_BYTES_MAX = 16 * 1024
-"""The size limit of one member's details."""
 
 MEMBERSHIP_BYTES_MAX = (
     16
@@ -67,7 +65,7 @@ _AUTO_LEAVE = 1
 
 
 def encode_membership(membership: Membership) -> bytes:
-    """Return the bytes of `membership`. Raises ValueError beyond the limits."""
+    """Encode `membership`. Raises ValueError if it exceeds a limit."""
     groups: list[Iterable[NodeId]] = [
         sorted(membership.voters),
         sorted(membership.learners),
@@ -76,7 +74,7 @@ def encode_membership(membership: Membership) -> bytes:
         membership.removed,
     ]
     if len(membership.members) > MEMBERS_MAX or len(membership.removed) > REMOVED_MAX:
-        raise ValueError(f"{len(membership.members)} members, {len(membership.removed)} removed: too many")
+        raise ValueError(f"too many members: {len(membership.members)}, {len(membership.removed)} removed")
     counts = [len(list(group)) for group in groups]
     flags = _AUTO_LEAVE if membership.auto_leave else 0
     has_acks = bool(membership.labels) or membership.ack != NO_ACKS
@@ -88,7 +86,7 @@ def encode_membership(membership: Membership) -> bytes:
         parts += [struct.pack(f"<{count}Q", *group) for count, group in zip(counts, groups, strict=True)]
         for node_id, data in membership.details:
             if len(data) > DETAILS_BYTES_MAX:
-                raise ValueError(f"{len(data)} bytes of details of one member, at most {DETAILS_BYTES_MAX}")
+                raise ValueError(f"member details must be at most {DETAILS_BYTES_MAX} bytes, got {len(data)}")
             parts += [_DETAILS.pack(node_id, len(data)), data]
         if version != VERSION:
             parts.append(_COUNT.pack(len(membership.labels)))
@@ -98,11 +96,11 @@ def encode_membership(membership: Membership) -> bytes:
         if version == VERSION_WITH_KINDS:
             parts += [_COUNT.pack(len(membership.command_kinds)), bytes(membership.command_kinds)]
     except struct.error as error:
-        raise ValueError(f"not a membership: {error}") from None
+        raise ValueError(f"invalid membership: {error}") from None
     data = b"".join(parts)
     # Check the round trip, so that an invalid value never reaches the disk.
     if decode_membership(data) != membership:
-        raise ValueError("not a membership: ids or details are out of order")
+        raise ValueError("invalid membership: ids or details are out of order")
     return data
 
 
@@ -110,11 +108,11 @@ def decode_membership(data: bytes | memoryview) -> Membership:
     """Return the Membership in `data`. Raises ValueError if it contains anything else."""
     data = bytes(data)
     if len(data) > MEMBERSHIP_BYTES_MAX:
-        raise ValueError(f"a membership of {len(data)} bytes, at most {MEMBERSHIP_BYTES_MAX}")
+        raise ValueError(f"a membership must be at most {MEMBERSHIP_BYTES_MAX} bytes, got {len(data)}")
     try:
         version, flags, *counts, details_count = _HEAD.unpack_from(data)
         if not VERSION <= version <= VERSION_WITH_KINDS or flags not in (0, _AUTO_LEAVE):
-            raise ValueError(f"a membership of version {version}, flags {flags:#x}")
+            raise ValueError(f"unsupported membership: version {version}, flags {flags:#x}")
         offset = _HEAD.size
         groups: list[tuple[NodeId, ...]] = []
         for count in counts:
@@ -125,7 +123,7 @@ def decode_membership(data: bytes | memoryview) -> Membership:
             node_id, length = _DETAILS.unpack_from(data, offset)
             offset += _DETAILS.size + length
             if length > DETAILS_BYTES_MAX or offset > len(data):
-                raise ValueError("details of a member run over their end")
+                raise ValueError("member details are truncated or too long")
             details.append((node_id, data[offset - length : offset]))
         labels: list[tuple[NodeId, Labels]] = []
         ack = NO_ACKS
@@ -133,21 +131,21 @@ def decode_membership(data: bytes | memoryview) -> Membership:
         if version != VERSION:
             labels, ack, offset = _read_acks(data, offset)
             if version == VERSION_WITH_ACKS and not labels and ack == NO_ACKS:
-                raise ValueError("a membership of version 2 with neither labels nor an ack policy")
+                raise ValueError("a version 2 membership must have labels or an ack policy")
         if version == VERSION_WITH_KINDS:
             (count,) = _COUNT.unpack_from(data, offset)
             offset += _COUNT.size + count
             kinds = data[offset - count : offset]
             if not kinds or any(low >= high for low, high in pairwise(kinds)):
-                raise ValueError("kinds of commands are invalid, out of order, or duplicated")
+                raise ValueError("command kinds are invalid, out of order, or duplicated")
     except struct.error:
-        raise ValueError("a truncated membership") from None
+        raise ValueError("truncated membership") from None
     if offset != len(data):
-        raise ValueError(f"{len(data) - offset} bytes after a membership")
+        raise ValueError(f"{len(data) - offset} trailing bytes after the membership")
     voters, learners, outgoing, learners_next, removed = groups
     for ids in (*groups[:4], [node_id for node_id, _ in details], [node_id for node_id, _ in labels]):
         if any(low >= high for low, high in pairwise(ids)):
-            raise ValueError("ids of a membership are out of order, or duplicated")
+            raise ValueError("member ids are out of order, or duplicated")
     membership = Membership(
         voters=frozenset(voters),
         learners=frozenset(learners),
@@ -162,13 +160,13 @@ def decode_membership(data: bytes | memoryview) -> Membership:
     )
     members = membership.members
     if members and not membership.voters:
-        raise ValueError("members without voters")
+        raise ValueError("a membership without voters must be empty")
     if len(members) > MEMBERS_MAX or len(removed) > REMOVED_MAX or len(set(removed)) < len(removed):
-        raise ValueError("too many members, or one that was removed twice")
+        raise ValueError("too many members, or a duplicate removed id")
     if any(node_id not in members for node_id, _ in details):
-        raise ValueError("details of somebody who is not a member")
+        raise ValueError("details refer to a non-member")
     if any(node_id not in members or not pairs for node_id, pairs in labels):
-        raise ValueError("labels of somebody who is not a member, or an empty list of labels")
+        raise ValueError("a label list is empty or refers to a non-member")
     return membership
 
 

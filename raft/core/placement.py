@@ -119,7 +119,7 @@ class Speed:
         """Whether this member has been slow for `SLOW_AFTER`."""
         return self._slow_ticks >= SLOW_AFTER * self._config.election_timeout_ticks
 
-    def is_too_long(self, delay_ms: int) -> bool:
+    def is_slow_delay(self, delay_ms: int) -> bool:
         return delay_ms > self._config.tick_ms and 0 < SLOW_FACTOR * self.quorum_delay_ms <= delay_ms
 
     def compare(self, membership: Membership, delays_ms: Mapping[NodeId, int]) -> None:
@@ -130,7 +130,7 @@ class Speed:
         self.quorum_delay_ms = max(ceiling - margin, 1) if margin else 0
 
     def tick(self) -> None:
-        self._slow_ticks = self._slow_ticks + 1 if self.is_too_long(self.delay_ms) else 0
+        self._slow_ticks = self._slow_ticks + 1 if self.is_slow_delay(self.delay_ms) else 0
 
 
 class Placement:
@@ -201,7 +201,7 @@ class Placement:
 
     def may_yield_to(self, voters: Iterable[NodeId]) -> bool:
         """Whether priority or speed may soon make this leader hand over to one of `voters`."""
-        own = 0 if self.speed.is_too_long(self.speed.delay_ms) else self.own_priority
+        own = 0 if self.speed.is_slow_delay(self.speed.delay_ms) else self.own_priority
         return any(self.priority(voter) > own for voter in voters)
 
     def successors(self, fit: list[NodeId]) -> tuple[list[NodeId], LeaderReason]:

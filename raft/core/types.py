@@ -137,11 +137,11 @@ class Membership:
         if not self.learners_next <= self.voters_outgoing - self.voters:
             raise ValueError("learners_next must be outgoing voters that do not stay")
         if self.auto_leave and not self.voters_outgoing:
-            raise ValueError("auto_leave without a joint configuration")
+            raise ValueError("auto_leave requires a joint configuration")
         if NO_NODE in self.members:
             raise ValueError("0 is not a node id")
         if not self.members.isdisjoint(self.removed):
-            raise ValueError("a member that is removed")
+            raise ValueError("a removed id cannot be a member")
 
     @property
     def is_joint(self) -> bool:
@@ -149,7 +149,7 @@ class Membership:
 
     @property
     def members(self) -> frozenset[NodeId]:
-        """All nodes that get the log."""
+        """All nodes that receive the log."""
         return self.voters | self.voters_outgoing | self.learners
 
     def is_voter(self, node_id: NodeId) -> bool:
@@ -243,7 +243,7 @@ class LogReader(Protocol):
         """
 
     def entries(self, low: LogIndex, high: LogIndex, bytes_max: int) -> Sequence[Entry]:
-        """Return entries [low, high), cut to `bytes_max` (by `entry_bytes`) but at least one.
+        """Return entries [low, high), limited to `bytes_max` (by `entry_bytes`) but at least one.
 
         Raises Compacted if low < first_index, Unavailable if high > last_index + 1.
         """

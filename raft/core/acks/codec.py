@@ -1,6 +1,6 @@
 """Encodes labels and ack policies, for a configuration and for a request to change it.
 
-    labels:    count u8, then each: length u8, name, length u8, value      (names in rising order)
+    labels:    count u8, then each: length u8, name, length u8, value      (names in ascending order)
     policy:    replicas u8 | stage u8 | wait point u8 | on timeout u8 | flags u8 | timeout u32 | hold u32
                | count u8, then each rule: length u8, label, length u8, value, count u8
     settings:  state u8, policy
@@ -50,22 +50,22 @@ _POLICY = struct.Struct("<BBBBBIIB")
 def check_labels(labels: Labels) -> None:
     """Raise ValueError unless the labels are valid, sorted and unique."""
     if len(labels) > LABELS_MAX:
-        raise ValueError(f"{len(labels)} labels of one member, at most {LABELS_MAX}")
+        raise ValueError(f"a member has {len(labels)} labels, but at most {LABELS_MAX} are allowed")
     for name, value in labels:
         check_label(name, value)
     if any(low >= high for (low, _), (high, _) in pairwise(labels)):
-        raise ValueError("labels of a member are out of order, or duplicated")
+        raise ValueError("member labels are out of order, or duplicated")
 
 
 def check_settings(ack: AckSettings) -> None:
     """Raise ValueError if the policy is off and its state is not SYNC."""
     if ack.state is not AckState.SYNC and not ack.policy.is_on:
-        raise ValueError(f"an ack policy that is off, and {ack.state.value}")
+        raise ValueError(f"the ack policy is off, but its state is {ack.state.value}")
 
 
 def encode_labels(labels: Labels) -> bytes:
     check_labels(labels)
-    return b"".join([bytes([len(labels)]), *(_text(text) for pair in labels for text in pair)])
+    return b"".join([bytes([len(labels)]), *(_encode_text(text) for pair in labels for text in pair)])
 
 
 def encode_policy(policy: AckPolicy) -> bytes:
@@ -84,7 +84,7 @@ def encode_policy(policy: AckPolicy) -> bytes:
         )
     ]
     for rule in required.rules:
-        parts += [_text(rule.label), _text(rule.value), bytes([rule.count])]
+        parts += [_encode_text(rule.label), _encode_text(rule.value), bytes([rule.count])]
     return b"".join(parts)
 
 
@@ -97,7 +97,7 @@ def read_labels(data: bytes, offset: int) -> tuple[Labels, int]:
     """Return the labels at `offset`, and their end offset."""
     count, offset = _read_byte(data, offset)
     if count > LABELS_MAX:
-        raise ValueError(f"{count} labels of one member, at most {LABELS_MAX}")
+        raise ValueError(f"a member has {count} labels, but at most {LABELS_MAX} are allowed")
     pairs = []
     for _ in range(count):
         name, offset = _read_text(data, offset)
@@ -122,7 +122,7 @@ def decode_labels(data: bytes) -> Labels:
     """Return the labels in `data`. Raises ValueError if it contains anything else."""
     labels, end = read_labels(data, 0)
     if end != len(data):
-        raise ValueError(f"{len(data) - end} bytes after the labels")
+        raise ValueError(f"{len(data) - end} trailing bytes after the labels")
     return labels
 
 
@@ -130,7 +130,7 @@ def decode_policy(data: bytes) -> AckPolicy:
     """Return the policy in `data`. Raises ValueError if it contains anything else."""
     policy, end = _read_policy(data, 0)
     if end != len(data):
-        raise ValueError(f"{len(data) - end} bytes after an ack policy")
+        raise ValueError(f"{len(data) - end} trailing bytes after the ack policy")
     return policy
 
 
@@ -140,9 +140,9 @@ def _read_policy(data: bytes, offset: int) -> tuple[AckPolicy, int]:
             data, offset
         )
     except struct.error:
-        raise ValueError("an ack policy that is cut off") from None
+        raise ValueError("truncated ack policy") from None
     if flags > (_COUNTS_LEARNERS | _WAIT_NO_REPLICA) or count > RULES_MAX:
-        raise ValueError(f"an ack policy with flags {flags:#x} and {count} rules")
+        raise ValueError(f"invalid ack policy: flags {flags:#x}, {count} rules")
     offset += _POLICY.size
     rules = []
     for _ in range(count):
@@ -168,18 +168,18 @@ def _read_policy(data: bytes, offset: int) -> tuple[AckPolicy, int]:
 
 def _decode_enum[Value](values: tuple[Value, ...], number: int) -> Value:
     if number >= len(values):
-        raise ValueError(f"{type(values[0]).__name__} {number} is not known")
+        raise ValueError(f"unknown {type(values[0]).__name__} {number}")
     return values[number]
 
 
-def _text(text: str) -> bytes:
+def _encode_text(text: str) -> bytes:
     data = text.encode("ascii")
     return bytes([len(data)]) + data
 
 
 def _read_byte(data: bytes, offset: int) -> tuple[int, int]:
     if offset >= len(data):
-        raise ValueError("labels or an ack policy that are cut off")
+        raise ValueError("truncated labels or ack policy")
     return data[offset], offset + 1
 
 
@@ -187,6 +187,6 @@ def _read_text(data: bytes, offset: int) -> tuple[str, int]:
     length, offset = _read_byte(data, offset)
     end = offset + length
     if length > LABEL_CHARS_MAX or end > len(data):
-        raise ValueError("a label that runs over its end")
+        raise ValueError("a label is truncated or too long")
     # A UnicodeDecodeError is a ValueError.
     return data[offset:end].decode("ascii"), end

@@ -55,7 +55,9 @@ def test_a_member_whose_committed_entries_were_replaced_stops():
     write(group, 2, b"other", b"others", b"more")
     before = list(group[1].disk.list)
     group.heal()
-    with pytest.raises(LogsDiverged, match="entry 2 of this member, 1, is not that of member 2") as stopped:
+    with pytest.raises(
+        LogsDiverged, match="entry 2 of this member, 1, differs from that of member 2"
+    ) as stopped:
         group.tick(5)
     assert (stopped.value.index, stopped.value.other) == (2, 2)
     assert group[1].disk.list == before

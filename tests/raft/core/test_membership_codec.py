@@ -204,7 +204,7 @@ def test_another_version_is_refused_by_its_number() -> None:
 
 def test_too_many_details_are_a_value_error() -> None:
     membership = Membership(ids(1), details=((1, b""),) * 70_000)
-    with pytest.raises(ValueError, match="not a membership"):
+    with pytest.raises(ValueError, match="invalid membership"):
         encode_membership(membership)
 
 

@@ -57,10 +57,10 @@ def _hand_over_twice(core: Raft) -> None:
 @pytest.mark.parametrize(
     ("spoil", "said"),
     [
-        (_fall_back, "hard state goes from"),
-        (_vote_again, "hard state goes from"),
+        (_fall_back, "hard state regressed from"),
+        (_vote_again, "hard state regressed from"),
         (_commit_beyond, "commit index 4"),
-        (_take_back, "hard state goes from"),
+        (_take_back, "hard state regressed from"),
         (_apply_uncommitted, "applying 3"),
         (_report_unapplied, "applied 3"),
         (_hand_over_nothing, "to the writer below 5"),
@@ -94,9 +94,9 @@ def _forget_the_vote(core: Raft) -> None:
 @pytest.mark.parametrize(
     ("spoil", "said"),
     [
-        (_match_beyond, "member 2 matches through"),
-        (_match_what_comes_next, "member 2 matches through"),
-        (_forget_the_vote, "hard state goes from|its vote is"),
+        (_match_beyond, "member 2 has match index"),
+        (_match_what_comes_next, "member 2 has match index"),
+        (_forget_the_vote, "hard state regressed from|but voted for"),
     ],
 )
 def test_broken_invariants_of_a_leader(spoil: Callable[[Raft], None], said: str) -> None:
@@ -129,10 +129,10 @@ def _degrade_nothing(node: Node) -> None:
 @pytest.mark.parametrize(
     ("spoil", "said"),
     [
-        (_forget_the_watch, "not watched"),
-        (_forget_the_limit, "the limit of commits is None"),
+        (_forget_the_watch, "has no AckWatch"),
+        (_forget_the_limit, "no commit limit is set"),
         (_refuse_commands, "commands are refused"),
-        (_degrade_nothing, "is off, and degraded"),
+        (_degrade_nothing, "is off, but its state is degraded"),
     ],
 )
 def test_broken_invariants_of_a_leader_with_an_ack_policy(spoil: Callable[[Node], None], said: str) -> None:

@@ -248,7 +248,7 @@ def test_8_a_read_waits_for_a_majority_of_heartbeats() -> None:
 
 def test_a_log_newer_than_the_term_is_refused_at_start() -> None:
     """Figure 2, persistent state: both were written together, so one of them was lost."""
-    with pytest.raises(InvariantViolation, match="the log ends in term 3, the term is 1"):
+    with pytest.raises(InvariantViolation, match="the log ends in term 3, after current term 1"):
         Node(1, voters(1), disk=MemoryLog(terms_log(3)), hard_state=member(term=1).hard_state)
 
 

@@ -51,7 +51,7 @@ async def test_a_member_with_forgotten_writes_refuses_the_majoritys_snapshot(tmp
         node, machine = await cluster.start(3), cluster.machine(3)
         await until(lambda: machine.restores or machine.closed, "it takes the snapshot, or ends")
         assert not machine.restores
-        with pytest.raises(LogsDiverged, match="of this member, 3, is not that of"):
+        with pytest.raises(LogsDiverged, match="of this member, 3, differs from that of"):
             await node.wait_stopped()
         assert cluster.shelves[3].state == kept
 
