@@ -204,7 +204,7 @@ async def test_large_headers_are_refused_unless_the_transaction_is_stored(monkey
         with monkeypatch.context() as without_limit:
             without_limit.setattr("quorumlog._protocol.headers.HEADERS_BYTES_MAX", 1 << 20)
             await world.client.prepare(with_headers(message(), 20_000))
-        with pytest.raises(BadRequest, match="branch_headers: 16386 bytes are more than 16384"):
+        with pytest.raises(BadRequest, match="branch_headers: 16386 bytes exceeds 16384"):
             await world.client.submit(with_headers(saga("new"), 16_384))
         await world.client.submit(with_headers(saga("new"), 16_382))
         await world.client.prepare(with_headers(message(), 20_000))

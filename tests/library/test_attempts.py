@@ -46,6 +46,6 @@ async def test_a_busy_client_does_not_blame_the_node(monkeypatch) -> None:
     io, failed = LoopIo(requests_max=1), []
     monkeypatch.setattr(Router, "note_failure", failed.append)
     async with io.request_slot(inf):
-        with pytest.raises(Unavailable, match="too many other requests"):
+        with pytest.raises(Unavailable, match="too many concurrent requests"):
             await Nodes(io, [URL], "", 30).post("submit", {"gid": "g"})
     assert not failed

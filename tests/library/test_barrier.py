@@ -309,7 +309,7 @@ class Lists(dict[str, list[str]]):
 def test_a_url_with_an_op_of_its_own(kind: Callable[[Any], Any]) -> None:
     call = [("gid", "g"), ("trans_type", "saga"), ("branch_id", "01"), ("op", "action")]
     Barrier.from_query(kind([("op", "action"), ("sort", "a"), ("sort", "b"), *call]))
-    with pytest.raises(ValueError, match="different values for op"):
+    with pytest.raises(ValueError, match="conflicting values for op"):
         Barrier.from_query(kind([("op", "apples"), *call]))
 
 

@@ -299,8 +299,8 @@ async def test_tries(bank, tmp_path, urls):
         for url, error, said in [
             (move, RollingBack, ": not enough money$"),
             (f"127.0.0.1:{free_port()}/bank.Bank/Move", RollingBack, "Move: gRPC UNAVAILABLE"),
-            ("etcd:///bank/bank.Bank/Move", ValueError, "resolves no service names"),
-            ("direct:///a:1,b:1/bank.Bank/Move", ValueError, "give one HOST:PORT"),
+            ("etcd:///bank/bank.Bank/Move", ValueError, "does not resolve service names"),
+            ("direct:///a:1,b:1/bank.Bank/Move", ValueError, "specify a single HOST:PORT"),
             (f"direct:///{move}", RollingBack, ": not enough money$"),
             (f"http://{address}/move", ValueError, "not a gRPC method"),
         ]:

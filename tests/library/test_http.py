@@ -192,7 +192,7 @@ async def test_requests_at_the_same_time() -> None:
         assert server.connections == 2
         await client.close()
         assert await HttpClient(LoopIo(requests_max=0)).request("GET", url, timeout_s=0.01) == Reply(
-            0, "too many other requests for 0.0 seconds", was_sent=False
+            0, "too many concurrent requests (waited 0.0 s)", was_sent=False
         )
 
 
@@ -214,7 +214,7 @@ async def test_connections_of_another_process_or_loop_are_not_used(
     [
         (b"SSH-2.0-OpenSSH\r\n\r\n", "illegal status line"),
         (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\nConnection: close\r\n\r\nhalf", "peer closed connection"),
-        (b"HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n" + b"x" * 99, "more than 0 MiB"),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\n" + b"x" * 99, "exceeds 0 MiB"),
         (b"HTTP/1.1 200", "no answer in time"),
     ],
 )
@@ -258,7 +258,7 @@ async def test_nobody_listens(send: Send) -> None:
 
 @pytest.mark.parametrize("url", ["a/b", "ftp://a/b", "http://", "http://user:secret@a/b"])
 async def test_what_is_no_url(send: Send, url: str) -> None:
-    with pytest.raises(ValueError, match="this must be a URL like") as caught:
+    with pytest.raises(ValueError, match="the address must be a URL like") as caught:
         await send(url)
     assert "secret" not in str(caught.value)
 

@@ -97,13 +97,13 @@ def test_a_single_tag_need_not_be_in_a_list() -> None:
 
 @pytest.mark.parametrize("steps", [[{"after": [0]}], [{}, {"after": [1]}], [{}, {"after": [-1]}]])
 def test_a_step_can_only_wait_for_earlier_ones(steps: list[dict[str, Any]]) -> None:
-    with pytest.raises(ValueError, match="can wait for earlier steps only"):
+    with pytest.raises(ValueError, match="can only depend on earlier steps"):
         for step in steps:
             Saga(concurrent=True).step("http://a", **step)
 
 
 def test_a_sequential_saga_accepts_no_order() -> None:
-    with pytest.raises(ValueError, match="is for a concurrent saga"):
+    with pytest.raises(ValueError, match="requires a concurrent saga"):
         saga().step("http://a", after=[0])
 
 
@@ -177,7 +177,7 @@ async def test_no_node_can_be_reached(
             with pytest.raises(Unavailable):
                 await nobody.run(saga())
     [said] = caplog.messages  # at once, and not for each request
-    assert said.startswith(f"no node of the coordinator answers, and requests wait for one. {dead_url}: ")
+    assert said.startswith(f"no coordinator node is responding, so requests are waiting. {dead_url}: ")
     async with Coordinator(f"{dead_url},{fake.urls}") as one_is_dead:
         await one_is_dead.run(saga())
 
@@ -196,7 +196,7 @@ async def test_a_request_does_not_wait_long_if_no_coordinator_runs(
             await sleep(seconds)
 
         monkeypatch.setattr(nobody._io, "sleep", note)
-        with pytest.raises(Unavailable, match="no node of the coordinator can be reached"):
+        with pytest.raises(Unavailable, match="cannot reach the coordinator"):
             await nobody.run(saga())
         assert len(pauses) > 1
         pauses.clear()
@@ -257,7 +257,7 @@ def test_addresses() -> None:
     assert parse_urls("http://a:1/, https://[::1]:2,") == ["http://a:1", "https://[::1]:2"]
     assert parse_urls(["http://a:1/", "https://[::1]:2"]) == ["http://a:1", "https://[::1]:2"]
     for wrong in ("a:1", "http://", "http://a:1/api/dtmsvr", "ftp://a"):
-        with pytest.raises(ValueError, match="of the coordinator is not like http://"):
+        with pytest.raises(ValueError, match=r"coordinator URL \d must look like http://"):
             parse_urls(wrong)
     with pytest.raises(ValueError, match="address 2") as caught:
         parse_urls("http://a:1,http://user:secret@a:1")
@@ -500,5 +500,5 @@ async def test_a_message_is_delivered_even_if_the_submit_is_lost(
 ) -> None:
     fake.faults, fake.time_is_up_at = ["", "fail"], 2
     assert await coordinator.send(message(), bank.connect, take) == "taken"
-    assert "message g: delivered only after the coordinator has checked back" in caplog.text
+    assert "message g: delivery is delayed until the coordinator checks back" in caplog.text
     assert bank.was_committed()

@@ -81,7 +81,7 @@ async def test_the_number_of_lookups_is_limited(server, resolve, monkeypatch) ->
     server.answers.clear()
     for host in hanging:
         host.refresh(0)
-    with pytest.raises(OSError, match="2 other names are waiting"):
+    with pytest.raises(OSError, match="2 other lookups are waiting"):
         await resolve()
 
 

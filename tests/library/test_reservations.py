@@ -211,7 +211,7 @@ def test_two_columns_in_each_framework(shelf: Shelf, reservations_of: Any, new_a
 )
 def test_names_that_do_not_belong_in_sql(names: tuple[str, str, str]) -> None:
     table, key, column = names
-    with pytest.raises(ValueError, match="not the plain names"):
+    with pytest.raises(ValueError, match="must be plain SQL identifiers"):
         Column(table, key=key, column=column, reserved_s=600)
 
 

@@ -262,10 +262,10 @@ def test_beyond_loopback_clients_need_a_token_or_a_certificate(tmp_path: Path) -
     ("options", "reason"),
     [
         ({"cacert": "missing"}, "cannot read missing"),
-        ({"cacert": "ca.key"}, "ca.key has no certificates"),
+        ({"cacert": "ca.key"}, "ca.key contains no PEM certificates"),
         ({"cert": "client.crt"}, "must be given together"),
         (OWN | {"key": "server.key"}, "are not a certificate and its key"),
-        (OWN | {"key": "-----BEGIN PRIVATE KEY-----"}, "paths of files, not their content$"),
+        (OWN | {"key": "-----BEGIN PRIVATE KEY-----"}, "file paths, not file contents$"),
     ],
 )
 def test_bad_files_are_refused_at_once(options: dict[str, str], reason: str) -> None:

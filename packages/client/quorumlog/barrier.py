@@ -570,8 +570,8 @@ class Barrier:
             if "savepoint" not in str(database.driver_error(error) or error).lower():
                 raise
             raise WrongUse(
-                "the work has ended its transaction. It must neither commit nor roll back, and MySQL also"
-                " commits at CREATE, ALTER, DROP and TRUNCATE: do that elsewhere"
+                "the work has ended its transaction. It must neither commit nor roll back. MySQL"
+                " commits implicitly on CREATE, ALTER, DROP and TRUNCATE, so run those elsewhere"
             ) from error
         return _Row(self._op, _encode(answer, returns))
 
@@ -639,8 +639,8 @@ def _parse_identity(trans_type: str) -> Identity:
 @cache  # once per process: if tries have no barrier, every confirm gets here
 def _warn_missing_try() -> None:
     logging.getLogger("quorumlog.client").warning(
-        "a TCC confirm runs although its database has no record of the try. If the try has a barrier there,"
-        " the database has lost it. To refuse such confirms, add ?%s=1 to their URL",
+        "running a TCC confirm although its database has no record of the try. If the try uses a barrier"
+        " there, the database lost it. To refuse such confirms, add ?%s=1 to their URL",
         REQUIRE_TRY,
     )
 
@@ -724,7 +724,7 @@ def parameter(query: Mapping[str, Any], name: str) -> str:
     raw = get_all(name) if get_all is not None and name in query else query.get(name, "")
     values = {raw} if isinstance(raw, str) else {*raw}
     if len(values) > 1:
-        raise ValueError(f"the URL has different values for {name}: rename your own parameter")
+        raise ValueError(f"the URL has conflicting values for {name}: rename your own parameter")
     return values.pop() if values else ""
 
 
@@ -753,5 +753,5 @@ def _encode(answer: Any, annotation: Any = UNKNOWN) -> str:
     """Encode a result as plain JSON for another service, or in the stored form for a local caller."""
     text = (to_json if annotation is UNKNOWN else to_stored)(answer, "the answer", annotation)
     if len(text) > ANSWER_BYTES_MAX:
-        raise NotStorable(f"the answer has {len(text)} bytes as JSON, over {ANSWER_BYTES_MAX}")
+        raise NotStorable(f"the answer is {len(text)} bytes as JSON, over the limit of {ANSWER_BYTES_MAX}")
     return text

@@ -9,7 +9,7 @@ from importlib import import_module
 from importlib.util import find_spec
 
 _WITHOUT_SERVER = """\
-quorumlog: only the library for services is installed, and it has three commands:
+quorumlog: only the client library is installed, which provides three commands:
   python -m quorumlog outbox        relay messages from a service's transactional outbox
   python -m quorumlog tables        print the DDL of the library's tables, for a service's migrations
   python -m quorumlog check-deploy  list the open workflows that a service's new code would halt

@@ -43,8 +43,8 @@ def check_direct(url: str) -> None:
     match = URL.fullmatch(url)
     if (match and (match["name"] or match["endpoints"])) or ".quorumlog.alt/" in url:
         raise ValueError(
-            "the initiator calls a try or an XA branch itself, and resolves no service names:"
-            " give one HOST:PORT"
+            "the initiator calls tries and XA branches directly and does not resolve service names:"
+            " specify a single HOST:PORT"
         )
 
 

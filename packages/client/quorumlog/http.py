@@ -114,8 +114,6 @@ class _Request(NamedTuple):
 
 
 class _Connection:
-    """One connection and its protocol state."""
-
     def __init__(self, stream: Stream, owner: object) -> None:
         self.stream = stream
         self.owner = owner
@@ -155,7 +153,7 @@ class _Connection:
             elif isinstance(event, h11.Data):
                 text += event.data
                 if len(text) > ANSWER_BYTES_MAX:
-                    raise OSError(f"the answer has more than {ANSWER_BYTES_MAX >> 20} MiB")
+                    raise OSError(f"the response exceeds {ANSWER_BYTES_MAX >> 20} MiB")
             elif isinstance(event, h11.EndOfMessage):
                 is_done = protocol.our_state is protocol.their_state is h11.DONE
                 self.is_reusable = is_done and not protocol.trailing_data[0]
@@ -220,7 +218,7 @@ class HttpClient:
             async with self._io.request_slot(deadline.at):
                 return await self._exchange(message.server, message, body.encode(), deadline)
         except TimeoutError:
-            return Reply(0, f"too many other requests for {timeout_s:.1f} seconds", was_sent=False)
+            return Reply(0, f"too many concurrent requests (waited {timeout_s:.1f} s)", was_sent=False)
 
     async def _exchange(self, server: _Server, message: _Request, body: bytes, deadline: _Deadline) -> Reply:
         """Send a request on a pooled or new connection, and return the response or the error."""
@@ -270,7 +268,7 @@ class HttpClient:
             if pooled.host == server.host and pooled.address not in addresses:
                 await self._close_idle(pooled)
         if server.address and server.address not in addresses:
-            raise OSError(f"{server.host} no longer has the address {server.address}")
+            raise OSError(f"{server.host} no longer resolves to {server.address}")
         untried = [server.address] if server.address else [*addresses]
         tls = None
         if server.scheme == "https":
@@ -303,7 +301,7 @@ def split_url(url: str) -> SplitResult:
         parts = urlsplit(url)
         if parts.scheme in ("http", "https") and parts.hostname and "@" not in parts.netloc:
             return parts
-    raise ValueError("this must be a URL like http://127.0.0.1:8081/take")
+    raise ValueError("the address must be a URL like http://127.0.0.1:8081/take")
 
 
 def _server(parts: SplitResult, address: str) -> _Server:

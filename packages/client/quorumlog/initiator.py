@@ -88,7 +88,7 @@ class _NotRecorded(LookupError):
 
 def _no_work(handle: Any) -> None:
     """Stand in for a message's work when it must not run and only a recorded result is acceptable."""
-    raise _NotRecorded("the table dtm_barrier has no row for this message")
+    raise _NotRecorded("the dtm_barrier table has no row for this message")
 
 
 class Coordinator:
@@ -275,7 +275,7 @@ class Coordinator:
             await self._post("registerBranch", branch)
         except PolicyUnmet as error:
             raise Unavailable(
-                branch["gid"], "the cluster's ack policy is unmet, so no work was begun"
+                branch["gid"], "the cluster's ack policy is unmet, so no work was started"
             ) from error
 
     async def send(self, message: Message, connect: Source, work: Work) -> Json:
@@ -322,7 +322,7 @@ class Coordinator:
         except PolicyUnmet:
             pass  # the prepared message is durable, so a check-back can make up for a lost submit
         except Unavailable, OutcomeUnknown:
-            logger.warning("message %s: delivered only after the coordinator has checked back", message.gid)
+            logger.warning("message %s: delivery is delayed until the coordinator checks back", message.gid)
         return answer
 
     async def _commit(
@@ -406,8 +406,8 @@ class Coordinator:
         except PolicyUnmet as error:  # re-raising would wrongly promise that the work will run
             raise OnlyPrepared(
                 body["gid"],
-                "the cluster's ack policy is unmet, so this attempt has begun no work. But the transaction is"
-                " stored: retry with the same id, which raises RolledBack if it has timed out by then",
+                "the cluster's ack policy is unmet, so this attempt started no work, but the transaction is"
+                " stored. Retry with the same id, which raises RolledBack if the transaction has timed out",
             ) from error
 
     async def _decide(self, path: str, body: Mapping[str, Any], auth_error: _Error = Rejected) -> Ack:
@@ -647,5 +647,5 @@ def parse_urls(setting: str | Sequence[str]) -> list[str]:
     for number, url in enumerate(urls, 1):
         if not _BASE_URL.fullmatch(url):
             # Do not include the URL, which may contain a password.
-            raise ValueError(f"address {number} of the coordinator is not like http://127.0.0.1:36789")
+            raise ValueError(f"coordinator URL {number} must look like http://127.0.0.1:36789")
     return urls

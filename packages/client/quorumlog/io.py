@@ -130,8 +130,8 @@ class BlockingIo:
         if inspect.iscoroutine(result):
             result.close()
             raise TypeError(
-                "this database is asynchronous, but there is no event loop here. Pass another one, such as"
-                " create_engine(...) of SQLAlchemy or `lambda: psycopg.connect(url)`"
+                "this database is asynchronous, but there is no event loop here. Pass a synchronous one,"
+                " such as SQLAlchemy's create_engine(...) or `lambda: psycopg.connect(url)`"
             )
         return result
 

@@ -103,7 +103,7 @@ class Host:
         error.set_running_or_notify_cancel()  # so that no caller can cancel it
         lookup = self._lookup = _Lookup(error, time.monotonic(), os.getpid())
         if sum(other.pid == lookup.pid for other in _in_flight.copy()) >= LOOKUPS_MAX:
-            error.set_result(OSError(f"{LOOKUPS_MAX} other names are waiting for the name server"))
+            error.set_result(OSError(f"{LOOKUPS_MAX} other lookups are waiting for the name server"))
             return lookup
         _in_flight.add(lookup)
         error.add_done_callback(lambda _: _in_flight.discard(lookup))

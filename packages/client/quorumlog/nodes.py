@@ -290,10 +290,7 @@ logger = logging.getLogger("quorumlog.client")
 
 
 class Nodes:
-    """Sends requests to the coordinator with retries and failover, and calls participants.
-
-    Close it after use.
-    """
+    """Sends requests to the coordinator with retries and failover, and calls participants. Must be closed."""
 
     def __init__(
         self, io: Io, urls: Sequence[str], token: str, timeout_s: float, tls: ClientTls | None = None
@@ -447,14 +444,14 @@ class Nodes:
             raise attempts.error(f"TLS failed. Check the URLs, and cacert, cert and key. {failures}")
         if not attempts.has_response and not self._is_outage_logged:
             self._is_outage_logged = True
-            logger.warning("no node of the coordinator answers, and requests wait for one. %s", last_error)
+            logger.warning("no coordinator node is responding, so requests are waiting. %s", last_error)
         is_unreachable = all(reply.is_unreachable for reply in replies.values())
         if is_unreachable and self._unreachable_at - self._unreachable_since >= UNREACHABLE_S_MAX:
-            raise attempts.error(f"no node of the coordinator can be reached. Is it running? {last_error}")
+            raise attempts.error(f"cannot reach the coordinator. Is it running? {last_error}")
         outdated = {node.url for node, reply in replies.items() if reply.status == 404}
         attempts.is_unknown_path &= not attempts.was_sent and all(node.url in outdated for node in replies)
         if attempts.is_unknown_path and rounds >= UNKNOWN_PATH_RETRIES_MAX:
-            raise attempts.error(f"no node of the coordinator supports {attempts.path}. {last_error}")
+            raise attempts.error(f"no coordinator node supports {attempts.path}. {last_error}")
 
     def _check_ack(self, reply: Reply, attempts: _Attempts) -> None:
         """Raise if a request failed because the ack policy is unmet, and log if the policy is degraded."""
@@ -464,7 +461,7 @@ class Nodes:
         if reply.status == 503:
             if not _may_have_had_effect(reply, attempts.path):
                 raise attempts.error(
-                    f"the cluster's ack policy is unmet, so no work was begun ({field['detail']})"
+                    f"the cluster's ack policy is unmet, so no work was started ({field['detail']})"
                 )
             read_ack(field, attempts.gid)
         elif (

@@ -29,7 +29,7 @@ class PrefixHeaders:
             try:
                 _validate(prefix, fields)
             except ValueError as error:
-                raise ValueError(f"destination {number} of the headers: {error}") from None
+                raise ValueError(f"URL prefix {number} in the headers: {error}") from None
         self._by_prefix = {_normalized(prefix): dict(fields) for prefix, fields in headers.items()}
 
     def headers_for(self, url: str) -> Mapping[str, str]:

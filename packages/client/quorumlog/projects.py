@@ -32,7 +32,7 @@ def import_object(name: str) -> Any:
     """
     module, _, path = name.partition(":")
     if not module or not path:
-        raise ValueError("not like MODULE:NAME")
+        raise ValueError("expected MODULE:NAME")
     sys.path.insert(0, "")  # the current directory, where the service is
     _set_up_django()
     _push_flask_context()
@@ -48,11 +48,11 @@ def load_source(name: str) -> Source:
         source = import_object(name)
         check_source(source)
     except (Exception, SystemExit) as error:
-        raise ValueError(describe_mistake(error)) from error
+        raise ValueError(describe_user_error(error)) from error
     return source
 
 
-def describe_mistake(error: BaseException) -> str:
+def describe_user_error(error: BaseException) -> str:
     """Describe an exception in one line, with its location in the service's code or a hint on fixing it."""
     while type(error).__name__ == "NoAppException" and error.__context__:  # Flask's text is a traceback
         error = error.__context__

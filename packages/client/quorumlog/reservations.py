@@ -71,7 +71,7 @@ _SPELLINGS_MAX: Final = 200
 """The number of keys to compare per query, far below any database's limits on columns and parameters."""
 
 _NAME: Final = r"[^\W\d]\w{0,62}"
-_PLACE_PATTERN: Final = re.compile(rf"({_NAME}(?:\.{_NAME})?) ({_NAME}) ({_NAME})")
+_COLUMN_REF_PATTERN: Final = re.compile(rf"({_NAME}(?:\.{_NAME})?) ({_NAME}) ({_NAME})")
 
 logger = logging.getLogger("quorumlog.reservations")
 
@@ -80,7 +80,7 @@ class _Reservation(NamedTuple):
     """A row of `quorumlog_reservations`."""
 
     place: str
-    """The space-separated names of the table, its key column and the amount column."""
+    """The `ColumnRef` that the amount was taken from, as three space-separated names."""
     row_key: str
     """The key as JSON, which distinguishes 7 from "7". It is spelled as in the request, so it may vary among
     the reservations of one row."""
@@ -109,7 +109,7 @@ class Column:
             raise ValueError("reserved_s must be at least 1")
         self.name = f"reservations_{table.replace('.', '_')}_{column}"
         """The name of its view in a web framework."""
-        self._place = Place.parse(f"{table} {key} {column}")
+        self._ref = ColumnRef.parse(f"{table} {key} {column}")
         self._reserved_s = reserved_s
 
     async def reserve(self, database: Database, payload: Json) -> Json:
@@ -137,22 +137,22 @@ class Column:
         elif op == "action":
             await self._reserve(database, request)
         elif op == "compensate":
-            row = await Row.lock(database, self._place, request.key)
+            row = await Row.lock(database, self._ref, request.key)
             await row.add_back(request.amount)
         elif op in ("confirm", "cancel"):
-            row = await Row.lock(database, self._place, request.key)
+            row = await Row.lock(database, self._ref, request.key)
             where = ("branch_id = ? AND gid = ? AND amount = ?", branch_id, gid, request.amount)
             matching = await _select(row, request.key, *where) or await _select_in_any_spelling(row, *where)
             if not await _delete(row, matching, refund=op == "cancel"):
                 raise Refused(
-                    f"{LOST_BRANCH}: the reservation is missing in the table quorumlog_reservations"
+                    f"{LOST_BRANCH}: the reservation is missing from the quorumlog_reservations table"
                 )
         else:
             raise Refused(f"{op} is not something that a reservation can do")
 
     def _reservation(self, request: _Request, branch_id: str, gid: str, expires_unix_s: int) -> _Reservation:
         return _Reservation(
-            *_key_columns(self._place, request.key), branch_id, gid, request.amount, expires_unix_s
+            *_key_columns(self._ref, request.key), branch_id, gid, request.amount, expires_unix_s
         )
 
     async def _reserve(self, database: Database, request: _Request) -> None:
@@ -167,7 +167,7 @@ class Column:
             raise Refused(_WRONG_TYPE) from None
 
     async def _subtract_amount(self, database: Database, request: _Request) -> None:
-        row = await Row.lock(database, self._place, request.key)
+        row = await Row.lock(database, self._ref, request.key)
         if row.is_wrong_type:
             raise Refused(_WRONG_TYPE)
         if request.reservation:
@@ -202,9 +202,6 @@ def _parse(payload: Json) -> _Request:
         raise InvalidPayload(str(error)) from None
 
 
-# --- statements ---------------------------------------------------------------------------------------------
-
-
 async def _now(database: Database) -> int:
     """Return the Unix time by the database's clock, which all processes share."""
     if database.is_sqlite:
@@ -217,8 +214,8 @@ async def _now(database: Database) -> int:
     return int(now)
 
 
-def _key_columns(place: Place, key: Key) -> tuple[str, str]:
-    return " ".join(place), json.dumps(key, ensure_ascii=False)
+def _key_columns(ref: ColumnRef, key: Key) -> tuple[str, str]:
+    return " ".join(ref), json.dumps(key, ensure_ascii=False)
 
 
 async def _select(row: Row, key: Key, condition: str, *values: str | int) -> list[_Reservation]:
@@ -226,7 +223,7 @@ async def _select(row: Row, key: Key, condition: str, *values: str | int) -> lis
     rows = await row.database.select(
         f"SELECT {', '.join(_Reservation._fields)} FROM quorumlog_reservations"  # noqa: S608 - only names
         f" WHERE place = ? AND row_key = ? AND {condition} LIMIT {_BATCH_ROWS}",
-        *_key_columns(row.place, key),
+        *_key_columns(row.ref, key),
         *values,
     )
     return [_Reservation(*columns) for columns in rows]
@@ -239,7 +236,7 @@ async def _select_in_any_spelling(row: Row, condition: str, *values: str | int) 
     """
     rows = await row.database.select(
         f"SELECT DISTINCT row_key FROM quorumlog_reservations WHERE place = ? AND {condition}",  # noqa: S608
-        " ".join(row.place),
+        " ".join(row.ref),
         *values,
     )
     keys = await row.spellings_among([json.loads(row_key) for (row_key,) in rows])
@@ -262,9 +259,6 @@ async def _delete(row: Row, reservations: list[_Reservation], *, refund: bool) -
     if amounts and refund:
         await row.add_back(sum(amounts))
     return len(amounts)
-
-
-# --- public API ---------------------------------------------------------------------------------------------
 
 
 @overload
@@ -304,15 +298,15 @@ def return_expired(connection: Source) -> int | Awaitable[int]:
             await _now(database),
         )
 
-    async def release_batch(place: Place, key: Key, database: Database) -> int:
+    async def release_batch(ref: ColumnRef, key: Key, database: Database) -> int:
         await database.limit_lock_waits()
-        row = await Row.lock(database, place, key)
+        row = await Row.lock(database, ref, key)
         return await _delete(row, await _select(row, key, _EXPIRED, await _now(database)), refund=True)
 
     async def release_all(database: Database) -> int:
         total = 0
         for place, row_key in await transact(database, find):
-            release_next = partial(release_batch, Place.parse(place), json.loads(row_key))
+            release_next = partial(release_batch, ColumnRef.parse(place), json.loads(row_key))
             try:
                 while (released := await transact(database, release_next)) == _BATCH_ROWS:
                     total += released
@@ -329,7 +323,7 @@ class NotUnique(ValueError):
     """A key matches several rows of the service's table."""
 
 
-class Place(NamedTuple):
+class ColumnRef(NamedTuple):
     """The names of the service's table, its key column and its amount column."""
 
     table: str
@@ -337,11 +331,11 @@ class Place(NamedTuple):
     column: str
 
     @classmethod
-    def parse(cls, text: str) -> Place:
+    def parse(cls, text: str) -> ColumnRef:
         """Parse three space-separated names. Raises ValueError if one is not safe in SQL."""
-        match = _PLACE_PATTERN.fullmatch(text)
+        match = _COLUMN_REF_PATTERN.fullmatch(text)
         if match is None:
-            raise ValueError(f"not the plain names of a table, its key and a column: {text}")
+            raise ValueError(f"the table, key and column names must be plain SQL identifiers: {text}")
         return cls(*match.groups())
 
 
@@ -355,7 +349,7 @@ class Row:
     """
 
     database: Database
-    place: Place
+    ref: ColumnRef
     spelling: Key
     """The key as spelled in the request."""
     key: Any
@@ -366,31 +360,31 @@ class Row:
     """Whether the key matches only because MySQL converts the text "apples" to 0, and "7b" to 7."""
 
     @classmethod
-    async def lock(cls, database: Database, place: Place, key: Key) -> Row:
+    async def lock(cls, database: Database, ref: ColumnRef, key: Key) -> Row:
         lock = "" if database.is_sqlite else " FOR UPDATE"  # SQLite has only one writer
         rows = await database.select(
-            f"SELECT {place.key} FROM {place.table} WHERE {place.key} = ?{lock}",  # noqa: S608 - checked
+            f"SELECT {ref.key} FROM {ref.table} WHERE {ref.key} = ?{lock}",  # noqa: S608 - checked
             key,
         )
         stored = [value for (value,) in rows]
         if not (database.is_mysql and stored and _mixes_types(key, stored[0])):
-            return cls(database, place, key, key, stored)
+            return cls(database, ref, key, key, stored)
         # MySQL converted text to a number. Continue with the stored key, which needs no conversion.
         exact = [value for value in stored if str(value) == str(key)]
         exact = exact or [value for value in stored if _is_same_number(value, key)]
         stored = exact or stored
-        return cls(database, place, key, stored[0], stored, is_wrong_type=not exact)
+        return cls(database, ref, key, stored[0], stored, is_wrong_type=not exact)
 
     async def try_subtract(self, amount: int) -> bool:
         """Subtract the amount if enough is left, and return whether it succeeded. Raises NotUnique."""
-        return await self._update(f"- ? WHERE {self.place.column} >= ? AND", amount, amount)
+        return await self._update(f"- ? WHERE {self.ref.column} >= ? AND", amount, amount)
 
     async def add_back(self, amount: int) -> None:
         """Add the amount. Raises NotUnique."""
         await self._update("+ ? WHERE", amount)
 
     async def _update(self, change: str, *values: int) -> bool:
-        table, key, column = self.place
+        table, key, column = self.ref
         if len(self.stored_keys) > 1:
             raise NotUnique(f"{len(self.stored_keys)} rows of {table} have the same {key}: it must be unique")
         statement = f"UPDATE {table} SET {column} = {column} {change} {key} = ?"  # noqa: S608 - checked
@@ -402,9 +396,9 @@ class Row:
         equal: list[Key] = []
         for start in range(0, len(others), _SPELLINGS_MAX):
             batch = others[start : start + _SPELLINGS_MAX]
-            comparisons = ", ".join([f"{self.place.key} = ?"] * len(batch))
+            comparisons = ", ".join([f"{self.ref.key} = ?"] * len(batch))
             rows = await self.database.select(
-                f"SELECT {comparisons} FROM {self.place.table} WHERE {self.place.key} = ?",  # noqa: S608
+                f"SELECT {comparisons} FROM {self.ref.table} WHERE {self.ref.key} = ?",  # noqa: S608
                 *batch,
                 self.key,
             )
@@ -414,7 +408,7 @@ class Row:
         return [self.spelling, *matching] if self.spelling in keys else matching
 
     async def _is_matched_by(self, key: Key) -> bool:
-        return (await Row.lock(self.database, self.place, key)).stored_keys == self.stored_keys
+        return (await Row.lock(self.database, self.ref, key)).stored_keys == self.stored_keys
 
 
 def _mixes_types(key: Key, stored: Any) -> bool:

@@ -269,7 +269,7 @@ def _verify(
     secrets: Secrets,
 ) -> Mapping[str, Any]:
     if path is None or headers is None:
-        return reject(query, "this service has a signing secret, but its handler passes no path and headers")
+        return reject(query, "a signing secret is set, but the handler did not pass path and headers")
     return verify_call(method, path, query, headers, body, signing_secret=secrets)
 
 

@@ -52,7 +52,7 @@ class ClientTls:
 def _stamp(path: str) -> tuple[int, int, int]:
     """Return a value that changes when the file does. Raises ValueError if it cannot be read."""
     if "-----BEGIN" in path:  # the message below would show a private key
-        raise ValueError("cacert, cert and key must be paths of files, not their content")
+        raise ValueError("cacert, cert and key must be file paths, not file contents")
     try:
         with open(path, "rb") as file:
             status = os.fstat(file.fileno())
@@ -79,12 +79,12 @@ def _context(
         if cacert:
             context.load_verify_locations(cacert)
     except OSError:
-        raise ValueError(f"{cacert} has no certificates in PEM") from None
+        raise ValueError(f"{cacert} contains no PEM certificates") from None
     try:
         if cert:
             context.load_cert_chain(cert, key, password="")  # or OpenSSL would prompt on the terminal
     except OSError:
-        text = f"{cert} and {key} are not a certificate and its key in PEM, without a password"
+        text = f"{cert} and {key} are not a certificate and its key in unencrypted PEM format"
         raise ValueError(text) from None
     return context
 

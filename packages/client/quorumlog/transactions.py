@@ -159,9 +159,9 @@ class Saga(Transaction):
         if any("then" in step for step in self._steps):
             raise ValueError("cannot add a step after `then`: add all steps first")
         if after and not self.concurrent:
-            raise ValueError("`after` is for a concurrent saga: otherwise, steps run in order")
+            raise ValueError("`after` requires a concurrent saga: otherwise, steps run in order")
         if not all(0 <= earlier < number for earlier in after):
-            raise ValueError(f"step {number} can wait for earlier steps only, not for {list(after)}")
+            raise ValueError(f"step {number} can only depend on earlier steps, not on {list(after)}")
         self._payloads.append(payload_for(action, payload))
         step = {"action": action, "compensate": compensate}
         self._steps.append(step | ({"check_back": check_back} if check_back else {}))

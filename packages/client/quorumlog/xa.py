@@ -73,7 +73,7 @@ class Branch:
         if self._ids["trans_type"] != "xa" or self._op not in ("action", "commit", "rollback"):
             raise ValueError("trans_type must be xa, and op must be action, commit or rollback")
         if not self._ids["branch_id"].isalnum():  # a dash would make prepared names ambiguous
-            raise ValueError("branch_id of an XA transaction must have letters and digits only")
+            raise ValueError("the branch_id of an XA transaction must contain only letters and digits")
         if self._op == "action" and not self._decision_url:
             raise ValueError("phase2_url is missing: the URL at which this service receives the decision")
         self._action = Barrier(self._ids["gid"], "xa", self._ids["branch_id"], "action")
@@ -241,7 +241,7 @@ class XaBranch(AbstractContextManager[Any, bool | None], AbstractAsyncContextMan
     async def _work(self, client_class: type[Coordinator]) -> AsyncIterator[Any]:
         opening, is_asynchronous = open_database(self._connect)
         if is_asynchronous and client_class is BlockingCoordinator:
-            raise TypeError("this database is asynchronous: write `async with xa_branch(...)`")
+            raise TypeError("this database is asynchronous: use `async with xa_branch(...)`")
         async with (
             opening as database,
             client_class(self._urls, timeout_s=REGISTRATION_TIMEOUT_S, **self._tls._asdict()) as coordinator,

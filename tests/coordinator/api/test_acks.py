@@ -195,7 +195,7 @@ async def test_a_rollback_is_never_reported_as_stored_work(world: World, client)
 
 async def test_no_try_is_made_for_a_branch_that_is_not_safely_stored(world: World, client) -> None:
     """Programs catch Unavailable, and run the block again under a generated id."""
-    with pytest.raises(Unavailable, match="no work was begun") as caught:
+    with pytest.raises(Unavailable, match="no work was started") as caught:
         async with client.tcc() as tries:
             world.ack = UNMET
             await tries.call("http://127.0.0.1:1/try")
@@ -217,7 +217,7 @@ async def test_a_block_that_could_not_begin_leaves_nothing_behind(world: World, 
             pass
 
     world.ack = UNMET
-    with pytest.raises(Unavailable, match="no work was begun"):
+    with pytest.raises(Unavailable, match="no work was started"):
         await order()
     assert not [key for key in world.disk.items if "order-1" in key]
     world.ack = MET

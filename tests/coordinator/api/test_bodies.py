@@ -278,7 +278,7 @@ def test_a_branch_of_xa_as_go_registers_it() -> None:
         ),
         ({"tags": [""]}, "tags must have 1 to 64 printable characters"),
         ({"tags": ["t" * 65]}, "tags must have"),
-        ({"tags": [str(number) for number in range(17)]}, "tags: 17 are more than 16"),
+        ({"tags": [str(number) for number in range(17)]}, "tags: 17 exceeds the limit of 16"),
     ],
 )
 def test_what_is_refused(changes, said) -> None:

@@ -174,7 +174,7 @@ WRONG: dict[str, tuple[type[Server], Callable[[Server], Any], Callable[[Any], An
         Mariadb,
         lambda server: server.connect,
         sql("CREATE TABLE IF NOT EXISTS other (id INTEGER)"),
-        "MySQL also commits at CREATE, ALTER, DROP and TRUNCATE: do that elsewhere",
+        "MySQL commits implicitly on CREATE, ALTER, DROP and TRUNCATE, so run those elsewhere",
     ),
 }
 

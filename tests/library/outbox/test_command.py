@@ -77,7 +77,7 @@ def test_a_payload_is_shown_only_on_request(producer: Producer, capsys: pytest.C
 @pytest.mark.parametrize(
     ("source", "status", "problem"),
     [
-        ("a_service", 2, "a_service: not like MODULE:NAME"),
+        ("a_service", 2, "a_service: expected MODULE:NAME"),
         ("no_service:connect", 2, "No module named 'no_service'"),
         ("a_service:none", 2, "has no attribute 'none'"),
         ("a_service:__name__", 2, "str is not a database"),

@@ -31,7 +31,7 @@ from .machine import Append, Functions, Restart
 from .state import Run, Status
 
 _SENT_KINDS: Final = OWNER_KINDS | DELIVERED_KINDS
-_ENDS: Final = {"succeed": Status.SUCCEED, "failed": Status.FAILED, "aborting": Status.ABORTING}
+_END_STATUSES: Final = {"succeed": Status.SUCCEED, "failed": Status.FAILED, "aborting": Status.ABORTING}
 
 
 def read_gid(body: Fields) -> str:
@@ -39,7 +39,7 @@ def read_gid(body: Fields) -> str:
     if not gid:
         raise BadRequest("gid is missing: /api/dtmsvr/newGid generates one, or choose your own")
     if len(gid) > GID_CHARACTERS_MAX or " " in gid or not gid.isprintable():
-        raise BadRequest(f"gid must be 1 to {GID_CHARACTERS_MAX} printable characters without white space")
+        raise BadRequest(f"gid must be 1 to {GID_CHARACTERS_MAX} printable characters without whitespace")
     if gid in (".", ".."):  # browsers resolve them in every path
         raise BadRequest("gid must not be . or ..")
     return gid
@@ -55,7 +55,7 @@ def read_name(body: Fields, field: str, characters_max: int = NAME_CHARACTERS_MA
 def read_tags(body: Fields) -> tuple[str, ...]:
     tags = tuple(dict.fromkeys(body.texts("tags")))
     if len(tags) > TAGS_MAX:
-        raise BadRequest(f"tags: {len(tags)} are more than {TAGS_MAX}")
+        raise BadRequest(f"too many tags: {len(tags)} exceeds the limit of {TAGS_MAX}")
     for tag in tags:
         if not 0 < len(tag) <= TAG_CHARACTERS_MAX or not tag.isprintable():
             raise BadRequest(f"tags must have 1 to {TAG_CHARACTERS_MAX} printable characters")
@@ -84,9 +84,9 @@ def read_data(body: Fields) -> str:
 
 def read_end(body: Fields) -> tuple[Status, str]:
     """Return a workflow's new status, with its result or the reason for its rollback."""
-    status, text = _ENDS.get(body.text("status")), body.text("data")
+    status, text = _END_STATUSES.get(body.text("status")), body.text("data")
     if status is None:
-        raise BadRequest(f"status must be one of {', '.join(_ENDS)}")
+        raise BadRequest(f"status must be one of {', '.join(_END_STATUSES)}")
     return status, text if status is Status.SUCCEED else text[:REASON_CHARACTERS_MAX]
 
 
@@ -99,7 +99,7 @@ def read_halt(body: Fields, field: str) -> Literal["", "here", "everywhere"]:
 
 def read_ids(fields: Fields, name: str) -> list[str]:
     if len(ids := fields.texts(name)) > WATCHED_MAX:
-        raise BadRequest(f"{name} may have {WATCHED_MAX} ids")
+        raise BadRequest(f"{name} may have at most {WATCHED_MAX} ids")
     return ids
 
 
@@ -107,11 +107,11 @@ def read_functions(body: Fields) -> Functions:
     """Return the functions that a worker announces, omitting any whose name is too long to be started."""
     announced = body.mapping("functions")
     if len(announced) > FUNCTIONS_MAX:
-        raise BadRequest(f"a worker may have {FUNCTIONS_MAX} workflow functions")
+        raise BadRequest(f"a worker may have at most {FUNCTIONS_MAX} workflow functions")
     functions = {}
     for name, limits in announced.items():
         if not (isinstance(limits, list) and len(limits) == 2):
-            raise BadRequest("functions must give at_once and per_minute for each name")
+            raise BadRequest("functions must specify at_once and per_minute for each name")
         if len(name) <= NAME_CHARACTERS_MAX:
             functions[name] = [
                 *read_limits(Fields({"at_once": limits[0], "per_minute": limits[1]}, "functions"))
@@ -127,14 +127,14 @@ def read_message(body: Fields) -> tuple[str, str, str]:
 
 
 def read_arguments(body: Fields, field: str = "arguments") -> str:
-    """Return a workflow's arguments as JSON. The library may add corrections as a third item."""
+    """Return a workflow's arguments as JSON. An optional third item holds type corrections."""
     arguments = json_text(body, field)
     match parse(arguments, field):
         case [list(), dict()]:
             return arguments
         case [list(), dict(), dict(corrections)] if all(map(_are_corrections, corrections.values())):
             return arguments
-    raise BadRequest(f'{field} must be JSON like [[1, 2], {{"name": 3}}]: positional and named')
+    raise BadRequest(f'{field} must be JSON like [[1, 2], {{"name": 3}}] (args and kwargs)')
 
 
 def _are_corrections(value: object) -> bool:
@@ -167,7 +167,7 @@ def read_append(fields: Fields, worker: str) -> tuple[Append, str, list[Entry]]:
     """Return the owner's append request, its published progress and its failed attempts."""
     entries = fields.items("entries")
     if len(entries) > ENTRIES_MAX:
-        raise BadRequest(f"a command may have {ENTRIES_MAX} entries")
+        raise BadRequest(f"a command may have at most {ENTRIES_MAX} entries")
     status, text = read_end(fields) if fields.text("status") else (None, "")
     restart, progress, names = None, fields.text("progress"), fields.names
     if "restart" in names:
@@ -177,10 +177,10 @@ def read_append(fields: Fields, worker: str) -> tuple[Append, str, list[Entry]]:
     if progress:
         parse(progress, "progress")
     if len(progress) > PROGRESS_BYTES_MAX:
-        raise BadRequest(f"progress may have {PROGRESS_BYTES_MAX} bytes")
+        raise BadRequest(f"progress may have at most {PROGRESS_BYTES_MAX} bytes")
     journaled, errors = _read_entries(entries)
     if errors and restart is not None:
-        raise BadRequest("a command that continues a workflow as new must report no failed attempts")
+        raise BadRequest("a command that continues a workflow as new must not report failed attempts")
     request = Append(
         worker,
         claim=fields.number("claim", TIME_MAX),
@@ -209,7 +209,7 @@ def _read_awaited(command: Fields) -> dict[str, str]:
     awaited = Fields(command.mapping("awaited"), "awaited")
     steps = {gid: awaited.text(gid) for gid in awaited.names}
     if len(steps) > AWAITED_MAX or any(len(gid) > GID_CHARACTERS_MAX for gid in steps):
-        raise BadRequest(f"awaited may have {AWAITED_MAX} ids of workflows")
+        raise BadRequest(f"awaited may have at most {AWAITED_MAX} workflow ids")
     return steps
 
 
@@ -220,7 +220,7 @@ def _read_entries(values: Iterable[object]) -> tuple[list[Entry], list[Entry]]:
     for entry in map(_read_entry, values):
         (errors if entry.kind == "error" else entries).append(entry)
     if len(errors) > FAILURES_MAX:
-        raise BadRequest(f"a command may report {FAILURES_MAX} failed attempts")
+        raise BadRequest(f"a command may report at most {FAILURES_MAX} failed attempts")
     return entries, errors
 
 
@@ -230,13 +230,13 @@ def _read_entry(value: object) -> Entry:
         raise BadRequest(f"an entry needs an id, and one of these kinds: {', '.join(sorted(_SENT_KINDS))}")
     entry = Entry(**fields)
     if not entry.name and "name" in REQUIRED_FIELDS.get(entry.kind, ()):
-        raise BadRequest(f"an entry of the kind {entry.kind} needs a name")
+        raise BadRequest(f"an entry of kind {entry.kind} needs a name")
     if entry.kind == "message" and not (entry.id.isascii() and entry.id.isdigit()):
-        raise BadRequest("the id of a message is its number")
+        raise BadRequest("a message id must be its sequence number")
     if entry.kind == "lock":
         locked = Fields({"keys": parse(entry.name, "name")}, "lock").texts("keys")
         if not 0 < len({*locked}) == len(locked) <= LOCK_KEYS_MAX:
-            raise BadRequest(f"a lock has 1 to {LOCK_KEYS_MAX} different keys")
+            raise BadRequest(f"a lock must have 1 to {LOCK_KEYS_MAX} distinct keys")
         for key in locked:
             read_name(Fields({"key": key}, "lock"), "key", EVENT_NAME_CHARACTERS_MAX)
     return entry

@@ -33,7 +33,7 @@ def hash_fingerprint(gid: str, fingerprint: str | None) -> str:
     if not isinstance(fingerprint, str):
         raise TypeError(f"fingerprint must be a str or None, not {type(fingerprint).__name__}")
     if not fingerprint:
-        raise ValueError("fingerprint must not be empty: pass None to have none")
+        raise ValueError("fingerprint must not be empty: pass None to omit it")
     return sha256(json.dumps([gid, fingerprint]).encode()).hexdigest()[:HASH_CHARACTERS]
 
 

@@ -57,14 +57,14 @@ def to_metadata(
         headers = {name: value for name, value in headers.items() if name.lower() not in signed_headers}
         metadata += signed_headers.items()
     if not "".join(params.values()).isascii():
-        raise ValueError("the id of a transaction, and the name of a workflow, must be ASCII for gRPC")
+        raise ValueError("transaction ids and workflow names must be ASCII for gRPC")
     metadata += [(_PREFIX + name, value) for name, value in params.items()]
     for header, value in headers.items():
         name = header.lower()
         if not _NAME.fullmatch(name):
             raise ValueError(
-                f"the header {header} cannot be gRPC metadata: a name has letters, digits, dots, hyphens and"
-                " underscores, and begins with neither dtm- nor grpc-"
+                f"the header {header} cannot be gRPC metadata: names may contain only letters, digits, dots,"
+                " hyphens and underscores, and must not start with dtm- or grpc-"
             )
         if name.endswith("-bin"):
             metadata.append((name, value.encode()))

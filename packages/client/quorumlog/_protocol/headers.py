@@ -48,17 +48,15 @@ def check_headers(headers: Mapping[Any, Any], what: str = "branch_headers") -> N
         if name.lower() in _RESERVED or name.lower().startswith(("proxy-", "x-quorumlog-")):
             raise ValueError(f"{what} may not set {name}")
         if not isinstance(value, str):
-            raise ValueError(f"the header {name} must be a string")
+            raise ValueError(f"the {name} header must be a string")
         if not _VALUE.fullmatch(value):
-            raise ValueError(f"the header {name} has a line break or another control character")
+            raise ValueError(f"the {name} header contains a line break or another control character")
 
 
 def size_problem(headers: Mapping[str, str]) -> str:
     """Return an error message if `branch_headers` are too large, or "". Stored transactions are exempt."""
     size = sum(len(name) + len(value.encode()) for name, value in headers.items())
-    return (
-        f"branch_headers: {size} bytes are more than {HEADERS_BYTES_MAX}" if size > HEADERS_BYTES_MAX else ""
-    )
+    return f"branch_headers: {size} bytes exceeds {HEADERS_BYTES_MAX}" if size > HEADERS_BYTES_MAX else ""
 
 
 def merged(defaults: Mapping[str, str], headers: Mapping[str, str]) -> dict[str, str]:

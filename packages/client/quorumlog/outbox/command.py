@@ -23,7 +23,7 @@ from ..databases import Database, Source, WrongUse, transact, use
 from ..databases.outages import is_setup_error
 from ..databases.scopes import close_connections
 from ..io import DaemonThread
-from ..projects import HELP, describe_mistake, import_object, load_source
+from ..projects import HELP, describe_user_error, import_object, load_source
 from ..tables.creation import UnusableTable, may_be_missing
 from ..tables.definitions import BARRIER, OUTBOX, Table
 from .admin import STUCK_MAX, drop, drop_unreadable, read_backlog, retry
@@ -100,7 +100,7 @@ def main(arguments: Sequence[str], program: str) -> int:
         return 130
     except Exception as error:  # any driver's error
         if is_setup_error(error):
-            return _print_error(command, f"{args.source}: {describe_mistake(error)}", 2)
+            return _print_error(command, f"{args.source}: {describe_user_error(error)}", 2)
         return _print_error(command, f"database error: {str(error) or type(error).__name__}", 1)
     if sys.stdout is not None:  # the caller may have closed it
         sys.stdout.write(output.getvalue())
@@ -204,7 +204,7 @@ def _consume(args: argparse.Namespace, source: Source, resolve: Resolve) -> None
     try:
         handler = args.url if "://" in args.url else import_object(args.url)
     except (Exception, SystemExit) as error:
-        raise _BadSetting(f"{args.url}: {describe_mistake(error)}") from None
+        raise _BadSetting(f"{args.url}: {describe_user_error(error)}") from None
     options = {name: getattr(args, name) for name in names}
     requirements = Requirements([OUTBOX, BARRIER], inspect.iscoroutinefunction(handler))
     resolve(_serve(partial(Consumer, source, args.broker, handler, **options), source, requirements))

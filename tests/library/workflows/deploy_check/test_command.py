@@ -196,7 +196,7 @@ def test_a_first_deploy_may_pass() -> None:
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     [
-        ("shop", "not like MODULE:NAME"),
+        ("shop", "expected MODULE:NAME"),
         ("shpo:flows", "No module named 'shpo'"),
         ("shop:flows --function rmoved", "has no workflow called rmoved"),
     ],
