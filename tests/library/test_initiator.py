@@ -259,7 +259,7 @@ def test_addresses() -> None:
     for wrong in ("a:1", "http://", "http://a:1/api/dtmsvr", "ftp://a"):
         with pytest.raises(ValueError, match=r"coordinator URL \d must look like http://"):
             parse_urls(wrong)
-    with pytest.raises(ValueError, match="address 2") as caught:
+    with pytest.raises(ValueError, match="coordinator URL 2") as caught:
         parse_urls("http://a:1,http://user:secret@a:1")
     assert "secret" not in str(caught.value)
     with pytest.raises(ValueError, match="timeout_s"):
