@@ -20,7 +20,7 @@ from typing import Final
 from coordinator.errors import Unreadable
 from coordinator.execution.timer_queue import TimerQueue
 from coordinator.models import MODELS
-from coordinator.participants.reports import Participant, called_by
+from coordinator.participants.reports import Participant, matching
 from coordinator.storage import encoding, keys, records
 from coordinator.storage.kv import KV, Change, Item, prefix_end
 from coordinator.transaction import Transaction
@@ -45,7 +45,7 @@ def waits_for(
     if transaction.status.is_final or not blocking:
         return None
     calls = MODELS[transaction.model].next_calls(transaction, now)
-    found = [(key, participant) for key in calls for participant in called_by(transaction.url(key), blocking)]
+    found = [(key, participant) for key in calls for participant in matching(transaction.url(key), blocking)]
     failing = [participant for _, participant in found if participant.failing_since_unix_ms]
     if failing:
         return min(failing, key=lambda participant: participant.failing_since_unix_ms)

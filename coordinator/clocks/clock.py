@@ -38,7 +38,7 @@ POLL_MS: Final = 500
 
 
 class Clock:
-    """Milliseconds of activity since the first transaction. The clock is monotonic."""
+    """A monotonic clock that counts the milliseconds of cluster activity since the first transaction."""
 
     def __init__(self, monotonic_s: Callable[[], float]) -> None:
         self.monotonic_s = monotonic_s
@@ -66,8 +66,7 @@ class Clock:
 
     @property
     def is_current(self) -> bool:
-        """Whether the last value is known to be recent. If not, the cluster is idle or this node is
-        lagging."""
+        """Whether the last value is known to be recent. If not, the cluster is idle or this node lags."""
         return self.steady.is_synchronized and self._age_ms() < FRESH_AGE_MS_MAX
 
     def _age_ms(self) -> int:

@@ -26,9 +26,9 @@ from quorumlog._protocol.trace_context import with_trace
 REQUEST_TIMEOUT_S: Final = 3
 """DTM's default."""
 RESULTS_MAX: Final = 36
-"""The most results stored in one write. Each changes up to three keys, and etcd allows 128 changes."""
+"""The maximum number of results per write. Each changes up to three keys, and etcd allows 128 changes."""
 BODIES_CHARACTERS_MAX: Final = 400_000
-"""The most response text in one write. The store accepts 1.5 MiB, and a character may take three bytes."""
+"""The limit on response text per write. The store accepts 1.5 MiB, and a character may take three bytes."""
 
 
 class EpochLost(Exception):
@@ -49,7 +49,7 @@ class _Call(NamedTuple):
 
 
 class Calls:
-    """The calls in flight of one transaction."""
+    """Tracks a transaction's in-flight calls."""
 
     def __init__(self, deps: Dependencies, epoch: Epoch, notify: Callable[[], None]) -> None:
         """`notify` is called whenever a call ends."""
@@ -152,8 +152,8 @@ class Calls:
         branch = transaction.branch(key.branch_id)
         payload = branch.payload if branch else ""
         if transaction.options.passes_results and isinstance(payload, str):
-            results, is_undone = transaction.results, key.op == "compensate"
-            payload = fill_in_results(payload, results, own=key.branch_id, is_compensation=is_undone)
+            results, is_undo = transaction.results, key.op == "compensate"
+            payload = fill_in_results(payload, results, own=key.branch_id, is_compensation=is_undo)
         digest = transaction.payload_digest
         if digest and transaction.model == "tcc":
             digest = branch_digest(transaction.gid, payload)

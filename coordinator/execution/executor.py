@@ -66,7 +66,7 @@ class Executor:
         """Join the registry and execute transactions, and rejoin after being fenced, until cancelled."""
         while True:
             epoch = await self._membership.join()
-            logger.info("this member is now an executor of transactions, in epoch %d", epoch.number)
+            logger.info("this member became a transaction executor in epoch %d", epoch.number)
             self._interrupted = {gid for gid in self._interrupted if gid in self._timers}
             try:
                 await self._dispatch(epoch)
@@ -75,7 +75,7 @@ class Executor:
                 await self._end_runners()
                 for gid in self._deps.admission.clear_queues():
                     self._timers.make_due(gid)  # it left its wait queue, so nothing else wakes it
-            logger.info("this member is no longer an executor of transactions; it rejoins when there is work")
+            logger.info("this member is no longer a transaction executor; will rejoin when there is work")
 
     async def end(self) -> None:
         """Shut down gracefully: wait briefly for calls in flight, record their results, and leave the
@@ -171,7 +171,7 @@ class Executor:
 
     def _on_background_done(self, task: asyncio.Task[None], epoch: Epoch) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
-            logger.error("the executor of transactions restarts after an internal error", exc_info=error)
+            logger.error("restarting the transaction executor after an internal error", exc_info=error)
             epoch.is_lost = True
             self._timers.changed.set()
 
@@ -191,7 +191,7 @@ class Executor:
             epoch.is_lost = True
         except KVUnavailable as error:
             runner.resolve_creation(error)
-            logger.info("the store is unavailable for transaction %s: %s", gid, error)
+            logger.info("cannot run transaction %s because the store is unavailable: %s", gid, error)
             next_run_at = clock.now() + UNAVAILABLE_BACKOFF_MS
         except Unreadable:  # `CheckedKV` has logged it
             next_run_at = clock.now() + UNREADABLE_BACKOFF_MS

@@ -36,7 +36,7 @@ from quorumlog._protocol.hints import tx_command
 from quorumlog._protocol.payload_digests import branch_digest
 from quorumlog._protocol.refusals import ID_REUSED
 
-FURTHER_CHECK_BACKS: Final = (CONTROL_CHECK_BACK, ATTEMPT_CHECK_BACK)
+EXTRA_CHECK_BACKS: Final = (CONTROL_CHECK_BACK, ATTEMPT_CHECK_BACK)
 ATTEMPTS_MAX: Final = 100
 """The limit on attempts per message. Each write of an undecided message includes all their digests."""
 
@@ -95,7 +95,7 @@ def must_resubmit(message: Transaction, request: Transaction) -> bool:
     """Return whether the sender must repeat its submit. This is the case while a check-back is still
     determining which attempt committed, since the message may then need this request's steps."""
     is_checking_back = message.is_done(CHECK_BACK) and not any(
-        message.call(key).failures for key in FURTHER_CHECK_BACKS
+        message.call(key).failures for key in EXTRA_CHECK_BACKS
     )
     return message.status is Status.PREPARED and is_checking_back and request.digest != message.digest
 
@@ -103,14 +103,14 @@ def must_resubmit(message: Transaction, request: Transaction) -> bool:
 def select_attempt(request: Request) -> None:
     """Set the digest and fingerprint that tell the sender which attempt a check-back asks about."""
     key = CallKey(request.branch_id, request.op)
-    if key in FURTHER_CHECK_BACKS:
+    if key in EXTRA_CHECK_BACKS:
         request.fingerprint_hash = ""
     if key == CONTROL_CHECK_BACK:
         request.digest = branch_digest(request.gid, "no attempt")
 
 
 def receive(message: Transaction, key: CallKey, result: Result) -> CallStatus:
-    """Handle the result of one of `FURTHER_CHECK_BACKS`. Return the new status of the call."""
+    """Handle the result of one of `EXTRA_CHECK_BACKS`. Return the new status of the call."""
     if result is (Result.REFUSED if key == CONTROL_CHECK_BACK else Result.DONE):
         return CallStatus.SUCCEED
     if result in (Result.DONE, Result.REFUSED) and message.status is Status.PREPARED:

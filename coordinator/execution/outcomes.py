@@ -110,7 +110,7 @@ def record(
     status = CallStatus.SUCCEED if result is Result.DONE else CallStatus.PREPARED
     refusal = Refusal.parse(detail) if result is Result.REFUSED else None
     is_reuse = refusal is not None and reused_ids.is_reuse(transaction, refusal)
-    if key in message_attempts.FURTHER_CHECK_BACKS:
+    if key in message_attempts.EXTRA_CHECK_BACKS:
         status = message_attempts.receive(transaction, key, result)
     elif refusal and is_reuse:
         status = reused_ids.refuse(transaction, key, refusal)
@@ -127,7 +127,7 @@ def record(
         call.failures = 0
         call.ended_unix_ms = now_unix_ms
         if transaction.last_error and not is_reuse:
-            end_conflict(transaction, key)
+            clear_conflict(transaction, key)
     elif status is CallStatus.FAILED:
         if key in model.next_calls(transaction, now):  # the saga is still waiting for this call
             transaction.rollback_reason = transaction.rollback_reason or detail
@@ -165,7 +165,7 @@ def _describe_loss(transaction: Transaction, key: CallKey) -> str:
     )
 
 
-def end_conflict(transaction: Transaction, key: CallKey) -> None:
+def clear_conflict(transaction: Transaction, key: CallKey) -> None:
     """Clear the report of a conflict or lost branch if it concerns the completed call `key`. Other refused
     calls are retried immediately, so that they can report their own conflicts."""
     if transaction.last_error.startswith(f"{key}: "):

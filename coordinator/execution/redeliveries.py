@@ -32,7 +32,7 @@ def add_parameters(request: Request, transaction: Transaction) -> None:
             request.digest, request.more_parameters = transaction.earlier_digest, {ACTION_DONE: "1"}
         return
     request.more_parameters = more = {CAN_LOOK_UP_PARAMETER: "1"} if transaction.can_look_up else {}
-    if transaction.restored_unix_s and not (request.op == "compensate" and _undoes_all(transaction)):
+    if transaction.restored_unix_s and not (request.op == "compensate" and _is_full_rollback(transaction)):
         more[RESTORED_PARAMETER] = str(transaction.restored_unix_s)
 
 
@@ -70,7 +70,7 @@ def _has_concurrent_success(transaction: Transaction, key: CallKey) -> bool:
     )
 
 
-def _undoes_all(saga: Transaction) -> bool:
+def _is_full_rollback(saga: Transaction) -> bool:
     """Return whether a rollback compensates every step, regardless of an earlier attempt's progress.
 
     This requires a response to every action, since only a response proves that the earlier attempt had the

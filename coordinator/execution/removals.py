@@ -109,7 +109,7 @@ async def _remove(deps: Dependencies, removals: Sequence[_Removal], epoch: Epoch
             write.conditions = {**write.conditions, result.key: result.revision}  # fails if it is packed
         fallback_writes.append(write)
     if failed := await write_all(fallback_writes, kv, epoch):
-        logger.warning("the store has rejected the removal of %d transactions; will retry", len(failed))
+        logger.warning("the store rejected the removal of %d transactions; will retry", len(failed))
     return count + len(removals) - len(await _filter_unchanged(kv, removals))
 
 
@@ -121,8 +121,8 @@ async def _move_to_segments(
 
     async def write(segment: Sequence[_Removal], buckets: Mapping[str, Bucket]) -> bool | None:
         added = {removal.gid: removal.tombstone for removal in segment}
-        adding = tombstones.segment_write(added, buckets, forget_ms, deps.clock.steady.at_least())
-        return await try_write([adding, *(deleting_write(removal.stored) for removal in segment)], kv, epoch)
+        insert = tombstones.segment_write(added, buckets, forget_ms, deps.clock.steady.at_least())
+        return await try_write([insert, *(deletion_write(removal.stored) for removal in segment)], kv, epoch)
 
     count, conflicts, ids_max = 0, 0, SEGMENT_IDS_MAX
     rejected: list[_Removal] = []
@@ -148,8 +148,7 @@ async def _move_to_segments(
 def _segments(
     removals: Iterable[_Removal], buckets: Mapping[str, Bucket], ids_max: int
 ) -> tuple[list[list[_Removal]], list[_Removal]]:
-    """Partition removals into segments that share no bucket. Also return the removals deferred to a later
-    round."""
+    """Partition removals into segments that share no bucket. Also return those deferred to a later round."""
     segments: list[list[_Removal]] = []
     deferred: list[_Removal] = []
     size, last_bits = 0, None
@@ -185,7 +184,7 @@ def removal_write(stored: Stored, forget_steady_ms: int, result: str | None = ""
     key = state_key(gid)
     expiry = timed_key(FORGET, forget_steady_ms, gid)
     puts = {key: encode_tombstone(transaction, result or ""), expiry: _HAS_RESULT if result is None else b""}
-    write = deleting_write(stored)
+    write = deletion_write(stored)
     write.puts, write.deletes = puts, [each for each in write.deletes if each != key]
     if result is None:
         kept = result_key(gid, WORKFLOW)
@@ -193,7 +192,7 @@ def removal_write(stored: Stored, forget_steady_ms: int, result: str | None = ""
     return write
 
 
-def deleting_write(stored: Stored) -> Write:
+def deletion_write(stored: Stored) -> Write:
     """Return the write that deletes all keys of a transaction. For a finished transaction, combine it with
     the tombstone write."""
     gid = stored.transaction.gid

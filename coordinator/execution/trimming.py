@@ -60,8 +60,8 @@ class Trimmer:
                 trimmed, forgotten = await self._trim_finished(), await self._delete_expired_tombstones()
                 if trimmed or forgotten:
                     logger.warning(
-                        "the store is full: deleted the records of %d old transactions, and %d expired ids. "
-                        "Compact and defragment it to get their space back",
+                        "the store is full: deleted the records of %d old transactions and %d expired ids. "
+                        "Compact and defragment it to reclaim the space",
                         trimmed,
                         forgotten,
                     )
@@ -71,7 +71,7 @@ class Trimmer:
             await asyncio.sleep(min(max(interval_s, (loop.time() - began_s) / DUTY_CYCLE), PAUSE_S_MAX))
 
     async def _trim_finished(self) -> int:
-        """Trim the transactions whose retention period has ended. Return their number."""
+        """Trim the transactions whose retention period has ended. Return their count."""
         newest, count = keys.age(max(self._deps.unix_ms() - self._retention_s * 1000, 0)), 0
         for index in (keys.status_prefix(status) for status in Status if status.is_final):
             async for entries in self._read(index + newest, prefix_end(index)):
@@ -100,7 +100,6 @@ class Trimmer:
         return trimmed_range(transaction) if may_trim else None
 
     async def _delete_expired_tombstones(self) -> int:
-        """Delete the expired tombstones, and return their count."""
         now, count = self._deps.clock.steady.at_least(), 0
         async for segments in self._read(keys.REMOVED, keys.timed_key(keys.REMOVED, now, ""), SEGMENTS_BATCH):
             await self._delete([(each.key, each.key + "\0") for each in segments])

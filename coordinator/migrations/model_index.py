@@ -1,8 +1,8 @@
 """One-time backfill of the index of transactions by model.
 
-Old transactions, whose request lacks the field `listed`, may be missing from this index, and the index may
+Old transactions, whose request lacks the `listed` field, may be missing from this index, and the index may
 still have entries for removed transactions. The primary executor reconciles it with the status index, and
-then sets the key `models` to mark it complete. Until then, searches by model do not use the index. A new
+then sets the `models` key to mark it complete. Until then, searches by model do not use the index. A new
 cluster goes through the same steps.
 """
 
@@ -70,7 +70,7 @@ async def _reconcile(kv: KV, epoch: Epoch) -> None:
 
 async def _correct(positions: list[str], kv: KV, epoch: Epoch) -> None:
     if await write_all([await _correction(kv, position) for position in positions], kv, epoch):
-        raise KVUnavailable("the store has rejected an entry of the index", may_be_applied=False)
+        raise KVUnavailable("the store rejected an index entry", may_be_applied=False)
 
 
 async def _correction(kv: KV, position: str) -> Write:

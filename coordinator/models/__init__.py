@@ -16,8 +16,7 @@ from quorumlog._protocol.refusals import Refusal
 
 
 class Model(Protocol):
-    """The interface of each model module. Call `advance` first, then the other functions with the
-    same `now`."""
+    """The interface of a model module. Call `advance` first, then the other functions with the same `now`."""
 
     @property
     def REFUSABLE_OPS(self) -> frozenset[str]:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from coordinator.errors import BadRequest, Conflict, NotFound
-from coordinator.execution.outcomes import end_conflict
+from coordinator.execution.outcomes import clear_conflict
 from coordinator.models import MODELS
 from coordinator.models.message import CHECK_BACK
 from coordinator.transaction import Call, CallKey, CallStatus, Result, Transaction
@@ -23,8 +23,8 @@ _ROLLBACK_OPS: Final = ("compensate", "cancel", "rollback")
 def skip(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None:
     if key.op == CHECK_BACK.op:
         raise Conflict(
-            f"transaction {transaction.gid} would be sent, though its sender may not have committed. If it"
-            f" has, mark {key} as done. If it has not, stop the transaction"
+            f"skipping would deliver message {transaction.gid}, but its sender may not have committed."
+            f" If the sender committed, mark {key} as done. Otherwise, stop the transaction"
         )
     _finish(transaction, key, unix_ms)
     if key.op == "action":
@@ -39,7 +39,7 @@ def done(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None
 
 def redirect(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None:
     if bool(method_of(url)) != bool(method_of(transaction.url(key))):
-        raise BadRequest(f"url: {key} cannot change between HTTP and gRPC, since its payload stays the same")
+        raise BadRequest(f"url: {key} cannot switch between HTTP and gRPC, as its payload is not converted")
     transaction.redirects[key] = url
     call = transaction.calls.setdefault(key, Call())
     call.retry_at = call.failures = 0
@@ -67,10 +67,10 @@ def check(transaction: Transaction, key: CallKey, now: int) -> None:
         raise Conflict(f"transaction {transaction.gid} is finished: {transaction.status}")
     waiting = MODELS[transaction.model].next_calls(transaction, now)
     if key not in waiting:
-        named = f"it is waiting for {', '.join(map(str, waiting))}" if waiting else "no call is due now"
-        raise NotFound(f"transaction {transaction.gid} is not waiting for {key}: {named}")
+        detail = f"it is waiting for {', '.join(map(str, waiting))}" if waiting else "no call is due now"
+        raise NotFound(f"transaction {transaction.gid} is not waiting for {key}: {detail}")
     if transaction.call(key).is_running:
-        raise Conflict(f"{key} is in flight. Try again when this attempt has failed")
+        raise Conflict(f"{key} is in flight. Try again after the current attempt fails")
 
 
 def _finish(transaction: Transaction, key: CallKey, unix_ms: int) -> None:
@@ -78,4 +78,4 @@ def _finish(transaction: Transaction, key: CallKey, unix_ms: int) -> None:
     call.status = CallStatus.SUCCEED
     call.retry_at = call.failures = 0
     call.ended_unix_ms = unix_ms
-    end_conflict(transaction, key)
+    clear_conflict(transaction, key)

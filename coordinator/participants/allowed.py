@@ -31,7 +31,7 @@ from coordinator.participants.target import (
     parse_address,
     parse_host,
     parse_url,
-    plain,
+    unmap_ipv4,
 )
 from quorumlog.io import LoopIo
 from quorumlog.names import NAMES_MAX, host_named
@@ -111,7 +111,7 @@ def parse_rule(entry: str) -> Rule:
     """
     match = _ENTRY.fullmatch(entry.strip())
     if match is None:
-        hint = ". IPv6 goes into brackets, like [fd00::/8]:8080" if entry.count(":") > 1 else ""
+        hint = ". Put IPv6 in brackets, as in [fd00::/8]:8080" if entry.count(":") > 1 else ""
         raise ValueError(f"{entry!r} is neither HOST[:PORTS] nor CIDR[:PORTS]{hint}")
     try:
         ports = _parse_ports("1-65535" if match["ports"] is None else match["ports"])
@@ -121,7 +121,7 @@ def parse_rule(entry: str) -> Rule:
             return Rule(None, IPv4Network(match["host"]), ports)
         host = parse_host(match["host"])
         if host.endswith(SERVICE_SUFFIX):
-            raise ValueError("rules for a registered service name the addresses of its instances")
+            raise ValueError("to allow a registered service, list the addresses of its instances")
     except ValueError as error:
         raise ValueError(f"{entry!r}: {error}") from None
     return Rule(host, None, ports) if parse_address(host) is None else Rule(None, ip_network(host), ports)
@@ -131,12 +131,12 @@ def _parse_ports(text: str) -> range:
     match = _PORTS.fullmatch(text)
     first, last = (int(match[1]), int(match[2] or match[1])) if match else (0, 0)
     if not 0 < first <= last < 65536:
-        raise ValueError(f"{text!r} is neither a port nor a range of ports like 8000-8999")
+        raise ValueError(f"{text!r} is neither a port nor a range of ports such as 8000-8999")
     return range(first, last + 1)
 
 
 async def look_up(name: str) -> Sequence[Address]:
-    """Return the addresses of a name. Raises OSError. The caller limits the wait."""
+    """Resolve a host name. Raises OSError. The caller enforces the timeout."""
     return _parse_addresses(await host_named(name).resolve(_IO, inf))
 
 
@@ -146,7 +146,7 @@ def _parse_addresses(addresses: tuple[str, ...]) -> tuple[Address, ...]:
 
 
 class Forbidden(ValueError):
-    """The coordinator may not make this call. The text names the setting that forbids it."""
+    """The coordinator may not make this call. The message names the setting that forbids it."""
 
 
 def is_local(address: Address) -> bool:
@@ -171,7 +171,7 @@ def parse_participant_url(url: str) -> Target:
 
 
 class AllowList:
-    """The rules of one coordinator. An empty list denies all calls."""
+    """Checks participant addresses against the allow rules. An empty list denies all calls."""
 
     def __init__(
         self,
@@ -243,7 +243,7 @@ class AllowList:
         resolved = (address,) if address is not None else tuple(await self._look_up(host))
         allowed = self._filter_allowed(host, port, resolved)
         if not allowed:
-            raise _not_allowed_error(host, port, next(map(plain, resolved), None))
+            raise _not_allowed_error(host, port, next(map(unmap_ipv4, resolved), None))
         cluster_hosts = self._own.get(port)
         if cluster_hosts is not None:
             listeners = await self._listeners(cluster_hosts)
@@ -255,14 +255,14 @@ class AllowList:
     def _filter_allowed(self, host: str, port: int, found: tuple[Address, ...]) -> list[Address]:
         last, allowed = self._filter_cache.get((host, port), ((), []))
         if found != last:
-            allowed = [each for each in map(plain, found) if self._is_covered(host, port, each)]
+            allowed = [each for each in map(unmap_ipv4, found) if self._is_covered(host, port, each)]
             if len(self._filter_cache) >= CACHE_ENTRIES_MAX:
                 self._filter_cache.clear()
             self._filter_cache[host, port] = found, allowed
         return allowed
 
     async def _listeners(self, hosts: Iterable[str]) -> set[Address]:
-        """Return the addresses of these hosts of the cluster. Raises OSError for a name that has never been
+        """Resolve the given cluster hosts to their addresses. Raises OSError for a name that has never been
         resolved, because no address could then be ruled out as the cluster's own."""
         listeners: set[Address] = set()
         for host in hosts:
@@ -272,7 +272,7 @@ class AllowList:
                 continue
             try:
                 async with asyncio.timeout(MEMBER_LOOKUP_S_MAX):
-                    self._members[host] = frozenset(map(plain, await self._look_up(host)))
+                    self._members[host] = frozenset(map(unmap_ipv4, await self._look_up(host)))
             except OSError as error:  # includes TimeoutError
                 if host not in self._members:
                     reason = str(error) or "the name server does not answer"
@@ -290,11 +290,11 @@ class AllowList:
 def _member_host(text: str) -> str:
     """Normalize the host of a member like `parse_host`. Raises ValueError if it is not a valid host.
 
-    Members may also have hosts that participants may not, such as 127.1, fe80::1%eth0 and bücher.example.
+    Members may use hosts that participants may not, such as 127.1, fe80::1%eth0 and bücher.example.
     """
     with suppress(OSError):  # it is a name
         [found, *_] = socket.getaddrinfo(text, None, flags=socket.AI_NUMERICHOST)
-        return str(plain(ip_address(str(found[4][0]).partition("%")[0])))
+        return str(unmap_ipv4(ip_address(str(found[4][0]).partition("%")[0])))
     return parse_host(text.encode("idna").decode())
 
 

@@ -21,13 +21,12 @@ from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 import ngrpc
-from coordinator.participants.connections import NoConnection, first_to_answer, why_not_connected
+from coordinator.participants.connections import NoConnection, describe_connect_error, first_reachable
 from coordinator.participants.target import Address, Origin, Target, host_and_port
 from quorumlog._protocol.grpc_calls import TRAILER_BYTES_MAX, Metadata
 
 RESPONSE_BYTES_MAX: Final = 4 << 20
-"""The default of gRPC, and hence of DTM. The status follows the response, so the response must be read in
-full."""
+"""gRPC's default, and hence DTM's. The response must be read in full, because the status comes after it."""
 IDLE_CHANNELS_MAX: Final = 64
 """Above this many channels, idle ones are closed to make room. Admission control limits the busy ones."""
 IDLE_CHANNEL_S: Final = 30.0
@@ -51,7 +50,7 @@ class Status(NamedTuple):
     """The name of the status code, such as OK."""
     details: str = ""
     pushback: str = ""
-    """The trailer `grpc-retry-pushback-ms`, with which a server asks for a backoff."""
+    """The backoff that the server requested in the `grpc-retry-pushback-ms` trailer."""
 
 
 @dataclass(slots=True, eq=False)
@@ -124,8 +123,7 @@ class Channels:
         await asyncio.gather(*self._closing)
 
     def _find(self, origin: Origin, addresses: Sequence[Address]) -> _Entry | None:
-        """Return a channel that is connected or connecting for the first time. Retire disconnected
-        channels."""
+        """Return a channel that is connected or connecting for the first time. Retire disconnected ones."""
         for address in addresses:
             if entry := self._current.get((origin, address)):
                 if entry.channel.is_ready or not entry.has_connected:
@@ -136,9 +134,9 @@ class Channels:
     async def _add(self, target: Target, addresses: Sequence[Address]) -> _Entry:
         origin = target.origin
         try:
-            address = await first_to_answer(addresses, origin.port)
+            address = await first_reachable(addresses, origin.port)
         except OSError as error:
-            raise NoConnection(f"no connection: {why_not_connected(error)}") from error
+            raise NoConnection(f"no connection: {describe_connect_error(error)}") from error
         if self._is_closed:
             raise NoConnection("this node is shutting down")
         if entry := self._find(origin, addresses):  # another call was faster
@@ -189,4 +187,4 @@ async def _connect(channel: ngrpc.Channel) -> None:
     try:
         await channel.channel_ready()
     except (OSError, RuntimeError) as error:  # uvloop raises RuntimeErrors, too
-        raise NoConnection(f"no gRPC connection: {why_not_connected(error) or 'no answer'}") from error
+        raise NoConnection(f"no gRPC connection: {describe_connect_error(error) or 'no answer'}") from error

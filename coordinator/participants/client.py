@@ -14,7 +14,7 @@ from coordinator.participants.channels import Channels
 from coordinator.participants.connections import Connections, NoConnection, NotHttp, Reply, Stale
 from coordinator.participants.protocol import (
     Answer,
-    Meaning,
+    ParsedResponse,
     Request,
     classify,
     compose,
@@ -33,7 +33,7 @@ from quorumlog._protocol.signing import Keys
 ROTATIONS_MAX: Final = 4096
 """Bounds the round-robin state, since clients choose service names. At this size, the state is cleared."""
 
-type Find = Callable[[str], Awaitable[Sequence[str]]]
+type ServiceLookup = Callable[[str], Awaitable[Sequence[str]]]
 """Returns the addresses (HOST:PORT) of the instances of a service, or grpcs://HOST:PORT for those that have
 registered with TLS. Raises OSError."""
 
@@ -48,14 +48,14 @@ REDIRECTS_MAX: Final = 3
 """More than this may be a redirect loop."""
 
 
-async def find_none(name: str) -> Sequence[str]:
+async def _no_instances(name: str) -> Sequence[str]:
     return ()
 
 
 class Services:
     """Balances calls over the instances of each service, round-robin."""
 
-    def __init__(self, find: Find) -> None:
+    def __init__(self, find: ServiceLookup) -> None:
         self._find = find
         self._last: dict[str, str] = {}
         """For each service, the instance that was tried first in the previous call."""
@@ -85,7 +85,7 @@ class Participants:
         self,
         allowed: AllowList,
         *,
-        find_service: Find = find_none,
+        find_service: ServiceLookup = _no_instances,
         now: Callable[[], float] = time.monotonic,
         signing_keys: Callable[[], Keys] = tuple,
     ) -> None:
@@ -108,11 +108,11 @@ class Participants:
             await self._channels.close()
 
     async def call(self, request: Request) -> Answer:
-        """Make one attempt. Every failure is returned as an answer; only CancelledError is raised."""
+        """Make one attempt. Failures are returned in the `Answer`; only CancelledError is raised."""
         began = self._now()
         was_sent = was_stale = False
 
-        def note_sending() -> None:
+        def before_sending() -> None:
             nonlocal was_sent
             was_sent = True
 
@@ -121,7 +121,7 @@ class Participants:
             with self._timeouts.within(request.timeout_s):
                 target = parse_url(request.url)
                 exchange = self._exchange if target.service is None else self._exchange_with_service
-                response = await exchange(request, target, note_sending)
+                response = await exchange(request, target, before_sending)
                 result, status, detail, body, retry_after_s, is_unclear = response
         except TimeoutError:
             missing = "complete answer" if was_sent else "connection"
@@ -142,9 +142,9 @@ class Participants:
         )
 
     async def _exchange_with_service(
-        self, request: Request, target: Target, note_sending: Callable[[], None]
-    ) -> Meaning:
-        """Send the request to an instance of a registered service, and return the answer."""
+        self, request: Request, target: Target, before_sending: Callable[[], None]
+    ) -> ParsedResponse:
+        """Send the request to the first instance of a registered service that accepts a connection."""
         assert target.service is not None
         addresses = await self._services.round_robin(target.service)
         failure = ""
@@ -157,25 +157,27 @@ class Participants:
 
                     def connected(timeout: Timeout = connecting) -> None:
                         timeout.disarm()
-                        note_sending()
+                        before_sending()
 
                     return await self._exchange(request, target.at(address), connected)
             except (NoConnection, TimeoutError) as error:  # nothing was sent: try the next instance
                 failure = f"{address}: {error}"
         raise NoConnection(failure)
 
-    async def _exchange(self, request: Request, target: Target, note_sending: Callable[[], None]) -> Meaning:
+    async def _exchange(
+        self, request: Request, target: Target, before_sending: Callable[[], None]
+    ) -> ParsedResponse:
         """Send the request, follow safe redirects, and interpret the last response."""
         assert self._connections is not None, "start() was not called"
         if target.is_grpc:
-            return await self._exchange_over_grpc(request, target, note_sending)
+            return await self._exchange_over_grpc(request, target, before_sending)
         for _ in range(REDIRECTS_MAX + 1):
             message = compose(request, target, self._signing_keys())
             reply = await self._connections.exchange(
                 target.origin,
                 await self._resolve(target),
                 message,
-                note_sending,
+                before_sending,
                 request.is_idempotent,
                 request.needs_new_connection,
             )
@@ -189,14 +191,14 @@ class Participants:
         return _interpret(request, reply)
 
     async def _exchange_over_grpc(
-        self, request: Request, target: Target, note_sending: Callable[[], None]
-    ) -> Meaning:
+        self, request: Request, target: Target, before_sending: Callable[[], None]
+    ) -> ParsedResponse:
         message, metadata = grpc_protocol.compose(request, target.path, self._signing_keys())
         addresses = await self._resolve(target)
         status = await self._channels.exchange(
-            target, addresses, message, metadata, request.timeout_s, note_sending
+            target, addresses, message, metadata, request.timeout_s, before_sending
         )
-        return grpc_protocol.meaning(status)
+        return grpc_protocol.parse_status(status)
 
     async def _resolve(self, target: Target) -> list[Address]:
         try:
@@ -205,7 +207,7 @@ class Participants:
             raise NoConnection(f"no connection: {error.strerror or error}") from error
 
 
-def _interpret(request: Request, reply: Reply) -> Meaning:
+def _interpret(request: Request, reply: Reply) -> ParsedResponse:
     status, body, problem = reply.status, None, ""
     if 300 <= status < 400:
         # Drop the query, which may contain a secret.
@@ -228,7 +230,7 @@ def _interpret(request: Request, reply: Reply) -> Meaning:
         detail = f"HTTP {status}: an answer of more than {RESULT_BYTES_MAX >> 10} KiB, which was not kept"
     else:
         detail, kept = "", body
-    return Meaning(result, status, detail, kept, _retry_after_s(reply), is_unclear)
+    return ParsedResponse(result, status, detail, kept, _retry_after_s(reply), is_unclear)
 
 
 def _retry_after_s(reply: Reply) -> float:

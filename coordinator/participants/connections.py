@@ -44,8 +44,8 @@ _TLS_REQUEST_BYTES_MAX: Final = 32 << 10
 early, part of the request may still be unsent, and a TLS transport does not reveal how much it has buffered.
 The kernel accepts a request of this size at once."""
 
-_CHUNK_BYTES_MAX: Final = 8
-"""The overhead of a chunk with a single byte."""
+_CHUNK_OVERHEAD_BYTES: Final = 8
+"""The framing overhead allowed per body byte in a chunked response, assuming one-byte chunks."""
 
 _HAPPY_EYEBALLS_DELAY_S: Final = 0.25
 """How long to wait for one address of a name before trying the next in parallel (RFC 8305)."""
@@ -118,7 +118,7 @@ class Connections:
         """Send a request to one of the addresses of `origin`, and return the response. `before_sending` is
         called once a connection is established. Only an idempotent request may be sent twice.
 
-        Raises NoConnection, Broken, NotHttp, and Stale unless the request is idempotent.
+        Raises NoConnection, Broken or NotHttp. Only a non-idempotent request can raise Stale.
         """
         if self._in_use >= self._connections_max:
             text = f"this node has {self._in_use} calls in flight, and its limit of open files allows no more"
@@ -150,14 +150,14 @@ class Connections:
         return reply
 
     def close(self) -> None:
-        """Close every connection. Exchanges in flight end as Broken."""
+        """Close every connection. Requests in flight fail with Broken."""
         self._is_closed = True
         if self._sweep is not None:
             self._sweep.cancel()
         for connection in list(self._open):
             connection.close()
 
-    def lost(self, connection: _Connection) -> None:
+    def on_connection_lost(self, connection: _Connection) -> None:
         self._open.discard(connection)
 
     def _take_idle(self, origin: Origin, addresses: Sequence[Address]) -> _Connection | None:
@@ -166,7 +166,7 @@ class Connections:
         oldest_s = self.loop.time() - IDLE_CONNECTION_S
         for connection in reversed(pooled):
             if connection.address not in addresses:
-                continue  # the name has another address now
+                continue  # the host name no longer resolves to it
             pooled.remove(connection)
             if connection.is_reusable() and connection.idle_since_s > oldest_s:
                 return connection
@@ -206,7 +206,7 @@ class Connections:
             self._tls = ssl.create_default_context()
             self._tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA is enough
         try:
-            address = await first_to_answer(addresses, origin.port)
+            address = await first_reachable(addresses, origin.port)
             # Let the event loop create the socket. If we passed one in and the peer closed the connection at
             # once, both uvloop and Python would close its descriptor, which may be another file's by then.
             _, connection = await self.loop.create_connection(
@@ -217,7 +217,7 @@ class Connections:
                 server_hostname=origin.host if origin.is_tls else None,
             )
         except (OSError, RuntimeError) as error:  # uvloop raises RuntimeErrors, too
-            raise NoConnection(f"no connection: {why_not_connected(error)}") from error
+            raise NoConnection(f"no connection: {describe_connect_error(error)}") from error
         self._open.add(connection)
         try:
             self._check_open()
@@ -231,7 +231,7 @@ class Connections:
             raise NoConnection("this node is shutting down")
 
 
-async def first_to_answer(addresses: Sequence[Address], port: int) -> Address:
+async def first_reachable(addresses: Sequence[Address], port: int) -> Address:
     """Return the first address that accepts a connection. Raises OSError."""
     if len(addresses) == 1:
         return addresses[0]
@@ -250,8 +250,8 @@ async def first_to_answer(addresses: Sequence[Address], port: int) -> Address:
         return ip_address(first.getpeername()[0])
 
 
-def why_not_connected(error: Exception) -> str:
-    """Return why connecting failed, as the operating system's error text if there is one."""
+def describe_connect_error(error: Exception) -> str:
+    """Describe a failed connection attempt, using the operating system's error text if there is one."""
     if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError):
         return os.strerror(error.errno).lower()
     return str(error)
@@ -271,9 +271,9 @@ class _Connection(asyncio.Protocol):
         self._sent_s = 0.0
         self._awaits_first_byte = True
         """Whether nothing has arrived since the request."""
-        self._begin()
+        self._reset_response()
 
-    def _begin(self) -> None:
+    def _reset_response(self) -> None:
         self._headers: dict[bytes, bytes] = {}
         self._received_bytes = 0
         self._is_in_body = False
@@ -335,7 +335,7 @@ class _Connection(asyncio.Protocol):
         if reply_future.done() or self._transport is None:
             return
         other_bytes = self._received_bytes - len(self._body)
-        if other_bytes > HEAD_BYTES_MAX + _CHUNK_BYTES_MAX * len(self._body):
+        if other_bytes > HEAD_BYTES_MAX + _CHUNK_OVERHEAD_BYTES * len(self._body):
             self._fail(NotHttp("this is not HTTP: its headers do not end"))
             return
         # Simple servers send the headers first, and the body only once the headers are acknowledged (Nagle's
@@ -351,7 +351,7 @@ class _Connection(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
-        self._owner.lost(self)
+        self._owner.on_connection_lost(self)
         if self._is_in_body:
             self._fail(Broken("the connection broke: the answer was not completed"))
         else:
@@ -363,7 +363,7 @@ class _Connection(asyncio.Protocol):
     def on_message_begin(self) -> None:
         if self._reply is None:
             # The response has been delivered already, so this only closes the connection.
-            raise NotHttp("there is more than the answer")
+            raise NotHttp("unexpected data after the response")
 
     def on_header(self, name: bytes, value: bytes) -> None:
         if not self._is_in_body:  # ignore trailers
@@ -380,7 +380,7 @@ class _Connection(asyncio.Protocol):
     def on_message_complete(self) -> None:
         status = self._parser.get_status_code()
         if status < 200:
-            self._begin()  # "100 Continue" and the like: the final response is yet to come
+            self._reset_response()  # "100 Continue" and the like: the final response is yet to come
             return
         if status == 408 and self._may_be_stale:
             self._fail(Stale("the connection broke: no request came in time"))
@@ -388,7 +388,7 @@ class _Connection(asyncio.Protocol):
         reply = Reply(status, self._headers, bytes(self._body))
         if not self._parser.should_keep_alive():
             self.close()
-        self._begin()
+        self._reset_response()
         self._finish(reply)
 
     def _finish(self, reply: Reply) -> None:

@@ -1,4 +1,4 @@
-"""Turns a request into the call of a gRPC method, and its status into a result.
+"""Converts requests to gRPC calls, and gRPC statuses to call results.
 
 The rules are in `quorumlog._protocol.grpc_calls`, shared with the library. The response message is ignored.
 """
@@ -9,7 +9,7 @@ from typing import Final
 
 from coordinator.errors import BadRequest
 from coordinator.participants.channels import Status
-from coordinator.participants.protocol import RESULTS, RETRY_AFTER_S_MAX, Meaning, Request
+from coordinator.participants.protocol import RESULTS, RETRY_AFTER_S_MAX, ParsedResponse, Request
 from coordinator.pb.dtm_pb2 import WorkflowData
 from coordinator.transaction import Result, Transaction
 from quorumlog._protocol import fingerprints, payload_digests
@@ -18,7 +18,7 @@ from quorumlog._protocol.grpc_calls import Metadata, describe, method_of, to_met
 from quorumlog._protocol.payloads import as_bytes
 from quorumlog._protocol.signing import Keys
 
-_DONE: Final = Meaning(Result.DONE, None)
+_DONE: Final = ParsedResponse(Result.DONE, None)
 _FAILURES: Final = {"UNAVAILABLE": Result.UNREACHABLE, "DEADLINE_EXCEEDED": Result.TIMEOUT}
 
 
@@ -44,16 +44,15 @@ def compose(request: Request, method: str, keys: Keys) -> tuple[bytes, Metadata]
     return message, metadata
 
 
-def meaning(status: Status) -> Meaning:
-    """Map the status of a gRPC call to its result."""
+def parse_status(status: Status) -> ParsedResponse:
     code, details, pushback = status
     if code == "OK":
         return _DONE
     if (code, details) == ("NOT_FOUND", NEVER_CAME):
-        return Meaning(Result.BAD_ANSWER, 404, NEVER_CAME)  # the form that an HTTP check-back uses
+        return ParsedResponse(Result.BAD_ANSWER, 404, NEVER_CAME)  # the form that an HTTP check-back uses
     result = RESULTS.get(verdict(code, details)) or _FAILURES.get(code, Result.BAD_ANSWER)
     retry_after_s = min(float(pushback) / 1000, RETRY_AFTER_S_MAX) if pushback.isdecimal() else 0.0
-    return Meaning(result, None, describe(code, details), "", retry_after_s)
+    return ParsedResponse(result, None, describe(code, details), "", retry_after_s)
 
 
 def check_metadata(transaction: Transaction) -> None:

@@ -43,7 +43,7 @@ _DEFAULT_LINES: Final = "".join(_DEFAULT_HEADERS.values())
 
 RESULTS: Final = {"SUCCESS": Result.DONE, "FAILURE": Result.REFUSED, "ONGOING": Result.ONGOING}
 _COMMON_SUCCESS_BODIES: Final = ("", "{}", '{"dtm_result":"SUCCESS"}', '{"dtm_result": "SUCCESS"}')
-"""The most common response bodies. They mean success without being searched."""
+"""The most common response bodies. They count as success without being parsed."""
 _JSON_RPC_CODES: Final = {-32901: "FAILURE", -32902: "ONGOING"}
 
 RETRY_AFTER_S_MAX: Final = 3600.0
@@ -52,7 +52,7 @@ RETRY_AFTER_S_MAX: Final = 3600.0
 
 @dataclass(slots=True)  # `frozen` would make construction three times as slow
 class Request:
-    """One attempt of one call."""
+    """A request to a participant: a single attempt of a call."""
 
     url: str
     gid: str
@@ -107,8 +107,8 @@ class Answer:
     """Whether the response is ambiguous between success and refusal. The result is then BAD_ANSWER."""
 
 
-class Meaning(NamedTuple):
-    """The fields of an `Answer` that follow from the response."""
+class ParsedResponse(NamedTuple):
+    """The fields of an `Answer` that are derived from the response."""
 
     result: Result
     status: int | None
@@ -123,7 +123,7 @@ def is_json_rpc(protocol: str, url: str) -> bool:
 
 
 def check_query(url: str, call: Mapping[str, str]) -> None:
-    """Raise ValueError if the URL's own query contradicts the parameters `call`, which will be added to it.
+    """Raise ValueError if the URL's own query conflicts with the parameters in `call`, which are added to it.
 
     Some frameworks take the first of two parameters with the same name, others the last. So a barrier could
     mistake an action for another operation, and the action would never be compensated.
@@ -132,7 +132,7 @@ def check_query(url: str, call: Mapping[str, str]) -> None:
     for name, value in parse_qsl(query, keep_blank_values=True) if query else ():
         if value != call.get(name.lower(), value):
             raise ValueError(
-                f"the url has a parameter {name}, which the coordinator adds itself. Give yours another name"
+                f"the url has a parameter {name}, which the coordinator adds itself. Rename your parameter"
             )
 
 
@@ -169,7 +169,7 @@ def compose(request: Request, target: Target, keys: Keys = ()) -> bytes:
 
 
 def _header_lines(headers: Mapping[str, str]) -> str:
-    """Return the headers that the initiator has given, and defaults for the others. Raises ValueError."""
+    """Return the initiator's headers, plus any defaults it did not override. Raises ValueError."""
     if not headers:
         return _DEFAULT_LINES
     check_headers(headers)
@@ -255,7 +255,7 @@ def _decode_escapes(escapes: re.Match[str]) -> str:
 
 
 def classify(status: int, body: str | None, *, is_json_rpc: bool = False) -> Result:
-    """Return the result that a response stands for. `body` is None if it could not be read."""
+    """Map an HTTP response to a call result. `body` is None if it could not be read."""
     return RESULTS.get(_verdict(status, body, is_json_rpc), Result.BAD_ANSWER)
 
 
@@ -294,7 +294,7 @@ def _parse_json(text: str) -> Any:
     try:
         return json.loads(text.removeprefix("\ufeff"))
     except RecursionError:
-        raise ValueError("JSON that is nested too deeply") from None
+        raise ValueError("the JSON is nested too deeply") from None
 
 
 def parse_retry_after(text: str, date: str) -> float:
@@ -310,7 +310,6 @@ def parse_retry_after(text: str, date: str) -> float:
 
 
 def _parse_date(text: str) -> datetime | None:
-    """Parse an HTTP date; return None if it is invalid."""
     try:
         return datetime.strptime(text, "%a, %d %b %Y %H:%M:%S GMT").replace(tzinfo=UTC)
     except ValueError:

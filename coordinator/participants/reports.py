@@ -47,14 +47,14 @@ _FIELDS: Final = frozenset(Participant.__dataclass_fields__)
 """The fields that this version knows. A later version may report others."""
 
 
-def called_by(url: str, participants: Collection[Participant]) -> list[Participant]:
+def matching(url: str, participants: Collection[Participant]) -> list[Participant]:
     """Return the entries of `participants` for the address and the route of `url`."""
     names = address_and_route(url)
     return [each for each in participants if each.address in names]
 
 
 def report(participants: Iterable[Participant]) -> list[Participant]:
-    """Return the report that one executor publishes."""
+    """Return the most urgent participants, which an executor publishes in its heartbeat."""
     return sorted(participants, key=_urgency)[:PARTICIPANTS_MAX]
 
 

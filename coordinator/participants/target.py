@@ -73,7 +73,7 @@ class Target:
     path: str
     """Path and query, as they appear in the request line. For gRPC, the method; "" if there is none."""
     authority: str
-    """The `Host` of a request: the port is missing if it is the default."""
+    """The value of the `Host` header, which omits a default port."""
     origin: Origin
     service: str | None
     """The name of the registered service that the host stands for; None if it is an ordinary host.
@@ -82,7 +82,7 @@ class Target:
     is_grpc: bool
 
     def at(self, address: str) -> Target:
-        """Return this target at `address`, which is [SCHEME://]HOST:PORT. Raises ValueError."""
+        """Return a copy that points to `address`, which is [SCHEME://]HOST:PORT. Raises ValueError."""
         server = address if "://" in address else f"{self.scheme}://{address}"
         return parse_url(server + self.path)
 
@@ -93,9 +93,9 @@ def host_and_port(host: str, port: int) -> str:
 
 @lru_cache(maxsize=4096)
 def parse_url(url: str) -> Target:
-    """Parse a URL. Raises ValueError if no participant can be called at it."""
+    """Parse a URL. Raises ValueError if it is not a valid participant URL."""
     if any(character < " " or character == "\x7f" for character in url):
-        raise ValueError("the url has a line break or another control character")
+        raise ValueError("the url contains a line break or another control character")
     if match := _URL.match(url):
         query = quote((match["query"] or "")[1:], safe=_VISIBLE_ASCII)
         path = quote(match["path"] or "/", safe=_VISIBLE_ASCII) + ("?" if query else "") + query
@@ -127,13 +127,13 @@ def _named_target(name: str, method: str) -> Target:
 
 def _target(url: str, scheme: str, authority: str, path: str, query: str) -> Target:
     port = _PORT.search(authority)
-    is_password_cut = "@" in url and not port and ":" in authority.rpartition("]")[2]  # by / ? or #
-    if "@" in authority or is_password_cut:
-        raise ValueError("the url has a user name before its host. Send credentials in branch_headers")
+    has_password = "@" in url and not port and ":" in authority.rpartition("]")[2]  # / ? or # in a password
+    if "@" in authority or has_password:
+        raise ValueError("the url must not contain a user name. Send credentials in branch_headers")
     host = parse_host(authority[: port.start()] if port else authority)
     number = int(port[1]) if port and port[1] else DEFAULT_PORTS[scheme]
     if not 0 < number < 65536:
-        raise ValueError(f"there is no port {number}")
+        raise ValueError(f"port {number} is out of range")
     host_port = host_and_port(host, number)
     return Target(
         scheme=scheme,
@@ -155,9 +155,9 @@ def parse_host(text: str) -> str:
     """Return the canonical form of a host. IPv6 addresses must be in brackets. Raises ValueError."""
     if text.startswith("[") and text.endswith("]"):
         if "%" in text:
-            raise ValueError(f"{text} has a zone, which means something on one machine only")
+            raise ValueError(f"{text} has a zone id, which is only meaningful on one machine")
         try:
-            return str(plain(IPv6Address(text[1:-1])))
+            return str(unmap_ipv4(IPv6Address(text[1:-1])))
         except ValueError:
             raise ValueError(f"{text} is not an IPv6 address") from None
     host = text.lower().removesuffix(".")
@@ -169,7 +169,7 @@ def parse_host(text: str) -> str:
     if not host:
         raise ValueError("the host is missing")
     if not host.isascii():
-        raise ValueError(f"{text!r} is not ASCII. Write the name as DNS has it, with xn--")
+        raise ValueError(f"{text!r} is not ASCII. Use the Punycode form of the name (xn--...)")
     if not _NAME.fullmatch(host):
         raise ValueError(f"{text!r} is not a valid host name")
     return host
@@ -183,7 +183,7 @@ def parse_address(host: str) -> Address | None:
     return IPv4Address(host) if host[-1].isdigit() and _NUMBER.fullmatch(host) else None
 
 
-def plain(address: Address) -> Address:
+def unmap_ipv4(address: Address) -> Address:
     """Return the IPv4 address for an IPv6 address like ::ffff:192.0.2.1; return any other unchanged."""
     return (address.ipv4_mapped or address) if isinstance(address, IPv6Address) else address
 
