@@ -197,14 +197,14 @@ def _resolve_group(
     required = [op for op in acknowledged if op.is_applied_write]
     if logged > len(acknowledged) + len(unknown):
         if refused and logged <= len(group):
-            text = "was definitely refused, but is in the log"
+            text = "the write was definitely refused, but appears in the log"
             resolution.violations.append(Violation("refused-but-applied", text, tuple(refused)))
         else:
-            text = f"called {len(acknowledged) + len(unknown)} times, and is in the log {logged} times"
+            text = f"the write was sent {len(acknowledged) + len(unknown)} times but logged {logged} times"
             resolution.violations.append(Violation("doubled-write", text, tuple(group)))
     if logged + pending < len(required):
         if must_have_all:
-            text = f"was acknowledged, and is in the logs {logged + pending} times of {len(required)}"
+            text = f"the write was acknowledged {len(required)} times but logged {logged + pending} times"
             resolution.violations.append(Violation("lost-write", text, tuple(required)))
         else:
             resolution.missing += len(required) - logged - pending
@@ -244,15 +244,13 @@ def _merge(logs: Sequence[NodeLog], common_index: int) -> tuple[dict[int, LogEnt
             if other is entry:
                 witness[entry.index] = log.name
             elif other._replace(is_skipped=entry.is_skipped) != entry:
-                text = (
-                    f"entry {entry.index} is committed on {witness[entry.index]} and {log.name}, and differs"
-                )
+                text = f"committed entry {entry.index} differs between {witness[entry.index]} and {log.name}"
                 violations.append(Violation("logs-differ", text))
                 break
     return committed, violations
 
 
-def records_of(
+def replay_records(
     resolution: Resolution, first_revision: int, initial: Mapping[bytes, Kv]
 ) -> dict[int, dict[bytes, bytes | None]] | None:
     """Return what each revision changed, from a replay of the logs; None if they cannot be replayed.

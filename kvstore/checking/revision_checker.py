@@ -130,10 +130,10 @@ def check_processes(operations: Sequence[Operation]) -> None:
 
 def _describe_overlap(previous: Operation) -> str:
     if previous.return_ns is not None:
-        return f"before its call {previous.id} had returned; it has one outstanding at a time"
-    is_ended = bool(previous.error) or previous.gave_up_ns is not None
-    when = "after `info`" if is_ended else "after a call that has no end"
-    return f"{when} (its call {previous.id}); give it a new number"
+        return f"before its call {previous.id} had returned; only one call may be outstanding"
+    has_ended = bool(previous.error) or previous.gave_up_ns is not None
+    when = "after `info`" if has_ended else "after a call that never completed"
+    return f"{when} (its call {previous.id}); use a new process number"
 
 
 def _index_writers(known: Sequence[Operation]) -> tuple[dict[int, Operation], list[Violation]]:
@@ -144,7 +144,7 @@ def _index_writers(known: Sequence[Operation]) -> tuple[dict[int, Operation], li
             continue
         other = writers.setdefault(operation.revision, operation)
         if other is not operation:
-            text = f"revision {operation.revision} was acknowledged to two writers"
+            text = f"revision {operation.revision} was returned for two different writes"
             violations.append(Violation("duplicate-revision", text, (other, operation)))
     return writers, violations
 
@@ -165,10 +165,10 @@ def _check_real_time(known: Sequence[Operation]) -> list[Violation]:
             continue
         if operation.is_applied_write:
             if operation.revision <= newest.revision:
-                text = f"a write got revision {operation.revision} after {newest.revision} had been answered"
+                text = f"a write got revision {operation.revision} after {newest.revision} had been returned"
                 violations.append(Violation("real-time", text, (newest, operation)))
         elif operation.revision < newest.revision:
-            text = f"answered as of revision {operation.revision} after {newest.revision} had been answered"
+            text = f"a call saw revision {operation.revision} after {newest.revision} had been returned"
             violations.append(Violation("stale-read", text, (newest, operation)))
     return violations
 
@@ -229,7 +229,7 @@ class _Search:
         last = max((operation.revision for operation in self.known), default=self.first_revision)
         low = min((operation.revision for operation in self.known), default=self.first_revision)
         if low < self.first_revision:
-            text = f"answered as of revision {low}, below {self.first_revision}, where the run began"
+            text = f"a call saw revision {low}, but the run began at revision {self.first_revision}"
             return Violation("lost-write", text)
         revision, failure = self.first_revision, self._check_reads_at(self.first_revision, state)
         while True:
@@ -240,7 +240,7 @@ class _Search:
                 failure = self._step(revision, state)
                 self.replayed += 1
                 if self.replayed > last + REPLAYED_MAX:
-                    raise Undecided(f"{REPLAYED_MAX} revisions replayed while backtracking over gaps")
+                    raise Undecided(f"gave up after replaying {REPLAYED_MAX} revisions while backtracking")
             elif failure.kind == "phantom":
                 return failure  # no choice for a gap explains a value that no call writes
             else:
@@ -293,7 +293,7 @@ class _Search:
             if choice.candidates:
                 self.tried += 1
                 if self.tried > CHOICES_MAX:
-                    raise Undecided(f"{CHOICES_MAX} ways to fill the gaps tried")
+                    raise Undecided(f"gave up after trying {CHOICES_MAX} ways to fill the gaps")
                 choice.chosen = choice.candidates.pop(0)
                 self.used.add(choice.chosen.id)
                 return choice
@@ -306,7 +306,7 @@ class _Search:
         earliest: dict[object, Operation] = {}
         pinned = self.pinned.get(revision)
         if self.examined > CANDIDATES_MAX:
-            raise Undecided(f"{CANDIDATES_MAX} unknown writes looked at to fill gaps")
+            raise Undecided(f"gave up after examining {CANDIDATES_MAX} candidate writes for the gaps")
         for operation in self._matching_writes(revision) if pinned is None else (pinned,):
             self.examined += 1
             if operation.call_ns > before_ns or (operation.id in self.used and pinned is not operation):
@@ -334,14 +334,14 @@ class _Search:
             and value not in written
             and value not in self.initial_values
         }
-        places: dict[int, int] = {}
+        first_seen_at: dict[int, int] = {}
         for operation in self.known:
             for kv in result_kvs(operation.result):
                 writer = sole_writers.get(kv.value)
                 if writer is not None and kv.mod_revision not in self.writers:
-                    place = places.setdefault(writer.id, kv.mod_revision)
-                    if place == kv.mod_revision:
-                        self.pinned.setdefault(place, writer)
+                    revision = first_seen_at.setdefault(writer.id, kv.mod_revision)
+                    if revision == kv.mod_revision:
+                        self.pinned.setdefault(revision, writer)
         self.used.update(writer.id for writer in self.pinned.values())
 
     def _matching_writes(self, revision: int) -> Sequence[Operation]:
@@ -361,7 +361,7 @@ class _Search:
     def _gap_violation(self, revision: int) -> Violation:
         record = self.records.get(revision)
         changed = f", which changed {', '.join(map(data_text, sorted(record)))}," if record else ""
-        text = f"revision {revision}{changed} is explained by no call of this history"
+        text = f"revision {revision}{changed} is not explained by any call in this history"
         return Violation("gap", text, self._neighbouring_calls(revision))
 
     def _neighbouring_calls(self, revision: int) -> tuple[Operation, ...]:
@@ -369,9 +369,9 @@ class _Search:
         The missing write took effect between the first call's start and the second call's return."""
         position = bisect_left(self.revisions, revision)
         neighbours = []
-        for place in (position - 1, position):
-            if 0 <= place < len(self.revisions):
-                near = self.revisions[place]
+        for index in (position - 1, position):
+            if 0 <= index < len(self.revisions):
+                near = self.revisions[index]
                 neighbours.append(self.writers.get(near) or self.readers[near][0])
         return tuple(neighbours)
 
@@ -387,7 +387,7 @@ class _Search:
         for operation in self.readers.get(revision, ()):
             result, effects = apply(state, operation.request, revision + 1)
             if effects:
-                text = f"should have written as revision {revision + 1} and says that it wrote nothing"
+                text = f"the call should have created revision {revision + 1}, but reported no change"
                 return Violation("response", text, (operation,))
             if result != operation.result:
                 return self._mismatch(operation, result)
@@ -399,14 +399,14 @@ class _Search:
             self.values = written_values(op.request for op in (*self.known, *self.unknown))
             self.values |= self.initial_values
         values = {kv.value for kv in expected_kvs}
-        text = f"it should be: {result_text(expected)}"
+        text = f"expected: {result_text(expected)}"
         if any(kv.value not in self.values and kv.value not in values for kv in actual_kvs):
-            return Violation("phantom", f"shows a value that nobody wrote; {text}", (operation,))
+            return Violation("phantom", f"returned a value that was never written; {text}", (operation,))
         newest = {kv.key: kv.mod_revision for kv in actual_kvs}
         for kv in expected_kvs:
             writer = self.writers.get(kv.mod_revision)
             if writer is not None and newest.get(kv.key, 0) < kv.mod_revision:
-                missing_text = f"the acknowledged write of revision {kv.mod_revision} is missing; {text}"
+                missing_text = f"the acknowledged write at revision {kv.mod_revision} is missing; {text}"
                 return Violation("lost-write", missing_text, (writer, operation))
         return Violation("response", text, (operation,))
 

@@ -20,7 +20,7 @@ def parse_state(text: bytes, name: str) -> State:
         fields = Fields(parse(json.loads, decoded(text)), "")
         revision = fields.object("header").number("revision", low=1)
         if fields.flag("more"):
-            raise FieldError("more", "says that keys are missing: it was read with a limit")
+            raise FieldError("more", "the dump is incomplete because it was read with a limit")
         kvs = {kv.key: kv for kv in (_kv(one) for one in fields.objects("kvs", len(text)))}
     except FieldError as error:
         where = f", field {error.field!r}" if error.field else ""

@@ -72,8 +72,6 @@ class Note(NamedTuple):
 
 @dataclass(slots=True)
 class Timeline:
-    """The contents of one page."""
-
     title: str
     verdict: Verdict
     lead: str = ""
@@ -122,9 +120,9 @@ _CHART: Final = """<h2>Timeline</h2>
 <div class="keys">
 <span class="key"><i class="ok"></i>acknowledged</span>
 <span class="key"><i class="refused"></i>refused</span>
-<span class="key"><i class="unknown"></i>unknown: may have happened, may happen yet</span>
-<span class="key"><i class="read"></i>thin: a read</span>
-<span class="key"><i class="hit"></i>part of a fault, with its number</span>
+<span class="key"><i class="unknown"></i>unknown: may have been applied, or may still be</span>
+<span class="key"><i class="read"></i>thin bar: a read</span>
+<span class="key"><i class="hit"></i>involved in the numbered fault</span>
 </div>
 <span><button id="in">Zoom in</button> <button id="out">Zoom out</button>
 <button id="all">Whole run</button></span>
@@ -134,9 +132,9 @@ _CHART: Final = """<h2>Timeline</h2>
 <div id="scroll"><canvas id="lanes" tabindex="0" aria-label="Calls of each client over time"></canvas>
 <div id="space"></div></div>
 </div>
-<noscript><p class="hint">The picture is drawn by a script in this page.</p></noscript>
-<p class="hint">Drag to move, Ctrl and wheel or double click to zoom, drag in the upper strip to choose a
-part. Arrow keys, + - and 0 do the same. Point at a call to see what was asked and answered.</p>"""
+<noscript><p class="hint">The timeline requires JavaScript.</p></noscript>
+<p class="hint">Drag or use the arrow keys to pan. Ctrl+scroll, double-click or press + or - to zoom; 0
+resets. Drag in the overview to select a range. Hover over a call to see its request and response.</p>"""
 
 
 def _render_facts(facts: Sequence[tuple[str, str]]) -> str:

@@ -79,14 +79,14 @@ SCRIPT: Final = r"""
   const data = JSON.parse(document.getElementById("data").textContent);
   const {lanes, spans, marks, faults, total} = data;
   const byId = id => document.getElementById(id);
-  const over = byId("overview"), main = byId("lanes"), scroll = byId("scroll"), tip = byId("tip");
+  const overview = byId("overview"), main = byId("lanes"), scroll = byId("scroll"), tip = byId("tip");
   const ROW = 24, AXIS = 26, MARKS = marks.length ? 50 : 0, TOP = AXIS + MARKS, OVER = 58, PAD = 12;
   const count = spans.start.length;
   const first = new Int32Array(lanes.length + 1);
   for (let i = 0; i < count; i++) first[spans.lane[i] + 1]++;
   for (let i = 0; i < lanes.length; i++) first[i + 1] += first[i];
-  const why = new Map();
-  faults.forEach((fault, n) => fault.spans.forEach(i => why.set(i, [...(why.get(i) || []), n])));
+  const faultsOf = new Map();
+  faults.forEach((fault, n) => fault.spans.forEach(i => faultsOf.set(i, [...(faultsOf.get(i) || []), n])));
   const context = document.createElement("canvas").getContext("2d");
   const FONT = '12px system-ui, -apple-system, "Segoe UI", Roboto, "Noto Sans", sans-serif';
   context.font = FONT;
@@ -102,12 +102,12 @@ SCRIPT: Final = r"""
     return (ns / 1e9).toFixed(digits) + " s";
   };
   const exact = ns => (ns / 1e9).toFixed(6) + " s";
-  const lasting = ns => ns < 1e6 ? (ns / 1e3).toFixed(0) + " µs" : ns < 1e9 ? (ns / 1e6).toFixed(2) + " ms"
+  const duration = ns => ns < 1e6 ? (ns / 1e3).toFixed(0) + " µs" : ns < 1e9 ? (ns / 1e6).toFixed(2) + " ms"
     : (ns / 1e9).toFixed(3) + " s";
   const x = ns => gutter + (ns - from) / (to - from) * (width - gutter - PAD);
   const time = px => from + (px - gutter) / (width - gutter - PAD) * (to - from);
-  const overX = ns => gutter + ns / total * (width - gutter - PAD);
-  const overTime = px => (px - gutter) / (width - gutter - PAD) * total;
+  const overviewX = ns => gutter + ns / total * (width - gutter - PAD);
+  const overviewTime = px => (px - gutter) / (width - gutter - PAD) * total;
 
   function readColours() {
     const style = getComputedStyle(document.documentElement);
@@ -137,7 +137,7 @@ SCRIPT: Final = r"""
   }
 
   function layout() {
-    width = over.parentElement.clientWidth;
+    width = overview.parentElement.clientWidth;
     const all = TOP + lanes.length * ROW + 8;
     height = Math.max(TOP + ROW, Math.min(all, Math.round(window.innerHeight * .72)));
     byId("space").style.height = Math.max(0, all - height) + "px";
@@ -153,21 +153,21 @@ SCRIPT: Final = r"""
   // The number of calls that started in each column, by outcome.
   let columns = null;
   function drawOverview() {
-    const pen = fit(over, width, OVER), inner = Math.max(1, Math.floor(width - gutter - PAD));
+    const pen = fit(overview, width, OVER), inner = Math.max(1, Math.floor(width - gutter - PAD));
     if (!columns || columns.inner !== inner) {
       const counts = {ok: new Uint32Array(inner), refused: new Uint32Array(inner),
         unknown: new Uint32Array(inner)};
-      let most = 1;
+      let peak = 1;
       for (let i = 0; i < count; i++) {
-        const own = counts[spans.kinds[spans.kind[i]]];
-        if (!own) continue;
+        const bins = counts[spans.kinds[spans.kind[i]]];
+        if (!bins) continue;
         const at = Math.min(inner - 1, Math.floor(spans.start[i] / total * inner));
-        own[at]++;
-        most = Math.max(most, counts.ok[at] + counts.refused[at] + counts.unknown[at]);
+        bins[at]++;
+        peak = Math.max(peak, counts.ok[at] + counts.refused[at] + counts.unknown[at]);
       }
-      columns = {inner, counts, most};
+      columns = {inner, counts, peak};
     }
-    const floor = OVER - 6, scale = (OVER - 16) / columns.most;
+    const floor = OVER - 6, scale = (OVER - 16) / columns.peak;
     for (let at = 0; at < inner; at++) {
       let y = floor;
       for (const kind of ["ok", "refused", "unknown"]) {
@@ -181,13 +181,13 @@ SCRIPT: Final = r"""
     }
     pen.fillStyle = colours.fault;
     for (const fault of faults) {
-      const at = overX(fault.at);
+      const at = overviewX(fault.at);
       pen.beginPath(); pen.moveTo(at - 5, 0); pen.lineTo(at + 5, 0); pen.lineTo(at, 8); pen.fill();
     }
     pen.fillStyle = colours.soft;
     pen.fillText("the whole run", 12, OVER / 2 + 4);
     if (from > 0 || to < total) {
-      const a = overX(from), b = Math.max(a + 2, overX(to));
+      const a = overviewX(from), b = Math.max(a + 2, overviewX(to));
       pen.globalAlpha = .65; pen.fillStyle = colours.page;
       pen.fillRect(gutter, 0, a - gutter, OVER); pen.fillRect(b, 0, width - PAD - b, OVER);
       pen.globalAlpha = 1; pen.strokeStyle = colours.ink; pen.strokeRect(a + .5, .5, b - a - 1, OVER - 1);
@@ -239,7 +239,7 @@ SCRIPT: Final = r"""
     drawMissing(pen);
     drawMarks(pen);
     pen.fillStyle = colours.line; pen.fillRect(0, TOP - 1, width, 1);
-    drawFaultNames(pen, y0);
+    drawFaultNumbers(pen, y0);
   }
 
   // A missing call has no span to mark, so its period is shaded instead.
@@ -262,12 +262,12 @@ SCRIPT: Final = r"""
       pen.globalAlpha = .75; pen.setLineDash([4, 3]); pen.beginPath();
       pen.moveTo(Math.round(px) + .5, AXIS); pen.lineTo(Math.round(px) + .5, height); pen.stroke();
       pen.setLineDash([]); pen.globalAlpha = 1;
-      const wide = pen.measureText(mark.text).width, row = ends.findIndex(end => end <= px);
+      const textWidth = pen.measureText(mark.text).width, row = ends.findIndex(end => end <= px);
       if (row < 0) continue;
-      const left = Math.min(px + 4, width - PAD - wide);
-      pen.fillStyle = colours.card; pen.fillRect(left - 2, AXIS + row * 16, wide + 4, 15);
+      const left = Math.min(px + 4, width - PAD - textWidth);
+      pen.fillStyle = colours.card; pen.fillRect(left - 2, AXIS + row * 16, textWidth + 4, 15);
       pen.fillStyle = colours.mark; pen.fillText(mark.text, left, AXIS + 12 + row * 16);
-      ends[row] = left + wide + 8;
+      ends[row] = left + textWidth + 8;
     }
   }
 
@@ -277,7 +277,7 @@ SCRIPT: Final = r"""
     for (let i = bisect(lane, from); i < last && spans.start[i] <= to; i++) {
       const kind = spans.kinds[spans.kind[i]], a = Math.max(gutter - 4, x(spans.start[i]));
       const b = Math.min(width - PAD, x(spans.end[i])), w = Math.max(b - a, 1.5);
-      const marked = why.has(i);
+      const marked = faultsOf.has(i);
       if (!marked && b <= covered && coveredKind === kind) continue;
       covered = a + w; coveredKind = kind;
       const small = spans.light[i], top = y + (small ? 9 : 4), h = small ? 6 : ROW - 8;
@@ -287,7 +287,7 @@ SCRIPT: Final = r"""
         if (w > 4) { pen.strokeRect(a + .5, top + .5, w - 1, h - 1); drawOpenEnd(pen, b, y); }
       } else {
         pen.fillStyle = colours[kind]; pen.fillRect(a, top, w > 3 ? w - .7 : w, h);
-        if (w > 70 && !small) drawWords(pen, i, Math.max(a, gutter), b, y);
+        if (w > 70 && !small) drawSpanLabel(pen, i, Math.max(a, gutter), b, y);
       }
       if (marked || i === hovered) {
         pen.strokeStyle = marked ? colours.fault : colours.ink; pen.lineWidth = 2;
@@ -296,7 +296,7 @@ SCRIPT: Final = r"""
     }
   }
 
-  function drawWords(pen, i, a, b, y) {
+  function drawSpanLabel(pen, i, a, b, y) {
     pen.save(); pen.beginPath(); pen.rect(a, y, b - a - 4, ROW); pen.clip();
     pen.fillStyle = colours.card;
     pen.fillText(spans.text[i].split("\n", 1)[0], a + 6, y + 16);
@@ -309,21 +309,21 @@ SCRIPT: Final = r"""
       pen.stroke();
   }
 
-  function drawFaultNames(pen, y0) {
+  function drawFaultNumbers(pen, y0) {
     pen.save(); pen.beginPath(); pen.rect(0, TOP, width, height); pen.clip();
-    for (const [i, numbers] of why) {
+    for (const [i, numbers] of faultsOf) {
       const a = x(spans.start[i]), b = x(spans.end[i]), y = y0 + spans.lane[i] * ROW;
       if (b < gutter || a > width - PAD || y < TOP - ROW || y > height) continue;
-      const text = numbers.map(n => n + 1).join(", "), wide = pen.measureText(text).width + 8;
-      const left = Math.max(gutter, Math.min(a - 2, width - PAD - wide));
-      pen.fillStyle = colours.fault; pen.fillRect(left, y - 5, wide, 14);
+      const text = numbers.map(n => n + 1).join(", "), textWidth = pen.measureText(text).width + 8;
+      const left = Math.max(gutter, Math.min(a - 2, width - PAD - textWidth));
+      pen.fillStyle = colours.fault; pen.fillRect(left, y - 5, textWidth, 14);
       pen.fillStyle = colours.card; pen.fillText(text, left + 4, y + 6);
     }
     pen.restore();
   }
 
   function show(a, b) {
-    const least = Math.min(total, 2000), size = Math.min(total, Math.max(least, b - a));
+    const minSize = Math.min(total, 2000), size = Math.min(total, Math.max(minSize, b - a));
     from = Math.max(0, Math.min(a, total - size));
     to = from + size;
     draw();
@@ -338,13 +338,13 @@ SCRIPT: Final = r"""
     const slack = (to - from) / width * 3, at = time(px);
     let best = -1, distance = slack;
     for (let i = bisect(lane, at - slack); i < first[lane + 1] && spans.start[i] <= at + slack; i++) {
-      const own = Math.max(spans.start[i] - at, at - spans.end[i], 0) - (why.has(i) ? slack / 2 : 0);
-      if (own <= distance) { best = i; distance = own; }
+      const gap = Math.max(spans.start[i] - at, at - spans.end[i], 0) - (faultsOf.has(i) ? slack / 2 : 0);
+      if (gap <= distance) { best = i; distance = gap; }
     }
     return best;
   }
 
-  function explain(i, event) {
+  function showTooltip(i, event) {
     tip.hidden = i < 0;
     if (i < 0) return;
     const add = (name, text) => {
@@ -353,9 +353,9 @@ SCRIPT: Final = r"""
     };
     tip.replaceChildren();
     add("b", spans.title[i]);
-    add("when", exact(spans.start[i]) + " + " + lasting(spans.end[i] - spans.start[i]));
+    add("when", exact(spans.start[i]) + " + " + duration(spans.end[i] - spans.start[i]));
     add("text", spans.text[i]);
-    for (const n of why.get(i) || []) add("why", (n + 1) + ": " + faults[n].text);
+    for (const n of faultsOf.get(i) || []) add("why", (n + 1) + ": " + faults[n].text);
     const box = tip.getBoundingClientRect();
     tip.style.left = Math.max(4, Math.min(event.clientX + 14, innerWidth - box.width - 8)) + "px";
     const below = event.clientY + 18;
@@ -375,7 +375,7 @@ SCRIPT: Final = r"""
     }
     const found = find(event);
     if (found !== hovered) { hovered = found; draw(); }
-    explain(found, event);
+    showTooltip(found, event);
   });
   for (const name of ["pointerup", "pointercancel"])
     main.addEventListener(name, () => { drag = null; main.style.cursor = "grab"; });
@@ -397,28 +397,28 @@ SCRIPT: Final = r"""
       "0": () => show(0, total)}[event.key];
     if (act) { event.preventDefault(); act(); }
   });
-  let pick = null;
-  const overAt = event => overTime(event.clientX - over.getBoundingClientRect().left);
-  over.addEventListener("pointerdown", event => { pick = overAt(event);
-    over.setPointerCapture(event.pointerId); });
-  over.addEventListener("pointermove", event => {
-    if (pick !== null) show(Math.min(pick, overAt(event)), Math.max(pick, overAt(event)));
+  let anchor = null;
+  const pointerTime = event => overviewTime(event.clientX - overview.getBoundingClientRect().left);
+  overview.addEventListener("pointerdown", event => { anchor = pointerTime(event);
+    overview.setPointerCapture(event.pointerId); });
+  overview.addEventListener("pointermove", event => {
+    if (anchor !== null) show(Math.min(anchor, pointerTime(event)), Math.max(anchor, pointerTime(event)));
   });
-  over.addEventListener("pointerup", event => {
-    const at = overAt(event), size = to - from;
-    if (Math.abs(at - pick) < total / 400) show(at - size / 2, at + size / 2);
-    pick = null;
+  overview.addEventListener("pointerup", event => {
+    const at = pointerTime(event), size = to - from;
+    if (Math.abs(at - anchor) < total / 400) show(at - size / 2, at + size / 2);
+    anchor = null;
   });
   byId("in").addEventListener("click", () => zoom(.5, middle()));
   byId("out").addEventListener("click", () => zoom(2, middle()));
   byId("all").addEventListener("click", () => show(0, total));
   function goTo(n) {
-    const fault = faults[n], own = fault.spans;
+    const fault = faults[n], members = fault.spans;
     let [a, b] = fault.between || [fault.at, fault.at];
-    for (const i of own) { a = Math.min(a, spans.start[i]); b = Math.max(b, spans.end[i]); }
+    for (const i of members) { a = Math.min(a, spans.start[i]); b = Math.max(b, spans.end[i]); }
     const margin = Math.max((b - a) * .6, total / 5000, 20000);
     show(a - margin, b + margin);
-    if (own.length) scroll.scrollTop = Math.min(...own.map(i => spans.lane[i])) * ROW - ROW;
+    if (members.length) scroll.scrollTop = Math.min(...members.map(i => spans.lane[i])) * ROW - ROW;
   }
   document.querySelectorAll("button[data-fault]").forEach(button =>
     button.addEventListener("click", () => { goTo(+button.dataset.fault);

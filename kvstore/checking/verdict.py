@@ -27,7 +27,7 @@ from kvstore.checking.history import (
 )
 from kvstore.checking.leases import check_leases, key_ends, lease_ends
 from kvstore.checking.linearizability import STEPS_MAX, check_linearizable
-from kvstore.checking.logs import NodeLog, Resolution, records_of, resolve
+from kvstore.checking.logs import NodeLog, Resolution, replay_records, resolve
 from kvstore.checking.revision_checker import Undecided, Violation, check_processes, check_revisions
 from kvstore.checking.watches import check_watches
 
@@ -36,8 +36,6 @@ Progress = Callable[[str], None]
 
 
 class Check(NamedTuple):
-    """The result of one check."""
-
     name: str
     status: Status
     text: str
@@ -89,8 +87,8 @@ class Report:
         if not self.violations or self.violations[0].kind not in ("gap", "phantom"):
             return ""
         return (
-            "Was the store empty when the history began, did nobody else write to it, and is every call in "
-            "the history? If something was in the store, the history must say so (first_revision, initial)."
+            "Was the store empty when the history began, were there no other writers, and was every call "
+            "recorded? If the store was not empty, the history must set first_revision and initial."
         )
 
 
@@ -102,20 +100,20 @@ def check_history(
     steps_max: int = STEPS_MAX,
     progress: Progress | None = None,
 ) -> Report:
-    """Check a history against all evidence. Raises ValueError if the history breaks its own rules."""
+    """Check a history against all evidence. Raises ValueError if the history is malformed."""
     evidence = evidence or Evidence()
     announce = progress or (lambda _: None)
     check_processes(history.operations)
     report = Report(history)
     if not history.count("ok"):
-        text = "no call was acknowledged: there is nothing that could be right or wrong"
+        text = "no call was acknowledged, so there is nothing to check"
         report.checks.append(Check("calls", "not decided", text))
     operations: Sequence[Operation] = [
         op for op in history.operations if _can_be_replayed(op, history.first_revision)
     ]
     records: Mapping[int, Mapping[bytes, bytes | None]] | None = None
     if evidence.logs:
-        announce("looking for each write in the logs")
+        announce("looking up writes in the logs")
         report.resolution = resolve(
             [op for op in operations if not attached_leases(op.request)],  # log readers omit leased writes
             evidence.logs,
@@ -125,26 +123,26 @@ def check_history(
         )
         operations = report.resolution.apply(operations)
         records = _validate_records(
-            records_of(report.resolution, history.first_revision, history.initial), operations
+            replay_records(report.resolution, history.first_revision, history.initial), operations
         )
         report.checks.append(_logs_check(history, report.resolution, evidence))
     resolved = replace(history, operations=list(operations))
-    announce("following the revisions")
+    announce("replaying revisions")
     with_states = [
         *operations,
         *lease_ends(operations, history.initial.values()),
         *_final_reads(operations, evidence.states, history.initial.values()),
     ]
     report.checks.append(_revisions_check(resolved, with_states, records))
-    announce("looking for every acknowledged write")
+    announce("checking acknowledged writes")
     violations = check_acknowledged(resolved, evidence.states)
-    summary = "every value shown, and what is there at the end" if evidence.states else "every value shown"
+    summary = "all returned values and the final state" if evidence.states else "all returned values"
     report.checks.append(_make_check("acknowledged", summary, violations))
     report.checks += _watch_and_lease_checks(history)
     if with_wgl:
         report.checks.append(_linearizability_check(resolved, steps_max, announce))
     if len(evidence.states) > 1:
-        summary = f"what {len(evidence.states)} members hold"
+        summary = f"the contents of {len(evidence.states)} members"
         report.checks.append(_make_check("equal states", summary, check_states(evidence.states)))
     if len(evidence.hashes) > 1:
         report.checks.append(_hashes_check(evidence.hashes))
@@ -169,7 +167,9 @@ def _watch_and_lease_checks(history: History) -> Iterator[Check]:
         yield _make_check("watches", summary, check_watches(replies, operations, written))
     count = sum(isinstance(op.request, LeaseRequest) for op in operations)
     if count or any(attached_leases(op.request) for op in operations):
-        yield _make_check("leases", f"{count} grants, renewals and ends", check_leases(operations, replies))
+        yield _make_check(
+            "leases", f"{count} grants, renewals and revocations", check_leases(operations, replies)
+        )
 
 
 def _make_check(name: str, text: str, violations: Sequence[Violation]) -> Check:
@@ -178,16 +178,16 @@ def _make_check(name: str, text: str, violations: Sequence[Violation]) -> Check:
 
 def _logs_check(history: History, resolution: Resolution, evidence: Evidence) -> Check:
     text = (
-        f"{len(evidence.logs)} logs, committed up to entry {resolution.commit_index}: of the unknown writes "
-        f"{resolution.count('once')} are there, {resolution.count('absent')} are not, "
-        f"{resolution.count('unresolved')} stay unknown"
+        f"{len(evidence.logs)} logs, committed up to entry {resolution.commit_index}; unknown writes: "
+        f"{resolution.count('once')} found, {resolution.count('absent')} absent, "
+        f"{resolution.count('unresolved')} unresolved"
     )
     if not evidence.has_all_voters:
-        text += "; the logs of all voters would tell more"
+        text += "; a conclusive result needs every voter's log"
     elif not resolution.is_complete:
-        text += "; the logs do not reach back to the first entry"
+        text += "; the logs do not go back to the first entry"
     if resolution.missing:
-        text += f"; {resolution.missing} acknowledged writes are in none of them"
+        text += f"; {resolution.missing} acknowledged writes are missing from every log"
         writes = sum(op.outcome == "ok" and op.is_applied_write for op in history.operations)
         # Missing writes may be in compacted or later entries. If every write is missing, the logs belong to
         # another store.
@@ -202,13 +202,13 @@ def _revisions_check(
     records: Mapping[int, Mapping[bytes, bytes | None]] | None,
 ) -> Check:
     last = max((op.revision for op in operations if op.outcome == "ok"), default=history.first_revision)
-    text = f"revisions {history.first_revision} to {last}, every answer replayed"
+    text = f"revisions {history.first_revision} to {last}, every response verified"
     try:
         violations = check_revisions(
             operations, first_revision=history.first_revision, initial=history.initial, records=records
         )
     except Undecided as error:
-        return Check("revisions", "not decided", f"{error}; the members' logs (--log) would help")
+        return Check("revisions", "not decided", f"{error}; try passing the members' logs with --log")
     return _make_check("revisions", text, violations)
 
 
@@ -227,7 +227,7 @@ def _linearizability_check(history: History, steps_max: int, announce: Progress)
         return Check("search", "not decided", str(error))
     except ValueError as error:
         return Check("search", "not decided", f"a call cannot be split into single keys: {error}")
-    return _make_check("search", "an order for each key, by times and values alone", violations)
+    return _make_check("search", "a linearization of each key, using only times and values", violations)
 
 
 def _hashes_check(hashes: Sequence[NodeHash]) -> Check:

@@ -67,12 +67,14 @@ def _order_violations(replies: Sequence[Operation]) -> Iterator[Violation]:
         for change in reply_changes(reply):
             first_reply = received.setdefault((change.revision, change.key), reply)
             if first_reply is not reply:
-                yield Violation("doubled-event", f"{change_text(change)} came twice", (first_reply, reply))
+                yield Violation(
+                    "doubled-event", f"{change_text(change)} was delivered twice", (first_reply, reply)
+                )
             if change.revision < revision:
-                text = f"{change_text(change)} came after revision {revision}"
+                text = f"{change_text(change)} was delivered after revision {revision}"
                 yield Violation("event-order", text, (newest, reply))
             if change.revision == revision and newest is not reply:
-                text = f"revision {revision} came in two parts"
+                text = f"revision {revision} was split across two responses"
                 yield Violation("divided-revision", text, (newest, reply))
             newest, revision = reply, change.revision
 
@@ -85,9 +87,11 @@ def _contradictions(
         for change in reply_changes(reply):
             other = known.contradiction(change, reply)
             if other is not None:
-                yield Violation("wrong-event", f"{change_text(change)} is not what happened", (other, reply))
+                yield Violation(
+                    "wrong-event", f"{change_text(change)} contradicts another response", (other, reply)
+                )
             if change.value is not None and change.value not in written:
-                yield Violation("phantom", f"{change_text(change)}: nobody wrote that", (reply,))
+                yield Violation("phantom", f"{change_text(change)}: the value was never written", (reply,))
 
 
 class _Fact(NamedTuple):

@@ -34,7 +34,7 @@ def check_seconds(name: str, value: float) -> None:
     if not isinstance(value, int | float):
         raise TypeError(f"{name} must be a number of seconds, not {type(value).__name__}")
     if not value > 0:
-        raise ValueError(f"{name} must be larger than 0")
+        raise ValueError(f"{name} must be greater than 0")
 
 
 def build[**Fields, Built](

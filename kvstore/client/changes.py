@@ -111,9 +111,9 @@ class HistoryReader:
         return {kv.key: kv async for kv in self.kvs(*covering_range(keys), revision) if kv.key in wanted}
 
     async def changes(
-        self, keys: KeyRange, after: int, through: int, *, response_bytes_max: int, fragment: bool = False
+        self, keys: KeyRange, after: int, until: int, *, response_bytes_max: int, fragment: bool = False
     ) -> AsyncGenerator[KeyValue]:
-        """Yield a range's changes in the revisions (after, through], in order. A delete has version 0. Raises
+        """Yield a range's changes in the revisions (after, until], in order. A delete has version 0. Raises
         HistoryCompacted, or RequestRefused with COMPACTED_TEXT or for an oversized response.
 
         `fragment` lets the server split large responses. It is a last resort: in etcd, the cost is quadratic
@@ -122,18 +122,18 @@ class HistoryReader:
         create_request = rpc_pb2.WatchCreateRequest(key=keys[0], range_end=keys[1], fragment=fragment)
         async with (
             self._connect(response_bytes_max) as calls,
-            aclosing(self._watch(calls, create_request, after, through)) as changes,
+            aclosing(self._watch(calls, create_request, after, until)) as changes,
         ):
             async for kv in changes:
                 yield kv
 
     async def _watch(
-        self, calls: Failover, request: rpc_pb2.WatchCreateRequest, after: int, through: int
+        self, calls: Failover, request: rpc_pb2.WatchCreateRequest, after: int, until: int
     ) -> AsyncGenerator[KeyValue]:
         yielded = 0  # events yielded from revision `after + 1`, which the next stream resends
-        while after < through:
+        while after < until:
             request.start_revision = after + 1
-            detector, received = _EndDetector(self, request, through), 0
+            detector, received = _EndDetector(self, request, until), 0
             stream = calls.subscribe(
                 wire.WATCH, detector.watch_request, self.timeout_s, detector.ask_progress
             )
@@ -143,7 +143,7 @@ class HistoryReader:
                         break  # `subscribe` would wait for a member forever
                     raise_if_canceled(response)
                     for event in response.events:
-                        if event.kv.mod_revision > through:
+                        if event.kv.mod_revision > until:
                             return
                         if event.kv.mod_revision > after + 1:
                             after, received, yielded = event.kv.mod_revision - 1, 0, 0
@@ -157,18 +157,18 @@ class HistoryReader:
                         return
             await asyncio.sleep(_PROGRESS_INTERVAL_S)
 
-    async def last_change(self, key: bytes, range_end: bytes, after: int, through: int) -> int:
-        """Return the last revision up to `through` that changed a range, but at least `after`.
+    async def last_change(self, key: bytes, range_end: bytes, after: int, until: int) -> int:
+        """Return the last revision up to `until` that changed a range, but at least `after`.
 
         A put is visible in its key's mod_revision. A revision that only deleted keys is found by comparing
         the range's key counts at successive revisions.
         """
         count = 0
-        async for kv in self.kvs(key, range_end, through, keys_only=True):
+        async for kv in self.kvs(key, range_end, until, keys_only=True):
             count, after = count + 1, max(after, kv.mod_revision)
         step = max(1, min(TXN_OPERATIONS_MAX, _COUNTED_KEYS_MAX // (count + 1)))
-        while through > after:
-            revisions = range(through - 1, after - 1, -1)[:step]
+        while until > after:
+            revisions = range(until - 1, after - 1, -1)[:step]
             counts = Txn().then(
                 *(Range(key, range_end, revision=each, count_only=True) for each in revisions)
             )
@@ -182,24 +182,24 @@ class HistoryReader:
             for earlier in result.responses:
                 assert isinstance(earlier, RangeResult)
                 if earlier.count != count:
-                    return through
-                through -= 1
+                    return until
+                until -= 1
         return after
 
 
 class _EndDetector:
     """Detects when a stream has delivered all changes up to a revision."""
 
-    def __init__(self, reader: HistoryReader, request: rpc_pb2.WatchCreateRequest, through: int) -> None:
+    def __init__(self, reader: HistoryReader, request: rpc_pb2.WatchCreateRequest, until: int) -> None:
         self._reader = reader
         self._create_request = request
-        self._through = through
+        self._target_revision = until
         """The revision to wait for. It is lowered to the range's last change, once that is known."""
         self._has_ordered_progress: bool | None = None
         """None while the server's version is unknown."""
         self._failure: ClientError | None = None
         self._batch_revisions: set[int] = set()
-        self._batch_through = 0
+        self._batch_revision = 0
         """The header revision of the last batch that was smaller than etcd's batch limit."""
 
     def watch_request(self) -> rpc_pb2.WatchRequest:
@@ -210,13 +210,13 @@ class _EndDetector:
         self._batch_revisions.update(event.kv.mod_revision for event in response.events)
         if response.events and not response.fragment:
             if len(self._batch_revisions) < _OLD_BATCH_REVISIONS_MAX:
-                self._batch_through = response.header.revision
+                self._batch_revision = response.header.revision
             self._batch_revisions.clear()
         if self._has_ordered_progress and response.watch_id == PROGRESS_ID:
             delivered = max(delivered, response.header.revision)
         elif self._has_ordered_progress is False:
-            delivered = max(delivered, self._batch_through)
-        if delivered >= self._through:
+            delivered = max(delivered, self._batch_revision)
+        if delivered >= self._target_revision:
             return True
         if self._failure is not None:
             raise self._failure
@@ -235,8 +235,8 @@ class _EndDetector:
             await asyncio.sleep(_READ_FALLBACK_DELAY_S)
             watched = self._create_request
             try:
-                self._through = await self._reader.last_change(
-                    watched.key, watched.range_end, watched.start_revision - 1, self._through
+                self._target_revision = await self._reader.last_change(
+                    watched.key, watched.range_end, watched.start_revision - 1, self._target_revision
                 )
             except ClientError as error:
                 self._failure = error
@@ -261,7 +261,7 @@ def has_ordered_progress(version: str) -> bool | None:
 
 
 async def narrow_ranges(
-    reader: HistoryReader, ranges: Sequence[KeyRange], after: int, through: int
+    reader: HistoryReader, ranges: Sequence[KeyRange], after: int, until: int
 ) -> Sequence[KeyRange]:
     """Narrow `ranges` to subranges that still cover every key changed between two revisions."""
     subranges: list[KeyRange] = []
@@ -270,7 +270,7 @@ async def narrow_ranges(
             for searched in ranges:
                 keys: set[bytes] = set()
                 is_sparse = True
-                changes = reader.changes(searched, after, through, response_bytes_max=NARROWING_BYTES_MAX)
+                changes = reader.changes(searched, after, until, response_bytes_max=NARROWING_BYTES_MAX)
                 async with aclosing(changes):
                     async for kv in changes:
                         keys.add(kv.key)
@@ -288,11 +288,11 @@ async def changed_keys(
     reader: HistoryReader,
     keys: KeyRange,
     after: int,
-    through: int,
+    until: int,
     on_compared: Callable[[], None] = lambda: None,
 ) -> AsyncGenerator[dict[bytes, int]]:
-    """Yield, in ascending order, the keys in a range that differ between revisions `after` and `through`.
-    Each key maps to its `mod_revision` at `through`, or 0 if it is absent. Each yielded batch spans at most
+    """Yield, in ascending order, the keys in a range that differ between revisions `after` and `until`.
+    Each key maps to its `mod_revision` at `until`, or 0 if it is absent. Each yielded batch spans at most
     TXN_OPERATIONS_MAX keys, including the unchanged keys between the changed ones.
 
     A watch is not reliable for this: a server may refuse to send a revision with a million events. Instead,
@@ -303,7 +303,7 @@ async def changed_keys(
     spanned = 0
     async with (
         aclosing(reader.kvs(*keys, after, keys_only=True)) as old_kvs,
-        aclosing(reader.kvs(*keys, through, keys_only=True)) as new_kvs,
+        aclosing(reader.kvs(*keys, until, keys_only=True)) as new_kvs,
     ):
         old, new = await anext(old_kvs, None), await anext(new_kvs, None)
         while old or new:

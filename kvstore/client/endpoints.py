@@ -16,9 +16,9 @@ def check_endpoints(endpoints: Iterable[str], *, prefers_tls: bool = False) -> t
     """Parse every endpoint and drop duplicates. Raises ValueError."""
     parsed = tuple(dict.fromkeys(parse_endpoint(endpoint, prefers_tls=prefers_tls) for endpoint in endpoints))
     if not parsed:
-        raise ValueError("no endpoint is given")
+        raise ValueError("no endpoints specified")
     if len(parsed) > ENDPOINTS_MAX:
-        raise ValueError(f"{len(parsed)} endpoints are given; at most {ENDPOINTS_MAX} make sense")
+        raise ValueError(f"too many endpoints: got {len(parsed)}, the maximum is {ENDPOINTS_MAX}")
     return parsed
 
 

@@ -166,7 +166,7 @@ def _describe_failure(text: str, code: str, endpoint: str) -> str:
     if RESPONSE_TOO_LARGE in text:
         return f"the response is larger than this client accepts: {text}{where}"
     if "larger than max" in text or text == _REQUEST_TOO_LARGE_TEXT:
-        return f"the request is larger than the server takes: {text}{where}"
+        return f"the request is larger than the server accepts: {text}{where}"
     if code == "UNIMPLEMENTED":
         return f"{text}{where}: does that address speak the etcd v3 API?"
     return text + where

@@ -491,7 +491,7 @@ class Failover:
         if not self._connections:
             raise RuntimeError("the client is not open: use `async with Client(...) as client`")
         if asyncio.get_running_loop() is not self._loop:
-            raise RuntimeError("the client was opened on another event loop: open one on each")
+            raise RuntimeError("the client was opened on another event loop: open one client per loop")
 
     def _avoid(self, endpoint: str) -> None:
         """Prefer the endpoint after `endpoint`, whose member may be paused and may never respond."""

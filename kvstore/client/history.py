@@ -55,21 +55,19 @@ async def history(
                 yield event
     if gap:
         raise RequestRefused(
-            f"the list may lack changes up to revision {gap.revision} ({gap.reason}): select fewer keys",
+            f"the list may omit changes up to revision {gap.revision} ({gap.reason}): select fewer keys",
             code="RESOURCE_EXHAUSTED",
         )
 
 
-async def moved_keys(reader: HistoryReader, keys: KeyRange, after: int, through: int) -> set[bytes] | None:
+async def moved_keys(reader: HistoryReader, keys: KeyRange, after: int, until: int) -> set[bytes] | None:
     """Return the keys that may have been renamed between two revisions: those deleted by a txn that also put
     a key in the range. A lease that ends never puts a key. Return None if there are too many changes."""
     moved: set[bytes] = set()
     deleted: list[bytes] = []
     revision, has_put = 0, False
     try:
-        async with aclosing(
-            reader.changes(keys, after, through, response_bytes_max=RESPONSE_BYTES_MAX)
-        ) as kvs:
+        async with aclosing(reader.changes(keys, after, until, response_bytes_max=RESPONSE_BYTES_MAX)) as kvs:
             async for kv in kvs:
                 if kv.mod_revision != revision:
                     revision, has_put, deleted = kv.mod_revision, False, []

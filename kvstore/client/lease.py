@@ -69,7 +69,7 @@ class LeaseLost(RequestRefused):
 
     def __str__(self) -> str:
         return (
-            f"{self.message}: no server renewed it in time, somebody revoked it or deleted the lock's key, "
+            f"{self.message}: it was not renewed in time, it was revoked, the lock's key was deleted, "
             "or the client was closed"
         )
 
@@ -182,7 +182,7 @@ class Lease:
                     break
                 self._cluster_id = response.header.cluster_id
             except ClientError as error:
-                logger.info("the lease %x is not renewed yet: %s", self.id, error)
+                logger.info("failed to renew lease %x, will retry: %s", self.id, error)
                 delay_s = RETRY_BACKOFF_S
                 continue
             if not response.TTL or not self._remaining_s():
@@ -200,7 +200,7 @@ class Lease:
             if not await verify():
                 self._mark_lost()
         except ClientError as error:
-            logger.info("the keys of the lease %x could not be checked: %s", self.id, error)
+            logger.info("failed to check the keys of lease %x: %s", self.id, error)
 
     def _mark_lost(self) -> None:
         if not self._expiry.expired():
@@ -224,7 +224,7 @@ class Lease:
         except RequestRefused:
             return  # it no longer exists
         except ClientError as error:
-            logger.info("the lease %x is not revoked yet: %s", self.id, error)
+            logger.info("failed to revoke lease %x, will retry: %s", self.id, error)
             self._calls.write_in_background(wire.LEASE_REVOKE, request)
 
 

@@ -61,7 +61,7 @@ class LeaseFile:
         except BlockingIOError:
             os.close(self._descriptor)
             raise RequestRefused(
-                f"somebody uses {self._path} now: give each lock its own",
+                f"{self._path} is already in use: each lock needs its own lease file",
                 code="FAILED_PRECONDITION",
             ) from None
         return self
@@ -73,7 +73,7 @@ class LeaseFile:
         try:
             return int(text, 16) if text else 0
         except ValueError:
-            raise ValueError(f"{self._path} does not contain a lease: give another file") from None
+            raise ValueError(f"{self._path} does not contain a lease id: use a different file") from None
 
     def write(self, lease_id: int) -> None:
         self.forget()
@@ -94,8 +94,8 @@ class LockTimeout(Unavailable):
     fault: ClassVar[Fault] = "nobody"
 
     def __init__(self, name: bytes, limit: str) -> None:
-        kept = f", and kept it for {limit}" if limit else ""
-        super().__init__(f"others have {_display_name(name)}{kept}", code="DEADLINE_EXCEEDED")
+        waited = f" (waited {limit})" if limit else ""
+        super().__init__(f"{_display_name(name)} is held by another client{waited}", code="DEADLINE_EXCEEDED")
 
     def __str__(self) -> str:
         return self.message
@@ -293,7 +293,7 @@ class Lock:
             if not oldest.lease:
                 raise RequestRefused(
                     f"the lock {_display_name(self._prefix[:-1])} would wait forever for the key "
-                    f"{_display_name(oldest.key)}, which has no lease: give one of them another name",
+                    f"{_display_name(oldest.key)}, which has no lease: rename the lock or the key",
                     code="FAILED_PRECONDITION",
                 )
 

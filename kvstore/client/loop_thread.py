@@ -18,8 +18,6 @@ except ImportError:
 
 
 class Closed(RuntimeError):
-    """The client is closed."""
-
     def __init__(self) -> None:
         super().__init__("the client is closed")
 
@@ -45,7 +43,7 @@ class LoopThread:
         self._client = client
         self._started: Future[None] = Future()
         self._coroutines: weakref.WeakSet[Coroutine[Any, Any, Any]] = weakref.WeakSet()
-        self.is_ending = False
+        self.is_stopping = False
         """Whether `stop` was called."""
         self._lock = threading.RLock()
         """Prevents submitting work after the event loop stops, when it would never complete."""
@@ -87,7 +85,7 @@ class LoopThread:
     def begin[Result](self, work: Coroutine[Any, Any, Result]) -> Future[Result]:
         """Schedule `work` on the event loop. Raises Closed."""
         with self._lock:
-            if not self.is_ending:
+            if not self.is_stopping:
                 self._coroutines.add(work)
                 return asyncio.run_coroutine_threadsafe(work, self._loop)
         work.close()
@@ -122,12 +120,12 @@ class LoopThread:
         with suppress(RuntimeError):  # the loop is closed, so there are no waiters
             self._loop.call_soon_threadsafe(event.set)
 
-    def stop(self, *, is_program_ending: bool = False) -> None:
+    def stop(self, *, is_exiting: bool = False) -> None:
         """Cancel all calls and stop the thread."""
         if self.is_alive:
-            self._is_interpreter_exiting = is_program_ending
+            self._is_interpreter_exiting = is_exiting
             with self._lock:
-                self.is_ending = True
+                self.is_stopping = True
             self._loop.call_soon_threadsafe(self._stop_requested.set)
             if self._thread is not threading.current_thread():  # a finalizer may call this on that thread
                 self._thread.join()
@@ -148,7 +146,7 @@ class BlockingContext[Item]:
         self._abandon = abandon
         self._entered: Future[Item] = Future()
         self._exit_requested = asyncio.Event()
-        self.is_ending = threading.Event()
+        self.cancelled = threading.Event()
         """Set when the context is cancelled, to signal the blocking code to stop."""
 
     def enter(self) -> Item:
@@ -177,9 +175,9 @@ class BlockingContext[Item]:
             try:
                 await self._exit_requested.wait()
             except asyncio.CancelledError:
-                self.is_ending.set()
+                self.cancelled.set()
                 try:
-                    if not self._thread.is_ending:
+                    if not self._thread.is_stopping:
                         await self._exit_requested.wait()  # the other thread is still inside
                 finally:
                     if not self._exit_requested.is_set():

@@ -142,7 +142,7 @@ class Compare:
         if isinstance(self.operand, str | bytes) != (self.target == "VALUE"):
             raise ValueError(f"{self.target} cannot be compared with {type(self.operand).__name__}")
         if isinstance(self.operand, int) and not -LARGEST_INT64 <= self.operand <= LARGEST_INT64:
-            raise ValueError(f"{self.operand} does not fit into 64 bits")
+            raise ValueError(f"{self.operand} does not fit in 64 bits")
 
     def to_request(self) -> rpc_pb2.Compare:
         message = rpc_pb2.Compare(
@@ -231,12 +231,12 @@ _WRAPPERS: Final[dict[type, Callable[..., rpc_pb2.RequestOp]]] = {
 
 def _condition(compare: object) -> rpc_pb2.Compare:
     if not isinstance(compare, Compare):
-        raise TypeError(f"a condition is a Compare, not {type(compare).__name__}")
+        raise TypeError(f"a condition must be a Compare, not {type(compare).__name__}")
     return compare.to_request()
 
 
 def _wrap(operation: Operation) -> rpc_pb2.RequestOp:
     wrapper = _WRAPPERS.get(type(operation))
     if wrapper is None:
-        raise TypeError(f"an operation is a Put, Range, Delete or Txn, not {type(operation).__name__}")
+        raise TypeError(f"an operation must be a Put, Range, Delete or Txn, not {type(operation).__name__}")
     return wrapper(operation.to_request())

@@ -77,7 +77,7 @@ def test_a_wrong_history_is_reported_with_its_calls_and_no_control_characters(
     status, out, _ = run(capfdbinary, save(scribe), "--wgl")
     assert status == 1
     assert out.startswith("wrong: 4 calls")
-    assert "stale-read: answered as of revision 2 after 3 had been answered" in out
+    assert "stale-read: a call saw revision 2 after 3 had been returned" in out
     assert '#1, client 1 at n1, 0.000000 s to 0.000000 s: put "a" = "</script>' in out
     assert "\x1b" not in out
     status, out, _ = run(capfdbinary, save(scribe), "-o", "json")
@@ -153,7 +153,7 @@ def test_the_final_state(
         ("", "is not the output of `get --from-key"),
         ("[" * 100_000, "is not the output of `get --from-key"),
         ("{}", "field 'header': is missing"),
-        ('{"header":{"revision":3},"more":true}', "field 'more': says that keys are missing"),
+        ('{"header":{"revision":3},"more":true}', "field 'more': the dump is incomplete"),
         ('{"header":{"revision":3},"kvs":[{"key":"?"}]}', "field 'kvs[0].key': is not base64"),
         ('{"header":{"revision":3},"kvs":[{"key":"YQ=="}]}', "field 'kvs[0].create_revision': is missing"),
     ],
@@ -242,8 +242,8 @@ def test_what_cannot_be_read(scribe: Scribe, save: Save, tmp_path: Path) -> None
     told = "is not a valid history: line 4: process 0 called again before its call 0 had returned"
     assert_one_line(quorumlog("check-history", save(two)), 2, told)
     two.operations[0] = Operation(0, 0, "n1", Put(A, b"1"), 0, error="deadline")
-    told = "line 5: process 0 called again after `info` (its call 0); give it a new number"
+    told = "line 5: process 0 called again after `info` (its call 0); use a new process number"
     assert_one_line(quorumlog("check-history", save(two)), 2, told)
     two.operations[0].error = ""
-    told = "line 4: process 0 called again after a call that has no end"
+    told = "line 4: process 0 called again after a call that never completed"
     assert_one_line(quorumlog("check-history", save(two)), 2, told)

@@ -55,7 +55,7 @@ def test_a_deletion_is_the_end_of_a_lease_only_if_the_lease_is_gone():
     ids=["two leases", "two ends", "used afterwards"],
 )
 def test_deletions_that_no_lease_explains(steps, changes):
-    with pytest.raises(Inconclusive, match="explained by no call"):
+    with pytest.raises(Inconclusive, match="not explained by any call"):
         check([put(b"a", 2, 7), *steps], changes)
 
 

@@ -90,10 +90,15 @@ def test_nothing_is_wrong() -> None:
         ),
         (
             ClusterState(
-                [Observation("h1:2379", problem="it closed the connection at once: no gRPC there, or TLS")]
+                [
+                    Observation(
+                        "h1:2379",
+                        problem="the connection was closed immediately: no gRPC server, or TLS is required",
+                    )
+                ]
             ),
             "",
-            "no gRPC there, or TLS",
+            "no gRPC server, or TLS is required",
             "https://",
         ),
         (

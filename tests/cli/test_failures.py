@@ -59,7 +59,7 @@ def test_a_port_that_never_answers() -> None:
 @pytest.mark.parametrize("words", [b"\x00\xff" * 40, b"HTTP/1.1 400 Bad Request\r\n\r\n", b""])
 async def test_a_port_that_speaks_something_else(words: bytes) -> None:
     async with speaking_endpoint(words) as other:
-        assert_one_line(await run("get", "k", endpoints=other), 3, "no gRPC there")
+        assert_one_line(await run("get", "k", endpoints=other), 3, "no gRPC server")
 
 
 async def test_a_grpc_server_of_something_else() -> None:
@@ -117,7 +117,7 @@ def test_a_value_too_large(etcd: str, tmp_path: Path) -> None:
     for size in (1_600_000, 4_000_000):
         file.write_bytes(bytes(size))
         outcome = quorumlog("put", "k", "--from-file", str(file), endpoints=etcd)
-        assert_one_line(outcome, 1, "the request is larger than the server takes")
+        assert_one_line(outcome, 1, "the request is larger than the server accepts")
 
 
 def test_a_file_without_permission(monkeypatch: pytest.MonkeyPatch) -> None:

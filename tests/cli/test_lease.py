@@ -54,7 +54,7 @@ def test_the_status_tells_why_a_job_was_skipped(etcd: str, key: str) -> None:
     assert_one_line(quorumlog(*job, "exit 5", endpoints=etcd), 6, "ended with status 5")
     with SyncClient(etcd) as client, client.lock(key):
         skipped = quorumlog(*job, "echo ran", endpoints=etcd)
-    assert_one_line(skipped, 5, "others have")
+    assert_one_line(skipped, 5, "is held by another client")
     assert not skipped.stdout
     with refusing_endpoint() as dead:
         assert_one_line(quorumlog(*job, "echo ran", endpoints=dead), 3, "cannot reach")

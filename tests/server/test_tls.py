@@ -135,9 +135,9 @@ async def test_clients_with_certificates_are_let_in(url: str, config: ServeConfi
 @pytest.mark.skipif(ngrpc.WHY_GRPCIO is not None, reason="grpcio has its own words")
 async def test_other_clients_learn_why_they_are_refused(url: str) -> None:
     for endpoint, files, reason in (
-        (url, {"cacert": "ca.crt"}, "it may want a certificate of its clients"),
+        (url, {"cacert": "ca.crt"}, "a client certificate may be required"),
         (url, {"cert": "client.crt", "key": "client.key"}, "its certificate is refused: "),
-        (url.replace("https", "http"), {"cacert": "ca.crt"}, "no gRPC there, or TLS"),
+        (url.replace("https", "http"), {"cacert": "ca.crt"}, "no gRPC server, or TLS is required"),
     ):
         async with Client(endpoint, **files) as client:  # type: ignore[arg-type]
             with pytest.raises(Unavailable) as caught:

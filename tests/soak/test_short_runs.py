@@ -58,7 +58,11 @@ async def test_a_write_of_unknown_outcome_may_take_effect_once_in_the_next_part(
             await deliver()
         await judge.check()
         await deliver()
-        with pytest.raises(AssertionError, match="explained by no call") if is_duplicate else nullcontext():
+        with (
+            pytest.raises(AssertionError, match="not explained by any call")
+            if is_duplicate
+            else nullcontext()
+        ):
             await judge.check()
 
 

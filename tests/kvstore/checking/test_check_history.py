@@ -396,7 +396,7 @@ def test_an_acknowledged_write_that_is_in_no_log() -> None:
     report = check_history(run.history, Evidence(logs=[one]))
     logs = report.checks[0]
     assert (logs.name, logs.status) == ("logs", "not decided")
-    assert "1 acknowledged writes are in none of them" in logs.text
+    assert "1 acknowledged writes are missing from every log" in logs.text
     report = check_history(run.history, Evidence(logs=[one, two], has_quorum=True))
     assert report.checks[0].status == "wrong"
     assert [found.operations for found in report.checks[0].violations] == [(lost,)]

@@ -29,8 +29,8 @@ def test_text_is_utf_8() -> None:
         (Put("k", lease=2**63), "lease: .*out of range"),
         (Range("k", 5), "range_end must be"),
         (Range("k", sort_order="ASC"), 'sort_order: .*"ASC"'),
-        (Txn().then([Put("k")]), "an operation is a Put, Range, Delete or Txn, not list"),
-        (Txn().when([Compare("MOD", "k", "=", 0)]), "a condition is a Compare, not list"),
+        (Txn().then([Put("k")]), "an operation must be a Put, Range, Delete or Txn, not list"),
+        (Txn().when([Compare("MOD", "k", "=", 0)]), "a condition must be a Compare, not list"),
     ],
 )
 def test_an_error_names_the_argument(operation: Any, error: str) -> None:
@@ -42,11 +42,11 @@ async def test_errors_come_before_anything_is_sent() -> None:
     client = Client("127.0.0.1:1")  # not even open
     for call, error in (
         (client.delete_prefix(""), "prefix is empty"),
-        (client.txn([Put("k")]), "a transaction is a Txn, not list"),
+        (client.txn([Put("k")]), "txn must be a Txn, not list"),
         (client.member_remove("n1"), "member_id: "),
         (client.member_add([5]), "peer_urls: "),
         (client.get("k", timeout_s="5"), "timeout_s must be a number"),
-        (client.get("k", timeout_s=0), "timeout_s must be larger than 0"),
+        (client.get("k", timeout_s=0), "timeout_s must be greater than 0"),
     ):
         with pytest.raises((TypeError, ValueError), match=error):
             await call

@@ -182,7 +182,7 @@ async def test_a_port_in_use_by_another_program_is_skipped(etcd: str, key: str, 
         async with Client([other, etcd]) as client:
             await client.put(key.encode())
         async with Client(other) as client:
-            with pytest.raises(Unavailable, match="no gRPC there"):
+            with pytest.raises(Unavailable, match="no gRPC server"):
                 await client.put(key.encode())
 
 

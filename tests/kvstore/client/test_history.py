@@ -143,7 +143,7 @@ async def test_it_fails_at_the_end_if_the_server_may_have_dropped_events(
         monkeypatch.setattr(stored_history, "RESULT_BYTES_MAX", 1000)
         monkeypatch.setattr(history, "_CAUGHT_UP_TEXT", "what the server never says")
         deletes = 0
-        with pytest.raises(RequestRefused, match=r"may lack changes.*too many events"):
+        with pytest.raises(RequestRefused, match=r"may omit changes.*too many events"):
             async for event in client.history_prefix(key):
                 deletes += event.kind == "DELETE"
         assert deletes == 101

@@ -374,7 +374,7 @@ async def test_a_lost_lease_is_revoked_when_a_server_answers_again(endpoint: str
 
 async def test_waiting_for_a_lock_has_a_time_limit(endpoint: str, key: str) -> None:
     async with Client(endpoint) as client, client.lock(key):
-        assert "others have test_waiting" in str(await give_up_waiting(client, key))
+        assert f"{key} is held by another client" in str(await give_up_waiting(client, key))
         assert len(await client.get_prefix(key)) == 1, "who has given up waits no more"
 
 
@@ -482,7 +482,7 @@ async def test_of_those_that_do_not_wait_one_gets_the_lock(endpoint: str, key: s
 
 def test_a_failed_try_never_joins_the_queue(endpoint: str, key: str) -> None:
     with SyncClient(endpoint) as client:
-        with client.lock(key) as first, pytest.raises(LockTimeout, match=r"^others have [^,]*$"):
+        with client.lock(key) as first, pytest.raises(LockTimeout, match=r"is held by another client$"):
             client.lock(key, timeout_s=0).__enter__()
         with client.elect(key, "me", timeout_s=0) as second:
             events = client.watch_prefix(key, start_revision=first.token)

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.auth.checked import Precondition, only_if
 from kvstore.checking.history import Compare, Delete, Put, Range, Request, Txn
-from kvstore.checking.logs import records_of, resolve
+from kvstore.checking.logs import replay_records, resolve
 from kvstore.commands import CommandKind, encode_command
 from kvstore.mvcc.sessions import wrap_in_session
 from kvstore.offline.logged_writes import read_log
@@ -146,9 +146,9 @@ def test_a_skipped_write_does_not_count(tmp_path: Path) -> None:
 
     known = resolve([], [whole, partial], has_all_voters=True)
     assert [entry.index for entry in known.committed if entry.requests] == [4] and not known.violations
-    assert records_of(known, 1, {}) == {2: {b"a": b"1"}}
+    assert replay_records(known, 1, {}) == {2: {b"a": b"1"}}
     unknown = resolve([], [partial], has_all_voters=True)
-    assert (known.others, unknown.others) == (1, 0) and records_of(unknown, 1, {}) is None
+    assert (known.others, unknown.others) == (1, 0) and replay_records(unknown, 1, {}) is None
 
 
 def test_an_unreadable_log_is_refused(log_dir: Path) -> None:
