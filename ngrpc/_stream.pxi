@@ -366,9 +366,9 @@ cdef class Stream:
         if self.fault is not None:
             return 0
         if connection.held_bytes > connection.held_bytes_max:
-            self._refuse(RESOURCE_EXHAUSTED, "too much that came on this connection waits to be read")
+            self._refuse(RESOURCE_EXHAUSTED, "too much unread data on this connection")
         elif not connection.memory.allows(connection.held_bytes):
-            self._refuse(RESOURCE_EXHAUSTED, "too much that came to this server waits to be read")
+            self._refuse(RESOURCE_EXHAUSTED, "too much unread data on this server")
         return 0
 
     cdef bint _admits_header(self, const uint8_t* name, size_t name_bytes, const uint8_t* value,

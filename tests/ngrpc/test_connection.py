@@ -203,7 +203,7 @@ def test_greedy_connections_leave_room_for_others() -> None:
             wire.pass_on()
         assert memory.used_bytes < memory.bytes_max
     refused = [stream.fault for stream in wires[1].accepted if stream.fault]
-    assert refused[0] == "too much that came to this server waits to be read"
+    assert refused[0] == "too much unread data on this server"
     wire = Wire(server={"memory": memory})
     ours, theirs = wire.call()
     ours.send(bytes(50_000))

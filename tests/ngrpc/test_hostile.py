@@ -250,7 +250,7 @@ async def test_uploads_that_nobody_reads(serve: Serve, service: Service) -> None
         link = await link_of(serve)
         assert link.http2.held_bytes < limit + 64 * 1024
         assert heard[0][b"grpc-status"] == b"8"
-        assert b"waits to be read" in heard[0][b"grpc-message"]
+        assert b"too much unread data" in heard[0][b"grpc-message"]
         await check_others(port)
         service.may_end.set()
 
