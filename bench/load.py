@@ -205,8 +205,10 @@ def in_flight_list(text: str) -> list[int]:
 
 def measure(driver: str, options: Options) -> Figures:
     """Run one measurement with this driver. Raises ValueError, DriverError."""
-    if options.processes > (options.in_flight if not options.is_open else options.processes):
+    if not options.is_open and options.processes > options.in_flight:
         raise ValueError(f"--processes {options.processes} exceeds --in-flight {options.in_flight}")
+    if 0 < options.count < options.processes:
+        raise ValueError(f"--processes {options.processes} exceeds --count {options.count}")
     return grpc_driver.measure(options, driver)
 
 

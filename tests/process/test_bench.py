@@ -198,6 +198,15 @@ async def test_a_load_by_several_processes(shared: LocalCluster) -> None:
 
 
 @pytest.mark.slow
+async def test_fewer_requests_than_processes_are_refused(shared: LocalCluster) -> None:
+    """A process without a share of the requests would send for the whole duration."""
+    words = ("--endpoints", shared.endpoints[0], "--processes", "2", "--count", "1", "--duration", "0.1")
+    status, out, err = await program("load.py", *words)
+    assert (status != 0, out) == (True, "")
+    assert "--processes 2 exceeds --count 1" in err
+
+
+@pytest.mark.slow
 async def test_failed_requests_are_reported_and_do_not_count(shared: LocalCluster) -> None:
     """Two puts of 0.9 MB in one transaction exceed the limit of a request, but not that of a gRPC
     message."""
