@@ -69,13 +69,13 @@ BACKOFF_PERIODS_MAX: Final = 300
 """The cap on the exponential backoff between rebuilds, since snapshots are expensive for the sender. The
 backoff resets once a rebuilt state has lasted this long."""
 
-CHOOSE_A_SIDE: Final = (
+CONFLICT_ADVICE: Final = (
     "What to do: start the voters that are down. If that does not settle it, decide which state is right. "
     "Stop each member that is wrong, move its state/state.json away, and start it with the right program; "
     "or remove it"
 )
 
-FIX_NONDETERMINISM: Final = (
+NONDETERMINISM_ADVICE: Final = (
     "What to do: to let a member serve and send its state now, create state/trusted in its data directory, "
     "while it runs. To end the dispute, make `apply` deterministic, and then propose a command that "
     "overwrites the values that differ"
@@ -154,7 +154,7 @@ class Comparison(StateCheck):
         proposals.before_feed = self._propose_switch
         if components.leader_acks is not None:
             components.leader_acks.before_feed = self._propose_switch
-        self._admit_proposals()
+        self._gate_proposals()
 
     @property
     def problem(self) -> str | None:
@@ -174,14 +174,14 @@ class Comparison(StateCheck):
         replica, is_lost = self._replica, self._snapshots.is_lost
         is_periodic = self._ticks % self._period_ticks == 0
         if is_periodic:
-            self._forget_absent()
+            self._expire_peers()
             self._results.drop_abandoned()
             self._poll_trust_marker()
             for node_id, index in self._contradictions().items():
-                self._record_mismatch(node_id, f"the command at index {index} had another outcome there")
+                self._record_mismatch(node_id, f"the command at index {index} had a different outcome there")
             self._is_sync_due = self._synced_vote != replica.vote.outcomes
             if self._core.role is Role.LEADER and (is_lost or (self.refusal and replica.suspect_index)):
-                self._hand_over()
+                self._transfer_leadership()
         if self._is_new:
             self._fetch_first_state()
         elif not is_lost and not self._snapshots.installer.is_busy:
@@ -259,7 +259,7 @@ class Comparison(StateCheck):
     def _propose_switch(self) -> bool:
         return self._replica.is_switched or self._switch.propose(self._ticks)
 
-    def _admit_proposals(self) -> None:
+    def _gate_proposals(self) -> None:
         """Pause proposals until this member has a state and knows which versions it may propose."""
         self._version_max: int | None = None if self._snapshots.is_lost else self._find_version_max()
         if self._proposals.is_paused and self._version_max is not None:
@@ -303,7 +303,7 @@ class Comparison(StateCheck):
             is_trusted=self._is_trusted,
         )
 
-    def _forget_absent(self) -> None:
+    def _expire_peers(self) -> None:
         oldest = self._ticks - self._lifetime_ticks
         self._peers = {node_id: peer for node_id, peer in self._peers.items() if peer.received_ticks > oldest}
         self.mismatched.intersection_update(self._parts.members.effective)
@@ -368,9 +368,9 @@ class Comparison(StateCheck):
         self._save_vote()
         same_index, suspect_index = replica.outcomes.compare(vote.outcomes)
         self.confirmed_index = 0 if is_lost else min(same_index, vote.decided_index)
-        self._admit_proposals()
+        self._gate_proposals()
         self._results.release(self.confirmed_index)
-        self._admit_reads()
+        self._gate_reads()
         self._applier.slice_entries_max = replica.batch_commands_max
         if self._proposals.fresh and not self._proposals.is_paused:
             # Queued proposals may have been waiting for the state, or for earlier proposals' results.
@@ -407,8 +407,8 @@ class Comparison(StateCheck):
         for node_id, index in self._contradictions().items():
             if index > self._replica.vote.decided_index or index <= self._peers[node_id].vote.decided_index:
                 return (
-                    f"the command at index {index} had another outcome at member {node_id:x}, and neither "
-                    "has a majority. What to do: start the voters that are down, or remove them or one side"
+                    f"the command at index {index} had a different outcome on member {node_id:x}, and "
+                    "neither has a majority. What to do: start or remove the down voters, or remove one side"
                 )
         return None
 
@@ -500,7 +500,7 @@ class Comparison(StateCheck):
         elif own_digest:
             for digest in set(sound_digests.values()) - {own_digest}:
                 if self._is_overruled_by(i for i in sound_digests if sound_digests[i] == digest):
-                    self._diverge(f"its digest at index {index} is not the majority's", needs_restart=True)
+                    self._diverge(f"the majority has a different digest at {index}", needs_restart=True)
 
     def _adopt_outcomes(self, index: LogIndex) -> None:
         logger.warning("%s, but the states are equal", self._suspicion)
@@ -535,7 +535,7 @@ class Comparison(StateCheck):
         self._saved_history = history
         self._parts.snapshot_worker.submit(partial(self._replica.files.write_history, history), on_saved)
 
-    def _admit_reads(self) -> None:
+    def _gate_reads(self) -> None:
         """Block reads while a voter has a different state and no majority has confirmed the local one. Reads
         wait for a while before they are rejected, since digests that resolve the dispute may be in flight."""
         is_readable = self._replica.history.disputers <= self._outvoted_peers or self._has_trusted_state
@@ -565,11 +565,11 @@ class Comparison(StateCheck):
         members = ", ".join(f"{node_id:x}" for node_id in sorted(self._replica.history.disputers))
         return (
             f"this member's state differs from that of member {members}, and no majority of independent "
-            f"states confirms it. Unless the file {self._replica.files.trusted_path} exists, it is "
-            "sent to nobody, and is read only if a majority shares it. If all members have always run the "
-            "same program, its `apply` is not deterministic: it may depend on a clock, random numbers or the "
-            f"order of a set. {FIX_NONDETERMINISM}. "
-            f"If they have run different programs, one of those may be faulty. {CHOOSE_A_SIDE}"
+            f"states confirms it. Unless {self._replica.files.trusted_path} exists, it is not sent to "
+            "other members, and serves reads only if a majority shares it. If all members have always run "
+            "the same program, its `apply` is not deterministic: it may depend on a clock, random numbers "
+            f"or set ordering. {NONDETERMINISM_ADVICE}. "
+            f"If they have run different programs, one of those may be faulty. {CONFLICT_ADVICE}"
         )
 
     def _record_mismatch(self, node_id: NodeId, reason: str) -> None:
@@ -589,7 +589,7 @@ class Comparison(StateCheck):
     def _suspicion(self) -> str:
         index, outcomes = self._replica.suspect_index, self._replica.outcomes
         if not (outcomes.covers(index) and self._replica.vote.outcomes.covers(index)):
-            return f"a command up to index {index} had another outcome here than the recorded one"
+            return f"a command up to index {index} did not have its recorded outcome on this member"
         here, recorded = ("failed", "success") if outcomes.has_failed(index) else ("succeeded", "failure")
         return f"the command at index {index} {here} here, but is recorded as a {recorded}"
 
@@ -607,9 +607,7 @@ class Comparison(StateCheck):
                 self._backoff_periods = 0
             self._rebuild_ticks = self._ticks + self._backoff_periods * self._period_ticks
             self._backoff_periods = min(2 * self._backoff_periods + 1, BACKOFF_PERIODS_MAX)
-            advice = (
-                "It fetches a voter's state by itself. What to do: give it the same program as the voters"
-            )
+            advice = "It will fetch a voter's state. What to do: run the same program as the voters"
         self._divergence = f"this member's state has diverged: {reason}. {advice}"
 
     def _on_backed_up(self, _: object, error: BaseException | None) -> None:
@@ -644,12 +642,12 @@ class Comparison(StateCheck):
                 "applied the command"
             )
         elif self._suspect_ticks > self._lifetime_ticks and not self._is_overruled_by(sound):
-            reason = f"no majority of independent states overrules it, so it is kept. {CHOOSE_A_SIDE}"
+            reason = f"no majority of independent states overrules it, so it is kept. {CONFLICT_ADVICE}"
         else:
             return None
         return partial(StateDiverged, f"this member's state has diverged: {self._suspicion}, and {reason}")
 
-    def _hand_over(self) -> None:
+    def _transfer_leadership(self) -> None:
         """Transfer leadership to a sound voter, since only the leader can send a snapshot to a follower that
         needs compacted entries."""
         successors = [
@@ -664,7 +662,7 @@ class Comparison(StateCheck):
         try:
             self._parts.core.transfer_leadership(successor, LeaderReason.STATE_LOST)
         except TransferFailed as error:
-            logger.warning("this member leads without a usable state, and cannot hand over: %s", error)
+            logger.warning("this leader has no usable state, and cannot transfer leadership: %s", error)
 
     # Rebuilding
 
@@ -712,7 +710,7 @@ class Comparison(StateCheck):
                 self._rebuild_ticks = 0
         elif self._replica.rebuild == NEW_MEMBER and empty >= self._voter_ids - {core.node_id}:
             logger.warning("no voter with a state is left: replaying the log on this member's initial state")
-            self._replica.keep()
+            self._replica.keep_initial_state()
             self._snapshots.installer.keep_state()
             self._rebuild_ticks = 0
         elif self._leader_ticks >= self._period_ticks:

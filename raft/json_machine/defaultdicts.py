@@ -22,7 +22,7 @@ SEARCHED_VALUES_MAX: Final = 1024
 """The limit on values searched before a read, which takes up to about 0.2 ms."""
 NEWEST_VALUES: Final = 32
 """How many values to search in a container that exceeds that limit."""
-RESTORED_PER_READ_MAX: Final = 1024
+CLEANUPS_PER_READ_MAX: Final = 1024
 """With more defaultdicts than this, added keys stay until the next command, so that reads remain fast."""
 
 _CONTAINERS: Final = frozenset({dict, defaultdict, Counter, OrderedDict, list, deque, tuple})
@@ -46,7 +46,7 @@ class Defaultdicts:
                 self._known |= _search(state, SEARCHED_VALUES_MAX)
                 self._sizes = {key: len(mapping) for key, mapping in self._known.items()}
                 self._is_read = True
-            elif len(self._sizes) <= RESTORED_PER_READ_MAX:
+            elif len(self._sizes) <= CLEANUPS_PER_READ_MAX:
                 self._remove_added_keys()
 
     @contextmanager
@@ -94,10 +94,10 @@ def _search(state: object, values_max: int) -> dict[int, defaultdict[Any, Any]]:
         if values_max <= 0 or id(container) in visited:
             continue
         visited.add(id(container))
-        is_whole = len(container) <= values_max
-        if is_whole and type(container) is defaultdict:
+        fits_limit = len(container) <= values_max
+        if fits_limit and type(container) is defaultdict:
             container = container.copy()  # a full search runs in a thread, while readers may add keys
-        count = len(container) if is_whole else NEWEST_VALUES
+        count = len(container) if fits_limit else NEWEST_VALUES
         values_max -= count + 1
         values = container.values() if isinstance(container, dict) else container
         queue.extend([value for value in islice(reversed(values), count) if type(value) in _CONTAINERS])

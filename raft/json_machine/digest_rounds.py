@@ -18,9 +18,9 @@ from raft.runtime.applier import Applier
 INTERVAL_PERIODS_MIN: Final = 3
 """The shortest interval between rounds, in election timeouts."""
 
-INTERVAL_PER_DURATION: Final = 100
+INTERVAL_FACTOR: Final = 100
 """The interval between rounds as a multiple of their duration, since commands wait during a round."""
-URGENT_INTERVAL_PER_DURATION: Final = 10
+URGENT_INTERVAL_FACTOR: Final = 10
 """The same multiple, used while a member's calls are blocked on a comparison."""
 
 TURN_S_MAX: Final = 0.005
@@ -52,7 +52,7 @@ class DigestRounds:
         needs a comparison before it can serve."""
         if self._steps is not None:
             return False
-        factor = URGENT_INTERVAL_PER_DURATION if suspect_index or self.is_urgent else INTERVAL_PER_DURATION
+        factor = URGENT_INTERVAL_FACTOR if suspect_index or self.is_urgent else INTERVAL_FACTOR
         periods = 0 if suspect_index > self._requested_index or self.is_urgent else INTERVAL_PERIODS_MIN
         return self._clock() - self._last_round_s >= max(factor * self._duration_s, periods * self._period_s)
 
@@ -65,7 +65,7 @@ class DigestRounds:
     def reset(self) -> None:
         """Discard the digest after the state has been replaced."""
         self._requested_index = 0
-        self._end("")
+        self._finish_round("")
 
     @property
     def has_work(self) -> bool:
@@ -83,10 +83,10 @@ class DigestRounds:
             # Skip rounds that took a single turn, in which the state was small or unchanged.
             if self._spent_s:
                 self._duration_s = self._spent_s
-            self._end(done.value)
+            self._finish_round(done.value)
         self._spent_s += self._clock() - begin_s
 
-    def _end(self, digest: str) -> None:
+    def _finish_round(self, digest: str) -> None:
         self.last = (self._requested_index, digest)
         self._steps = self._applier.stop_index = None
         self._last_round_s = self._clock()

@@ -122,7 +122,7 @@ def tag_value(value: Any) -> object:
     if kind in SCALARS and (kind is not int or value.bit_length() <= 64):
         return value
     if kind not in _VALUES:
-        raise UnsupportedState(f"the state has a value of the unsupported type {kind.__name__}")
+        raise UnsupportedState(f"the state has a value of unsupported type {kind.__name__}")
     if type(getattr(value, "tzinfo", None)) not in (timezone, type(None)):
         raise UnsupportedState("the state has a time whose zone is not a fixed offset")
     return [kind.__name__, _VALUES[kind][0](value)]
@@ -137,7 +137,7 @@ def members_of(container: Any, defaultdicts: Defaultdicts | None) -> Iterator[An
     if kind is defaultdict:
         factory = container.default_factory
         if factory is not None and factory not in _TYPES.values():
-            raise UnsupportedState("the state has a defaultdict whose factory is not a type such as list")
+            raise UnsupportedState("the state has a defaultdict whose factory is not a supported type")
         items = container.items() if defaultdicts is None else defaultdicts.items_of(container)
         return chain(chain.from_iterable(items), [factory and factory.__name__])
     return chain.from_iterable(container.items()) if kind in _MAPPINGS else iter(container)

@@ -13,7 +13,7 @@ Images and the small JSON files are replaced atomically. Installing a snapshot b
 digests.json, replaces the image, and then removes rebuild.json. After a crash between these steps, the member
 requests another snapshot. Without a usable image, it replays the log or fetches another member's state.
 
-To keep a diverged state, an operator deletes rebuild.json and failures.json. The marker `discarded` shows
+To keep a diverged state, an operator deletes rebuild.json and failures.json. The `discarded` marker shows
 that this was deliberate, and not an accidental loss of failures.json. It is written after rebuild.json and
 removed before it, so a crash never leaves the marker without rebuild.json.
 
@@ -95,16 +95,16 @@ class Image(NamedTuple):
         first, _, text = data.partition(b"\n")
         header = json.loads(first)
         if not isinstance(header, dict) or not isinstance(header.get("format"), int):
-            raise ValueError("not a state")
+            raise ValueError("invalid header")
         if header["format"] > SWITCHED_FORMAT:
             raise FormatTooNew(path, header["format"], SWITCHED_FORMAT)
         if "header_crc32" not in header:
             header = complete_image_header(header)
         elif header.pop("header_crc32") != _checksum(header):
-            raise ValueError("the checksum of the header is wrong")
+            raise ValueError("header checksum mismatch")
         index = header.get("applied_index")
         if header.get("crc32") != crc32(text) or not isinstance(index, int):
-            raise ValueError("the checksum is wrong")
+            raise ValueError("checksum mismatch")
         version, *failures = header["history"]
         outcomes = Outcomes.decode(failures, index)
         is_tagged = header.get("is_tagged", header["format"] == TAGGED_FORMAT)
@@ -177,12 +177,12 @@ class Files:
             self.stage_image("diverged", image)
             self._disk.rename(f"{self.image_path}.diverged", path)
             self._disk.sync_directory(self.path)
-            logger.warning("the %s state, as of index %d, is kept in %s", kind, image.applied_index, path)
+            logger.warning("backed up the %s state at index %d to %s", kind, image.applied_index, path)
         backups = [
             f"{self.path}/{name}" for name in self._disk.listdir(self.path) if name.startswith(f"{kind}-")
         ]
         for oldest in sorted(backups, key=lambda backup: os.stat(backup).st_mtime_ns)[:-BACKUPS_MAX]:
-            logger.warning("removing %s, the oldest of the states that were set aside", oldest)
+            logger.warning("removing the oldest state backup, %s", oldest)
             self._disk.unlink(oldest)
 
     def read_vote(self, image_outcomes: Outcomes) -> tuple[Vote, bool]:
@@ -210,7 +210,7 @@ class Files:
         self.mark_discarded(rebuild)
 
     def mark_discarded(self, rebuild: Rebuild) -> None:
-        """Write the marker `discarded` for a diverged state, unless it exists. Raises StorageError."""
+        """Write the `discarded` marker for a diverged state, unless it exists. Raises StorageError."""
         if rebuild.applied_index and not self._exists(DISCARDED_NAME):
             self._write(DISCARDED_NAME, {})
 
@@ -243,9 +243,9 @@ class Files:
         return os.path.exists(self.trusted_path)
 
     def revoke_trust(self) -> None:
-        """Remove the operator's marker `trusted`, if it exists. Raises OSError."""
+        """Remove the operator's `trusted` marker, if it exists. Raises OSError."""
         if self._exists(TRUSTED_NAME):
-            logger.warning("removing %s, which a start or a snapshot invalidates", self.trusted_path)
+            logger.warning("removing %s: a restart or a snapshot invalidates it", self.trusted_path)
             self._remove(TRUSTED_NAME)
 
     def _exists(self, name: str) -> bool:

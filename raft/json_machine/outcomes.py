@@ -60,22 +60,22 @@ class Outcomes:
         return position > 0 and self.failures[position - 1] == index
 
     def compare(self, other: Outcomes) -> Match:
-        after, through = max(self.listed_after, other.listed_after), min(self.last_index, other.last_index)
-        if through < after:
+        after, end_index = max(self.listed_after, other.listed_after), min(self.last_index, other.last_index)
+        if end_index < after:
             return Match(0)
         if self.origin == other.origin and self.failure_count(after) != other.failure_count(after):
             return Match(0, after)
-        own, others = self._failures_between(after, through), other._failures_between(after, through)
+        own, others = self._failures_between(after, end_index), other._failures_between(after, end_index)
         if own is others or own == others:
-            return Match(through)
+            return Match(end_index)
         index = min(set(own) ^ set(others))
         return Match(index - 1, index)
 
-    def failure_count(self, through: LogIndex) -> int:
-        return self.unlisted_count + bisect_right(self.failures, through)
+    def failure_count(self, end_index: LogIndex) -> int:
+        return self.unlisted_count + bisect_right(self.failures, end_index)
 
-    def _failures_between(self, after: LogIndex, through: LogIndex) -> Sequence[LogIndex]:
-        start, end = bisect_right(self.failures, after), bisect_right(self.failures, through)
+    def _failures_between(self, after: LogIndex, end_index: LogIndex) -> Sequence[LogIndex]:
+        start, end = bisect_right(self.failures, after), bisect_right(self.failures, end_index)
         return self.failures if end - start == len(self.failures) else self.failures[start:end]
 
     def extends(self, other: Outcomes) -> bool:

@@ -80,7 +80,7 @@ class Replica[S]:
         self._is_interrupted = False
         """Whether `apply` was interrupted, for example by a MemoryError. The state then corresponds to no
         index, and a `flush` that has waited for the lock must not write it."""
-        self._first_image = Image(Outcomes(), encode_state(state))
+        self._initial_image = Image(Outcomes(), encode_state(state))
         self._flush_after_bytes = 1
         self._unflushed_rollbacks = 0
         self.defaultdicts = Defaultdicts()
@@ -94,13 +94,13 @@ class Replica[S]:
         """If the vote is incomplete, commands up to this index may have been applied but not recorded."""
         self.follows_log = False
         """Whether commands come from a log. If so, refusals are rolled back only after SWITCH (switch.py)."""
-        self.use(self._first_image)
+        self.use(self._initial_image)
 
     def load(self, path: str) -> None:
         """Load the image, the vote and the markers from a directory. Raises StorageError, UpgradeRequired."""
         self.files = files = Files(path)
         try:
-            image = files.read_image() or self._first_image
+            image = files.read_image() or self._initial_image
             self.vote, self.has_complete_vote = files.read_vote(image.outcomes)
             rebuild, history = files.read_rebuild(), files.read_history()
             files.revoke_trust()
@@ -110,7 +110,7 @@ class Replica[S]:
         self.use(image)
         self.history, self.is_history_lost = history or DigestHistory(), history is None
         if rebuild is not None:
-            files.mark_discarded(rebuild)  # rebuild.json may exist without the marker `discarded`
+            files.mark_discarded(rebuild)  # rebuild.json may exist without the `discarded` marker
         # If a new member has an image, it crashed just after receiving it.
         self.rebuild = rebuild if rebuild and (rebuild.applied_index or not image.applied_index) else None
         if not self.has_complete_vote:
@@ -258,7 +258,7 @@ class Replica[S]:
         self._unflushed_rollbacks += 1
         self._replayed_bytes += self._redo_bytes
         if self._replayed_bytes > self.image_bytes and self._redo_bytes > self._retry_after_bytes:
-            self._renew_image(self.outcomes.followed_by(self._failures, index))  # speeds up later rollbacks
+            self._refresh_image(self.outcomes.followed_by(self._failures, index))  # speeds up later rollbacks
         else:
             self._search_defaultdicts()
 
@@ -321,10 +321,10 @@ class Replica[S]:
             if self._is_interrupted:
                 raise StateMachineError("the state corresponds to no log index: a command was interrupted")
             if self._image.outcomes != self.outcomes:
-                self._renew_image(self.outcomes)
+                self._refresh_image(self.outcomes)
             return self._image
 
-    def _renew_image(self, outcomes: Outcomes) -> None:
+    def _refresh_image(self, outcomes: Outcomes) -> None:
         try:
             state = encode_state(self.state, self.defaultdicts)
             self._set_image(Image(outcomes, state, self.state_version, self.is_switched))
@@ -333,7 +333,7 @@ class Replica[S]:
             self._record_unsupported(error)
 
     def _record_unsupported(self, error: UnsupportedState) -> None:
-        message = f"{error}, so it cannot be saved. The log and the memory grow until a command changes that"
+        message = f"{error}, so it cannot be saved. The log and memory use grow until a command fixes it"
         if message != self.save_error:
             self.save_error = message
             logger.error("%s", message)
@@ -353,9 +353,9 @@ class Replica[S]:
         elif self.files.image_error and self.rebuild is None:
             self.rebuild = Rebuild(self.files.image_error)
 
-    def keep(self) -> None:
+    def keep_initial_state(self) -> None:
         """Undo `discard_initial_state`."""
-        self.files.write_image(self._first_image)
+        self.files.write_image(self._initial_image)
         self.files.remove_rebuild()
         self.rebuild = None
 
@@ -373,6 +373,4 @@ class Replica[S]:
             try:
                 self.files.back_up(self.take_image(), "diverged" if differs else "replaced")
             except OSError as error:
-                raise StorageError(
-                    f"the state cannot be kept: {os_reason(error, self.files.path)}"
-                ) from error
+                raise StorageError(f"state backup failed: {os_reason(error, self.files.path)}") from error

@@ -2,7 +2,7 @@
 
     failures.json   which commands failed, including those after the image
     failures.tail   a copy of its last sector, which is synced first (a doublewrite buffer)
-    voted           how far the vote reaches. Valid only if its checksum matches the failures
+    voted           the last index voted on. Valid only if its checksum matches the failures
 
 The files stay open, and a new failure costs two synced sectors regardless of the list's length. failures.json
 is still readable by `read_json`: it is padded with spaces so that the end of the list and the checksum fall
@@ -128,7 +128,7 @@ class VoteFiles:
         return content
 
     def _read_voted(self, failures: Sequence[int]) -> Vote | None:
-        """Return the vote, if the file `voted` is intact and was written for these encoded failures."""
+        """Return the vote, if the `voted` file is intact and was written for these encoded failures."""
         with suppress(FileNotFoundError), open(f"{self._path}/{VOTED_NAME}", "rb") as file:
             if len(data := file.read()) == _VOTED.size:
                 last_index, decided_index, _ = _VOTED.unpack(data)

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 FLUSHES_PER_LOG = 4
 """The state machine is flushed at least this many times per `log_bytes_max` of log."""
 
-NEVER_BYTES = 1 << 62
+UNLIMITED_BYTES = 1 << 62
 
 
 class Components:
@@ -200,7 +200,7 @@ class Components:
             callers=self.proposals,
             clock=self._loop.time,
             budget_s=config.turn_budget_s,
-            flush_bytes=config.log_bytes_max // FLUSHES_PER_LOG if can_snapshot(machine) else NEVER_BYTES,
+            flush_bytes=config.log_bytes_max // FLUSHES_PER_LOG if can_snapshot(machine) else UNLIMITED_BYTES,
             flush_worker=self.parts.flush_worker,
             flushed=self._on_flushed,
             wake_later=self._wake_later,

@@ -183,7 +183,7 @@ class NodeConfig:
         if NO_NODE in self.members:
             problems.append("0 is not a node id")
         elif self.members and self.node_id == NO_NODE:
-            problems.append("node_id is missing: it says which of the members this one is")
+            problems.append("node_id is missing: set it to the id of this member")
         elif self.members and self.node_id not in self.members and not self.peer_urls:
             known = ", ".join(map(repr, self.members))
             problems.append(
@@ -247,7 +247,6 @@ class NodeConfig:
 
     @property
     def log_stall_ticks(self) -> int:
-        """The ticks after which a log write counts as stalled."""
         return max(self.election_timeout_ticks, LOG_STALL_TICKS_MIN)
 
     @property

@@ -44,9 +44,9 @@ class LogStalled(StorageError):
 
     def __init__(self, path: str, stalled_s: float) -> None:
         super().__init__(
-            f"a write of the {self._part} in {path} has not returned for {stalled_s:.3g} s: the disk hangs. "
-            f"What it now holds is unknown, so this node must stop; writes that were not answered may or may "
-            f"not have been applied. What to do: repair the disk, then start the node again"
+            f"a write of the {self._part} in {path} has not returned for {stalled_s:.3g} s: the disk is "
+            "hung. Its contents are unknown, so this node must stop; unacknowledged writes may or may not "
+            "have been applied. What to do: repair the disk, then start the node again"
         )
 
 
@@ -106,15 +106,15 @@ class StallDetector:
         if before < self._exit_ticks <= oldest.ticks:
             self._failed(oldest.error(self._path, stalled_s))
         elif self.is_stalled and not is_stalled:
-            logger.info("the disk answers again, after %.3g s", before * self._tick_s)
+            logger.info("the disk is responding again after %.3g s", before * self._tick_s)
             self.is_stalled = False
             self._stall_changed(False)
         elif is_stalled and not self.is_stalled:
             self.is_stalled = True
             self._stats.log_stalls += 1
             logger.warning(
-                "a write of the %s in %s has not returned for %.3g s: the disk hangs. If this member leads, "
-                "it transfers leadership; after %.3g s it stops",
+                "a write of the %s in %s has not returned for %.3g s: the disk is hung. This member will "
+                "transfer leadership if it is the leader, and stop after %.3g s",
                 oldest.error._part,
                 self._path,
                 stalled_s,

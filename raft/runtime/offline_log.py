@@ -21,8 +21,8 @@ from raft.runtime.state_machine import Command, StateMachine, UnawaitedCommand, 
 from raft.storage.inspection import Inspection, Verdict
 from raft.storage.log_index import TermRuns
 
-GROUP_ENTRIES_MAX: Final = 256
-GROUP_BYTES_MAX: Final = 1024 * 1024
+BATCH_ENTRIES_MAX: Final = 256
+BATCH_BYTES_MAX: Final = 1024 * 1024
 
 
 class LoggedCommand(NamedTuple):
@@ -111,10 +111,10 @@ def replay_log(found: Inspection, machine: StateMachine, *, is_only_committed: b
     entries = takewhile(lambda entry: entry.index <= last_index, _read_entries(found, applied))
     if isinstance(machine, CheckedMachine):
         machine.follow_log()
-    for group in _batch_entries(entries):
-        if group[0].data == SWITCH and isinstance(machine, CheckedMachine):
+    for batch in _batch_entries(entries):
+        if batch[0].data == SWITCH and isinstance(machine, CheckedMachine):
             machine.apply_switch()
-        machine.apply(list(_decode_commands(group)), group[-1].index)
+        machine.apply(list(_decode_commands(batch)), batch[-1].index)
         if machine.flush_wanted():
             finish_write(machine)
             machine.flush()
@@ -135,16 +135,16 @@ def _log_continues_state(found: Inspection, terms: TermRuns, applied: LogIndex) 
 
 
 def _batch_entries(entries: Iterator[LogEntry]) -> Iterator[list[LogEntry]]:
-    group: list[LogEntry] = []
+    batch: list[LogEntry] = []
     size = 0
     for entry in entries:
-        if group and entry.data == SWITCH:
-            yield group
-            group, size = [], 0
-        group.append(entry)
+        if batch and entry.data == SWITCH:
+            yield batch
+            batch, size = [], 0
+        batch.append(entry)
         size += len(entry.data)
-        if len(group) >= GROUP_ENTRIES_MAX or size >= GROUP_BYTES_MAX:
-            yield group
-            group, size = [], 0
-    if group:
-        yield group
+        if len(batch) >= BATCH_ENTRIES_MAX or size >= BATCH_BYTES_MAX:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch

@@ -73,7 +73,7 @@ class Thresholds:
 
     def of(self, index: LogIndex, term: Term, *, is_overdue: bool) -> Verdict | None:
         """Return the verdict for an applied entry; None if it has to wait."""
-        if self.full.is_nothing:
+        if self.full.is_empty:
             return Verdict.MET
         degrades = self.policy.is_on and self.policy.on_timeout is OnTimeout.DEGRADE
         if index <= self.met_index:
@@ -135,7 +135,7 @@ def compute_thresholds(
                 counts_learners=base.counts_learners,
             )
             full = combine_requirements(base, own)
-        elif request.wants_applied and not base.is_nothing:
+        elif request.wants_applied and not base.is_empty:
             own = full = replace(base, stage=AckStage.APPLIED)
     known = view if view is not None and view.term == term else None
     if known is not None and full.stage is AckStage.APPLIED:

@@ -67,7 +67,7 @@ async def _hang(cluster: LocalCluster, load: Workload, index: int) -> None:
         await load.wait_acknowledged(LOAD)
 
         async def is_well() -> bool:
-            return b"disk answers again" in member.log_path.read_bytes()[since:]
+            return b"disk is responding again" in member.log_path.read_bytes()[since:]
 
         await wait_until(is_well, "the disk answers again")
 

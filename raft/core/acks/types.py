@@ -75,16 +75,16 @@ class AckRequirement:
 
     def __post_init__(self) -> None:
         if not 0 <= self.replicas <= ACK_REPLICAS_MAX:
-            raise ValueError(f"{self.replicas} acknowledging replicas; 0 to {ACK_REPLICAS_MAX}")
+            raise ValueError(f"replicas must be between 0 and {ACK_REPLICAS_MAX}, not {self.replicas}")
         if len(self.rules) > RULES_MAX or len(set(self.rules)) < len(self.rules):
-            raise ValueError(f"more than {RULES_MAX} rules on labels, or the same one twice")
+            raise ValueError(f"at most {RULES_MAX} label rules are allowed, with no duplicates")
         for rule in self.rules:
             check_label(rule.label, rule.value or "any")
             if not 1 <= rule.count <= ACK_REPLICAS_MAX:
-                raise ValueError(f"{rule}: a count is 1 to {ACK_REPLICAS_MAX}")
+                raise ValueError(f"{rule}: the count must be between 1 and {ACK_REPLICAS_MAX}")
 
     @property
-    def is_nothing(self) -> bool:
+    def is_empty(self) -> bool:
         """Whether a majority is enough."""
         return not (self.replicas or self.rules)
 
@@ -107,13 +107,15 @@ class AckPolicy:
     def __post_init__(self) -> None:
         for name in ("wait_timeout_ms", "recover_hold_ms"):
             if not 1 <= getattr(self, name) <= TIMEOUT_MS_MAX:
-                raise ValueError(f"{name} is {getattr(self, name)}; 1 to {TIMEOUT_MS_MAX}")
+                raise ValueError(f"{name} is {getattr(self, name)}, but must be from 1 to {TIMEOUT_MS_MAX}")
         if self.wait_point is WaitPoint.BEFORE_APPLY and self.requirement.stage is AckStage.APPLIED:
-            raise ValueError("before_apply and applied: a write cannot wait for its own application")
+            raise ValueError(
+                "before_apply conflicts with applied: a write cannot wait for its own application"
+            )
 
     @property
     def is_on(self) -> bool:
-        return not self.requirement.is_nothing
+        return not self.requirement.is_empty
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +127,6 @@ class AckSettings:
 
     @property
     def gates_commits(self) -> bool:
-        """Whether a commit waits for the policy."""
         policy = self.policy
         is_enforced = policy.is_on and self.state is not AckState.DEGRADED
         return is_enforced and policy.wait_point is WaitPoint.BEFORE_APPLY
@@ -143,7 +144,6 @@ class AckSettings:
 
 
 NO_ACKS: Final = AckSettings()
-"""No policy: a majority is enough."""
 
 
 def check_label(label: str, value: str) -> None:
@@ -153,5 +153,5 @@ def check_label(label: str, value: str) -> None:
             c.isascii() and (c.isalnum() or c in "-_.") for c in text
         ):
             raise ValueError(
-                f"labels and their values are 1 to {LABEL_CHARS_MAX} letters, digits, '-', '_' or '.'"
+                f"labels and their values must be 1 to {LABEL_CHARS_MAX} letters, digits, '-', '_' or '.'"
             )

@@ -80,7 +80,7 @@ class AckChecker:
         for leader, membership in product(self._possible_leaders(entry), self._memberships(entry)):
             others = member_acks.keys() - {leader}
             view = AckView(entry.term, leader, membership, member_acks)
-            is_met = required.is_nothing or policy_index(required, view) >= entry.index
+            is_met = required.is_empty or policy_index(required, view) >= entry.index
             requested = 0 if ack_request is None else ack_request.replicas
             if is_met and len(others & counting(required, membership)) >= requested:
                 return True

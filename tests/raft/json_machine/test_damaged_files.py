@@ -116,7 +116,7 @@ async def test_with_a_damaged_history_a_state_is_disputed_until_it_is_compared(c
         await cluster.stop(node_id)
     (cluster.directory / "n1/state/digests.json").write_bytes(b"")
     await cluster.restart(1, old, version=1)
-    assert "sent to nobody" in await cluster.problem(1)
+    assert "not sent to other" in await cluster.problem(1)
     for node_id in (2, 3):
         await cluster.restart(node_id, old, version=1)
     await until(lambda: not cluster.nodes[1].status().state_problem, "the dispute ends")

@@ -106,7 +106,7 @@ def test_only_one_side_yields_and_only_as_far_as_the_states_were_compared() -> N
 async def test_a_new_member_waits_until_the_operator_has_chosen_a_side(cluster: Growing) -> None:
     await split(cluster)
     await cluster.add_learner(4, old, version=1)
-    assert "sent to nobody" in await cluster.problem(1) and "member 1" in await cluster.problem(2)
+    assert "not sent to other" in await cluster.problem(1) and "member 1" in await cluster.problem(2)
     await until(lambda: cluster.nodes[1].stats.snapshots_failed, "it has withheld its state")
     assert cluster.machines[4].is_lost
     await cluster.stop(1)

@@ -177,7 +177,7 @@ def test_a_machine_with_a_wrong_applied_index_is_fatal(parts: tuple[Applier, Pau
     applier, machine, waiting = parts
     applier._machine = _Behind(machine)  # type: ignore[assignment]
     applier.submit([entry(1, b"\x00")])
-    with pytest.raises(StateMachineError, match="is at 0 after it applied 1"):
+    with pytest.raises(StateMachineError, match=r"is 0 after apply\(\), expected 1"):
         applier.run()
     assert not waiting.results, "nobody was told that it was applied"
 
@@ -201,7 +201,7 @@ def test_a_flush_beyond_the_applied_entries_is_fatal(parts: tuple[Applier, Pausi
     applier._flushed(1, None)
     assert not errors and applier.flushed_index == 1
     applier._flushed(2, None)
-    assert applier.flushed_index == 1 and "flushed 2, it was given 1" in str(errors[0])
+    assert applier.flushed_index == 1 and "returned 2, but the last entry is 1" in str(errors[0])
 
 
 @pytest.mark.parametrize("is_last", [False, True])
@@ -237,7 +237,7 @@ def test_a_gap_in_the_queue_is_never_applied(parts: tuple[Applier, Pausing, Wait
     applier.submit([entry(1, b"\x00")])
     applier.submit([entry(2, b"\x00")])
     del applier._queue[0]
-    with pytest.raises(InvariantViolation, match="entry 2 is to be applied after 0"):
+    with pytest.raises(InvariantViolation, match="expected entry 1, got 2"):
         applier.run()
     assert not machine.seen
 

@@ -87,7 +87,7 @@ async def test_an_error_result_is_raised_only_at_the_proposer(tmp_path: Path) ->
 async def test_a_proposal_from_another_thread_is_refused_and_not_applied(tmp_path: Path) -> None:
     async with Cluster(tmp_path, size=1) as cluster:
         node = cluster.nodes[await cluster.leader()]
-        with pytest.raises(RuntimeError, match="on the thread of its event loop"):
+        with pytest.raises(RuntimeError, match="not on the node's event loop thread"):
             await asyncio.to_thread(lambda: asyncio.run(node.propose(b"add x 1")))
         assert await add(node) == 1
 
@@ -497,7 +497,7 @@ async def test_a_flush_that_returns_nothing_ends_the_node(tmp_path: Path) -> Non
         cluster.machines[1].flush = lambda: None  # type: ignore[method-assign]
         cluster.machines[1].wants_flush = True
         assert await add(cluster.nodes[1]) == 1
-        with pytest.raises(StateMachineError, match=r"flush .* returned NoneType"):
+        with pytest.raises(StateMachineError, match=r"flush\(\) returned NoneType"):
             await cluster.nodes[1].wait_stopped()
 
 

@@ -62,7 +62,7 @@ def brute_index(requirement: AckRequirement, view: AckView) -> int:
         return min(said[1:3]) if requirement.stage is AckStage.APPLIED else said.persisted_index
 
     who = frozenset(m for m in view.members if counts(requirement, view.membership, m))
-    if requirement.is_nothing:
+    if requirement.is_empty:
         return max(map(has, who), default=0)
     fits = [some for some in subsets(who) if is_met_by(requirement, view, some)]
     best = max((min(map(has, some)) for some in fits), default=0)
@@ -84,7 +84,7 @@ def test_the_index_is_the_best_that_some_set_of_members_has(
 @given(requirements(), views(), st.integers(1, 9))
 def test_an_entry_is_judged_by_the_same_rule(requirement: AckRequirement, view: AckView, index: int) -> None:
     verdict = judge(requirement, view, index)
-    assert verdict.is_met is (requirement.is_nothing or index <= brute_index(requirement, view))
+    assert verdict.is_met is (requirement.is_empty or index <= brute_index(requirement, view))
     has = indexes(requirement.stage, view)
     assert verdict.acked == sum(
         counts(requirement, view.membership, m) and m != view.leader and has[m] >= index for m in has
@@ -122,7 +122,7 @@ def test_a_strengthened_requirement_is_met_only_if_both_are(
     both = combine_requirements(base, by)
     index = policy_index(both, view)
     for one in (base, by):
-        if not one.is_nothing:
+        if not one.is_empty:
             assert index <= policy_index(one, view)
     assert combine_requirements(base, base) == base
     assert combine_requirements(both, by) == both
@@ -138,7 +138,7 @@ def test_an_impossible_requirement_is_unmet_even_if_everyone_has_everything(
         for leader in membership.voters
     ]
     assert bool(unsatisfiable_reasons(requirement, membership)) is (
-        any(by_leader) and not requirement.is_nothing
+        any(by_leader) and not requirement.is_empty
     )
 
 

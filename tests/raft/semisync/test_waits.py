@@ -609,13 +609,13 @@ def test_the_verdict_equals_a_plain_reading_of_the_rules(
     seen = AckView(view_term, LEADER, _LABELED, members)
     thresholds = compute_thresholds(request, settings, seen, 3, OWN, 0)
     has_wish = request is not None and request.asks
-    is_free = on_timeout is OnTimeout.DEGRADE and not requirement.is_nothing and not has_wish
+    is_free = on_timeout is OnTimeout.DEGRADE and not requirement.is_empty and not has_wish
     is_free &= state is AckState.DEGRADED or (state is AckState.RECOVERING and is_overdue)
     for index, term in product((1, 2, 3, 4), (2, 3)):
         verdict = thresholds.of(index, term, is_overdue=is_overdue)
         is_there = view_term == 3 and judge(thresholds.full, seen, index).is_met
         with _explained(thresholds, index, term):
-            if thresholds.full.is_nothing:
+            if thresholds.full.is_empty:
                 assert verdict is Verdict.MET
             else:
                 assert (verdict is Verdict.MET) == is_there
@@ -627,12 +627,12 @@ def test_the_verdict_equals_a_plain_reading_of_the_rules(
                 assert on_timeout is OnTimeout.DEGRADE and requirement.replicas + len(requirement.rules)
                 assert state is not AckState.SYNC
                 own = AckRequirement(request.replicas if request else 0, counts_learners=True)
-                assert own.is_nothing or judge(own, seen, index).is_met
+                assert own.is_empty or judge(own, seen, index).is_met
                 assert not has_wish or (request is not None and request.replicas)
             if verdict is Verdict.UNMET and not is_overdue and wait_no_replica:
                 assert state is AckState.DEGRADED and on_timeout is OnTimeout.FAIL
             may_be_met = view_term < 3 or judge(thresholds.full, seen, index).is_possible
-            is_lifted = state is AckState.DEGRADED and not requirement.is_nothing
+            is_lifted = state is AckState.DEGRADED and not requirement.is_empty
             if verdict is Verdict.UNMET and not is_overdue:
                 assert is_lifted or not (wait_no_replica or may_be_met)
             if verdict is None and not (is_overdue or wait_no_replica) and on_timeout is OnTimeout.FAIL:

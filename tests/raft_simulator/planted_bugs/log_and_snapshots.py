@@ -110,11 +110,11 @@ class SnapshotDropsAcknowledged(Raft):
 
 
 class _RepliesAtOnce(Driver):
-    def _carry_out(self, ready: Ready, outgoing: list[Message]) -> None:
+    def _process_ready(self, ready: Ready, outgoing: list[Message]) -> None:
         if ready.append is not None:
             ready.messages += ready.append.replies
             ready.append = replace(ready.append, replies=())
-        super()._carry_out(ready, outgoing)
+        super()._process_ready(ready, outgoing)
 
 
 class RepliesBeforeWrite(Node):
