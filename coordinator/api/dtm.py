@@ -357,7 +357,7 @@ class DtmWorkflows:
             raise BadRequest("op and status are required, and status must be succeed or failed")
         now = time.time_ns() // 1_000_000
         outcome = Outcome("step", "", _STATUSES[body.text("status")], body.text("data"), now, now)
-        await self._coordinator.workflows.dtm.note(bodies.read_gid(body), key, outcome, scope)
+        await self._coordinator.workflows.dtm.record_outcome(bodies.read_gid(body), key, outcome, scope)
         return {}
 
     async def submit(self, body: Fields, scope: Scope) -> dict[str, Any]:

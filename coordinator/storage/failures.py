@@ -28,7 +28,7 @@ KEYS_MAX: Final = 2_000
 """Beyond this many failure keys in a workflow, each step stores only its last failure, with no traceback."""
 
 FUNCTION: Final = CallKey("", "action")
-"""Stands for the workflow's function, whose failure halts the workflow."""
+"""The call key of the workflow's function, whose failure halts the workflow."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -152,7 +152,7 @@ class UnfinishedIndex:
         few elements, however many long-running workflows there are."""
 
     async def load(self) -> None:
-        """Read everything again. `receive` keeps it up to date."""
+        """Reload the indexes from the store. `receive` then keeps them up to date."""
         items = [
             item for index in UNFINISHED_INDEXES for item in await self._kv.range(index, prefix_end(index))
         ]

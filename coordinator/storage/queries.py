@@ -27,8 +27,7 @@ from coordinator.transaction import ShownStatus, Status, Transaction
 AFTER_SLASH: Final = "0"
 """Sorts after the slash that follows a time, and so after all entries with that time."""
 SKIPPED_MAX: Final = 1_000
-"""The most non-matching transactions that a bounded search reads per page. This takes a fraction of a
-second."""
+"""How many non-matching transactions a bounded search may read per page. This takes under a second."""
 
 
 @dataclass(frozen=True, slots=True)

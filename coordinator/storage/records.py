@@ -244,8 +244,7 @@ async def read(kv: KV, gid: str) -> Stored | None:
 
 
 def _can_read_by_key(state: Mapping[str, Any]) -> bool:
-    """Return whether all of a transaction's keys can be derived from its state, so that no range read is
-    needed."""
+    """Return whether all of a transaction's keys can be derived from its state, without a range read."""
     if "passes_results" in state.get("options", ()):
         return False
     if state["model"] in TWO_PHASE:

@@ -26,8 +26,7 @@ from kvstore.store import Store
 INSTANCES_MAX: Final = 1000
 """The most instances of a service that are read. Each call to the service reads all of them."""
 REGISTRATIONS_BYTES_MAX: Final = 4 << 20
-"""The total size limit of these keys and values, since a client may name a range that holds
-unrelated data."""
+"""The size limit of a service's registrations, since a client may name a range with unrelated data."""
 
 type Items = Iterable[tuple[bytes, bytes]]
 
@@ -60,7 +59,7 @@ async def addresses_of(store: Store, name: str) -> list[str]:
     except (ApiError, StateError) as error:
         raise OSError(str(error)) from error
     if sum(len(key) + len(stored) for key, stored in found) > REGISTRATIONS_BYTES_MAX:
-        raise OSError(f"its keys and values have more than {REGISTRATIONS_BYTES_MAX} bytes")
+        raise OSError(f"its keys and values exceed {REGISTRATIONS_BYTES_MAX} bytes")
     return read((key, split_stored(stored)[1]) for key, stored in found)
 
 

@@ -21,11 +21,11 @@ from coordinator.transaction import CallStatus, Effects, Result, Status
 from quorumlog._protocol.entries import FIELDS, REQUIRED_FIELDS
 from quorumlog._protocol.state import Run
 
-UNKNOWN_KEY: Final = "this version knows no such key"
+UNKNOWN_KEY: Final = "this version does not recognize the key"
 NOT_JSON: Final = "its value is not JSON"
 WRONG_SHAPE: Final = "its value lacks a field, or has one of the wrong type"
-NOT_PACKED: Final = "its binary value is damaged"
-INCOMPLETE: Final = "another record of its transaction is missing, or does not fit to it"
+CORRUPT_BINARY: Final = "its binary value is corrupt"
+INCOMPLETE: Final = "another record of its transaction is missing or inconsistent with it"
 """The problems that a record can have. They never quote its value."""
 
 type Shape = Callable[[Any], Any]
@@ -90,7 +90,7 @@ def _fields(shape: Shape, names: str) -> dict[str, Shape]:
 # --- values -------------------------------------------------------------------------------------------------
 
 _MS: Final = _up_to(10**14)
-"""A time that can be shown as a date. Workers may report times up to this one."""
+"""A timestamp that can be formatted as a date. The bound is the latest time that a worker may report."""
 _NULL: Final = type(None)
 _STRINGS: Final = _list(str)
 
@@ -225,7 +225,7 @@ class Kind(NamedTuple):
     key: str
     """A regular expression for what follows `keys.PREFIX`, in which NAME is an escaped name."""
     shape: Shape | None
-    """None if the value is not JSON, but any text."""
+    """The shape of the JSON value; None if the value is not JSON."""
     fallback: bytes | None = None
     """A harmless value to substitute for a corrupt one. If None, a corrupt record is omitted."""
     is_essential: bool = False
@@ -324,7 +324,7 @@ def problem(key: str, value: bytes) -> str | None:
     if kind is None:
         return UNKNOWN_KEY
     if kind.is_intact is not None and (kind.shape is None or packing.is_packed(value)):
-        return None if kind.is_intact(value) else NOT_PACKED
+        return None if kind.is_intact(value) else CORRUPT_BINARY
     check = _cached_value_problem if len(value) <= encoding.CACHED_BYTES_MAX else _value_problem
     return check(kind.shape, value)
 

@@ -20,9 +20,8 @@ URLS_MAX: Final = 100
 class Topic:
     name: str
     urls: dict[str, str]
-    """The subscribed URLs, each with a remark of the subscriber."""
+    """The subscribed URLs, each with the subscriber's remark."""
     version: int
-    """Increases with each change."""
 
 
 async def topics(kv: KV) -> list[Topic]:
@@ -43,22 +42,22 @@ def subscription(url: str, remark: str) -> Callable[[Topic], None]:
     return subscribe
 
 
-def cancellation(url: str) -> Callable[[Topic], None]:
+def unsubscription(url: str) -> Callable[[Topic], None]:
     """Return the change that removes a URL. The URL may be redacted, since DTM's admin page takes it from a
     listing."""
 
     def unsubscribe(topic: Topic) -> None:
         found = [url] if url in topic.urls else [each for each in topic.urls if redact_url(each) == url]
         if not found:
-            raise NotFound(f"{redact_url(url)} has not subscribed to the topic {topic.name}")
+            raise NotFound(f"{redact_url(url)} is not subscribed to topic {topic.name}")
         if len(found) > 1:
-            raise Conflict(f"several subscribers of the topic {topic.name} match {url}: give the whole URL")
+            raise Conflict(f"several subscribers of topic {topic.name} match {url}: pass the full URL")
         del topic.urls[found[0]]
 
     return unsubscribe
 
 
-async def changed(kv: KV, name: str, change: Callable[[Topic], None]) -> Write:
+async def update_write(kv: KV, name: str, change: Callable[[Topic], None]) -> Write:
     """Return the write that applies `change` to a topic. It fails if the topic changes in the meantime."""
     key = keys.topic_key(name)
     item = await kv.get(key)
@@ -68,18 +67,18 @@ async def changed(kv: KV, name: str, change: Callable[[Topic], None]) -> Write:
         item is None
         and len(await kv.range(keys.TOPIC, prefix_end(keys.TOPIC), limit=TOPICS_MAX)) == TOPICS_MAX
     ):
-        raise TooMany(f"the cluster has reached its limit of {TOPICS_MAX} topics. Delete one that is unused")
+        raise TooMany(f"the cluster has reached its limit of {TOPICS_MAX} topics. Delete an unused one")
     value = encoding.encode({"name": name, "urls": topic.urls, "version": topic.version + 1})
     return Write({key: item.revision if item is not None else 0}, {key: value})
 
 
-async def removed(kv: KV, name: str) -> Write:
+async def delete_write(kv: KV, name: str) -> Write:
     """Return the write that deletes a topic, even a corrupt one. Raises NotFound."""
     key = keys.topic_key(name)
     try:
         item = await kv.get(key)
-    except Unreadable as damaged:
-        return Write({key: damaged.revision}, deletes=[key])
+    except Unreadable as error:
+        return Write({key: error.revision}, deletes=[key])
     if item is None:
         raise NotFound(f"there is no topic {name}")
     return Write({key: item.revision}, deletes=[key])

@@ -24,7 +24,6 @@ from quorumlog._protocol.rewinds import Rewind, find_step, without_void
 from quorumlog._protocol.state import Run
 
 LISTED_STEPS_MAX: Final = 20
-"""The limit on steps listed in a message. The rest are only counted."""
 
 
 class Actions:
@@ -37,7 +36,7 @@ class Actions:
     def __init__(self, flows: Workflows, transaction: Transaction, operator: Operator) -> None:
         call = workflows.call_of(transaction)
         if call is None:
-            why = "is not a workflow that workers run"
+            why = "is not a worker-run workflow"
             is_removed = transaction.model == "workflow" and transaction.status.is_final
             raise Conflict(f"transaction {transaction.gid} {'has ended' if is_removed else why}")
         self._flows = flows
@@ -58,12 +57,12 @@ class Actions:
     async def _describe_delivery(self, kind: str, name: str, *, is_new: bool) -> list[str]:
         """Describe a delivery. To catch typos, a dry run warns if the workflow awaits a different name."""
         if not is_new:
-            return [f"Nothing changes: it has got the {kind} {name} already."]
-        effects = [f"It gets the {kind} {name}."]
+            return [f"Nothing changes: it has already received the {kind} {name}."]
+        effects = [f"It receives the {kind} {name}."]
         awaited = await self._awaited_deliveries() if self._operator.is_dry_run else []
         if awaited and (kind, name) not in awaited:
             others = ", ".join(f"the {type_} {label}" for type_, label in awaited[:LISTED_STEPS_MAX])
-            effects.append(f"It is not waiting for that now, but for {others}.")
+            effects.append(f"It is currently waiting for something else: {others}.")
         return effects
 
     async def _awaited_deliveries(self) -> list[tuple[str, str]]:
@@ -84,7 +83,7 @@ class Actions:
             try:
                 entry = find_step((each for each in failing if each.type == step.op), step.branch_id)
             except NotFound:
-                entry = _find_completion(journal, step, result) or _refuse_to_complete(failing)
+                entry = _find_completion(journal, step, result) or _raise_not_failing(failing)
             key, name = CallKey(entry.id, step.op), redact(entry.name)
             if _find_completion(journal, key, result):
                 return Decision(workflow.run)
@@ -101,8 +100,8 @@ class Actions:
             name = earlier.name
         label = "compensation" if step.op == "compensate" else "step"
         return [
-            f"The {label} {name} is not retried, and counts as done.",
-            "If an attempt is running and succeeds or refuses, that is the outcome instead.",
+            f"The {label} {name} is marked as done and will not be retried.",
+            "If a running attempt succeeds or is refused, its outcome takes precedence.",
         ]
 
     async def _failing_steps(self, workflow: Workflow, journal: Sequence[Entry]) -> list[Entry]:
@@ -141,21 +140,21 @@ class Actions:
             await self._apply(decide, f"cannot run again from {step}")
         except NotRunning:
             raise Conflict(
-                f"workflow {self._gid} has ended, and its callers may know how. Its work stands unless it"
-                " was compensated, and a workflow with a new id would do it again"
+                f"workflow {self._gid} has ended, and its callers may have seen the outcome. Its effects"
+                " remain unless they were compensated, and a workflow with a new id would repeat them"
             ) from None
         return effects
 
     async def release(self) -> list[str]:
-        """Lift a hold of a workflow that was restored from a backup."""
+        """Lift a hold on a workflow that was restored from a backup."""
         return await self._lift_hold(holds.release, "release", "cannot be released")
 
     async def accept(self) -> list[str]:
         """Let a workflow continue although it diverges from its earlier run."""
-        return await self._lift_hold(holds.accept, "accept", "stays as it is")
+        return await self._lift_hold(holds.accept, "accept", "was not changed")
 
     async def _lift_hold(
-        self, lift: Callable[[Run, str, int], tuple[Decision, str]], action: str, refusal: str
+        self, lift: Callable[[Run, str, int], tuple[Decision, str]], action: str, error_prefix: str
     ) -> list[str]:
         effect = ""
 
@@ -168,19 +167,19 @@ class Actions:
             return decision
 
         try:
-            await self._apply(decide, refusal)
+            await self._apply(decide, error_prefix)
         except NotRunning:
             raise Conflict(f"workflow {self._gid} has ended") from None
         return [effect]
 
-    async def _apply(self, decide: Callable[[Workflow], Awaitable[Decision]], refusal: str) -> None:
+    async def _apply(self, decide: Callable[[Workflow], Awaitable[Decision]], error_prefix: str) -> None:
         async def decide_with_context(workflow: Workflow) -> Decision:
             try:
                 return await decide(workflow)
             except NotRunning:
                 raise
             except (Conflict, NotFound) as error:
-                raise type(error)(f"workflow {self._gid} {refusal}: {error}") from None
+                raise type(error)(f"workflow {self._gid} {error_prefix}: {error}") from None
 
         await self._flows.store.apply(self._service, self._gid, decide_with_context, self._operator)
 
@@ -194,19 +193,19 @@ def _find_completion(journal: Sequence[Entry], step: CallKey, result: str) -> En
     return None
 
 
-def _refuse_to_complete(failing: Sequence[Entry]) -> NoReturn:
+def _raise_not_failing(failing: Sequence[Entry]) -> NoReturn:
     named = ", ".join(f"{step.id}/{step.type} ({redact(step.name)})" for step in failing[:LISTED_STEPS_MAX])
-    raise NotFound(f"what is failing is {named}" if failing else "none of its steps is failing")
+    raise NotFound(f"the failing steps are {named}" if failing else "none of its steps is failing")
 
 
 def _describe(rewind: Rewind) -> Iterator[str]:
     yield f"It runs again from step {_list_steps([rewind.step])}."
     if to_undo := rewind.to_undo():
-        yield f"First these steps are undone, in this order: {_list_steps(to_undo)}."
+        yield f"These steps are undone first, in this order: {_list_steps(to_undo)}."
     if without_undo := rewind.without_undo():
-        yield f"These have no undo, so their effects stay, and may happen again: {_list_steps(without_undo)}."
+        yield f"These steps have no undo, so their effects remain and may recur: {_list_steps(without_undo)}."
     if rewind.releases_lock:
-        yield "It releases its lock, and waits for it again."
+        yield "It releases its lock and waits to reacquire it."
 
 
 def _list_steps(steps: Sequence[Entry]) -> str:

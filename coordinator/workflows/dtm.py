@@ -30,20 +30,19 @@ class DtmRequests:
         deps: Dependencies,
         *,
         write: Writer,
-        existing: Callable[[str], Awaitable[Stored]],
+        read_transaction: Callable[[str], Awaitable[Stored]],
     ) -> None:
-        """`existing` returns the current state of a transaction."""
         self._deps = deps
         self._write = write
-        self._existing = existing
+        self._read_transaction = read_transaction
 
     async def progress(self, transaction: Transaction) -> tuple[str, Sequence[Step]]:
         """Return a workflow's result, if it has one, and its recorded steps."""
         kv, gid = self._deps.kv, transaction.gid
-        stored = await self._existing(gid)
+        stored = await self._read_transaction(gid)
         return await workflows.result(kv, stored), await workflows.steps(kv, gid)
 
-    async def note(self, gid: str, key: CallKey, outcome: Outcome, scope: Scope = UNBOUND) -> None:
+    async def record_outcome(self, gid: str, key: CallKey, outcome: Outcome, scope: Scope = UNBOUND) -> None:
         """Store a step's outcome, unless it is already stored. Raises Conflict."""
         outcome_key = workflows.outcome_key(gid, key)
         while True:
@@ -80,7 +79,7 @@ class DtmRequests:
 
     async def _workflow(self, gid: str, scope: Scope) -> Stored:
         """Return a workflow that one of DTM's clients runs or has run."""
-        stored = await self._existing(gid)
+        stored = await self._read_transaction(gid)
         transaction = stored.transaction
         scope.check(transaction)
         # A tombstone does not record who ran the workflow, but a worker's workflow always has a service.
@@ -90,7 +89,7 @@ class DtmRequests:
             else workflows.call_of(transaction)
         )
         if transaction.model != "workflow" or has_worker:
-            raise NotDtmWorkflow(f"transaction {gid} is not a workflow of DTM's clients")
+            raise NotDtmWorkflow(f"transaction {gid} is not a DTM client workflow")
         return stored
 
 

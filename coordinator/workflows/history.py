@@ -83,8 +83,8 @@ class Step:
 
     @property
     def attempt_count(self) -> int:
-        has_answer = bool(self.failures) and self.state in (State.DONE, State.REFUSED)
-        return max(self.attempts, self.failure_count + has_answer)
+        has_outcome = bool(self.failures) and self.state in (State.DONE, State.REFUSED)
+        return max(self.attempts, self.failure_count + has_outcome)
 
 
 class Records(NamedTuple):
@@ -360,7 +360,7 @@ def _enclosing_branches(step_id: str) -> Iterator[re.Match[str]]:
 
 
 def open_steps(steps: Iterable[Step]) -> list[Step]:
-    """Return the steps for which a workflow waits, the failing ones first."""
+    """Return the steps that a workflow is waiting for, with failing steps first."""
     return sorted((step for step in steps if step.state.is_open), key=lambda step: not step.failures)
 
 
@@ -406,7 +406,7 @@ def _attempts(step: Step, *, is_hidden: bool) -> Iterator[Attempt]:
         yield replace(failed, retry_unix_ms=failure.retry_unix_ms)
     began, reason = step.last_began or step.began, MASK if is_hidden else step.reason
     if step.state in (State.DONE, State.TIMED_OUT):
-        detail = step.type if step.state is State.DONE else f"the {step.type} did not come in time"
+        detail = step.type if step.state is State.DONE else f"the {step.type} did not arrive in time"
         yield attempt(step.worker, began, step.ended, Result.DONE, detail)
     elif step.state is State.REFUSED:
         yield attempt(step.worker, began, step.ended, Result.REFUSED, reason)

@@ -64,7 +64,7 @@ async def _inspect(flows: Workflows, transaction: Transaction) -> Inspection:
         build_history(found, deadlines, now.unix_ms, has_ended=transaction.status.is_final),
         function=call.function if call else next(iter(transaction.tags), ""),
         is_hidden=await is_hidden(flows, transaction),
-        arguments=latest_arguments or (call.arguments if call else _data_for_dtm(transaction)),
+        arguments=latest_arguments or (call.arguments if call else _dtm_payload(transaction)),
         progress=await _text(kv, journals.progress_key(gid)),
         result=result,
         parent=run.parent or await _text(kv, journals.parent_key(gid)),
@@ -89,7 +89,7 @@ async def is_hidden(flows: Workflows, transaction: Transaction) -> bool:
 
 
 def without_values(workflow: Transaction) -> Transaction:
-    """Return a workflow without its arguments, and without the reason of its rollback."""
+    """Return a workflow with its arguments removed and its rollback reason masked."""
     return replace(workflow, custom_data="", rollback_reason=workflow.rollback_reason and MASK)
 
 
@@ -98,7 +98,7 @@ async def for_operators(flows: Workflows, transaction: Transaction) -> Transacti
     return without_values(transaction) if await is_hidden(flows, transaction) else transaction
 
 
-def _data_for_dtm(transaction: Transaction) -> str:
+def _dtm_payload(transaction: Transaction) -> str:
     return as_text(transaction.branches[0].payload) if transaction.branches else ""
 
 

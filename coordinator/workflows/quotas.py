@@ -17,14 +17,14 @@ from coordinator.storage.kv import Write, Writer
 from coordinator.workflows.index import Index, Service, recent_starts
 
 SERVICES_MAX: Final = 1_000
-"""Services that have a worker, an unfinished workflow or a schedule."""
+"""The limit on services that have a worker, an unfinished workflow or a schedule."""
 WORKERS_MAX: Final = 2_000
-"""Running workers of one service. Each writes a heartbeat every second."""
+"""The limit on live workers per service. Each writes a heartbeat every second."""
 QUEUES_MAX: Final = 1_000
-"""Functions of one service that have a concurrency limit or a rate limit, and are in use."""
+"""The limit on functions per service that are in use and have a concurrency or rate limit."""
 SWEEP_INTERVAL_S: Final = 2.0
 SWEPT_KEYS_MAX: Final = 100
-"""The most keys that one sweep deletes. The rest follow with the next sweeps."""
+"""The most keys that one sweep deletes. Later sweeps delete the rest."""
 
 
 class Quotas:

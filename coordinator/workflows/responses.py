@@ -12,7 +12,7 @@ from quorumlog._protocol.state import Run
 
 
 class Claimed(NamedTuple):
-    """The worker owns the workflow."""
+    """The result of a successful claim: the worker owns the workflow."""
 
     run: Run
     transaction: Transaction
@@ -21,7 +21,7 @@ class Claimed(NamedTuple):
 
 
 class Appended(NamedTuple):
-    """The worker still owns the workflow."""
+    """The result of a successful append: the worker still owns the workflow."""
 
     run: Run
     entries: Sequence[Entry]

@@ -45,7 +45,7 @@ class _Waiters:
 
 
 class Slots:
-    """Takes slots on behalf of claims, batching the writes to each queue."""
+    """Acquires slots for claims, batching the writes to each queue."""
 
     def __init__(self, deps: Dependencies, index: Index, write: Writer) -> None:
         self._deps = deps

@@ -103,13 +103,13 @@ class EtcdKV:
         try:
             return self._mirror.items.get(key)
         except sqlite3.Error as error:
-            raise self._mark_lost(MirrorLost.of_file(error), may_be_applied=False) from error
+            raise self._mark_lost(MirrorLost.from_sqlite_error(error), may_be_applied=False) from error
 
     async def range(self, start: str, end: str, *, limit: int = 0, backwards: bool = False) -> list[Item]:
         try:
             return self._mirror.items.range(start, end, limit=limit, backwards=backwards)
         except sqlite3.Error as error:
-            raise self._mark_lost(MirrorLost.of_file(error), may_be_applied=False) from error
+            raise self._mark_lost(MirrorLost.from_sqlite_error(error), may_be_applied=False) from error
 
     async def write(self, write: Write) -> int | None:
         if self._lost is not None:
@@ -188,12 +188,12 @@ class EtcdKV:
         try:
             self._mirror.check(header, since)
             async with asyncio.timeout(TIMEOUT_S):
-                await self._mirror.reach(revision)
+                await self._mirror.wait_for_revision(revision)
         except MirrorLost as error:
             raise self._mark_lost(error, may_be_applied=is_write) from error
         except TimeoutError:
-            late = f"etcd has answered, but its watch has not caught up within {TIMEOUT_S:g} s"
-            raise KVUnavailable(late, may_be_applied=is_write) from None
+            message = f"etcd responded, but the watch did not catch up within {TIMEOUT_S:g} s"
+            raise KVUnavailable(message, may_be_applied=is_write) from None
 
     def _mark_lost(self, error: MirrorLost, *, may_be_applied: bool) -> KVUnavailable:
         """Stop `run`, and return the error for the request that detected the loss."""

@@ -83,10 +83,8 @@ class MirrorLost(Exception):
     """The mirror can no longer be maintained. The process must restart."""
 
     @classmethod
-    def of_file(cls, error: sqlite3.Error) -> MirrorLost:
-        return cls(
-            f"cannot keep a copy of the records in a temporary file, for which TMPDIR needs room: {error}"
-        )
+    def from_sqlite_error(cls, error: sqlite3.Error) -> MirrorLost:
+        return cls(f"cannot mirror the records to a temporary file (check free space in TMPDIR): {error}")
 
 
 class _Follower(NamedTuple):
@@ -120,7 +118,7 @@ class Mirror:
         self._followers.append(follower)
         return lambda: self._followers.remove(follower)
 
-    async def reach(self, revision: int) -> None:
+    async def wait_for_revision(self, revision: int) -> None:
         """Wait until the mirror has a revision, which must have changed one of its keys."""
         if revision > self.revision:
             self._awaited_revision = max(self._awaited_revision, revision)
@@ -137,7 +135,7 @@ class Mirror:
             )
         if header.revision < revision_before:
             raise MirrorLost(
-                f"etcd's revision has gone back from {revision_before} to {header.revision} at its member"
+                f"etcd's revision has gone back from {revision_before} to {header.revision} on member"
                 f" {header.member_id:x}, which was restored from a snapshot or has lost writes"
             )
 
@@ -154,7 +152,7 @@ class Mirror:
                     )
             self.items, loaded = loaded, self.items
         except sqlite3.Error as error:
-            raise MirrorLost.of_file(error) from error
+            raise MirrorLost.from_sqlite_error(error) from error
         finally:
             loaded.close()
         self.cluster_id = header.cluster_id
@@ -177,11 +175,11 @@ class Mirror:
                 is_compacted = True
             except ClientError as error:
                 if error.code != logged:
-                    logger.warning("cannot follow the changes in etcd, will retry: %s", error)
+                    logger.warning("cannot watch etcd, will retry: %s", error)
                 logged = error.code
                 await asyncio.sleep(RETRY_BACKOFF_S)
             except sqlite3.Error as error:
-                raise MirrorLost.of_file(error) from error
+                raise MirrorLost.from_sqlite_error(error) from error
 
     async def _watch_until_stalled(self) -> None:
         """Apply events until the watch breaks, or stalls while events are outstanding."""
@@ -194,7 +192,7 @@ class Mirror:
                 if self.revision > previous_revision:
                     self._stall_s = STALL_S_MIN
                 elif is_behind:
-                    logger.info("etcd's watch has sent nothing for %g s; opening another", self._stall_s)
+                    logger.info("no events from the etcd watch for %g s; reopening it", self._stall_s)
                     self._stall_s = min(2 * self._stall_s, STALL_S_MAX)
                     self._waiters = sorted(waiter for waiter in self._waiters if not waiter[2].done())
                     return
@@ -235,7 +233,7 @@ class Mirror:
                 if wanted:
                     receive(wanted)
             except Exception as error:  # any client of etcd can write a malformed record
-                logger.error("a record below %s cannot be read: %s", prefix, type(error).__name__)
+                logger.error("cannot read a record under %s: %s", prefix, type(error).__name__)
                 receive(None)
 
     def _advance(self, revision: int) -> None:

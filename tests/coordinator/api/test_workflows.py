@@ -230,7 +230,7 @@ async def test_an_event(url: str) -> None:
         with pytest.raises(Stopped):
             await wait.run("3")
         await wait.send("1", "paid", {"euros": 3})  # a retry of one that it has received
-        with pytest.raises(Rejected, match="waits for no event: it has ended"):
+        with pytest.raises(Rejected, match="cannot receive events: it has ended"):
             await wait.send("1", "shipped")
 
 

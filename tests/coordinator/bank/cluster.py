@@ -77,7 +77,7 @@ class Node(ReplicatedNode):
             self.cluster.unheard.update(write.puts)
             raise
 
-    async def happens(self, event: str) -> None:
+    async def on_event(self, event: str) -> None:
         await self.awake.wait()
 
     async def ask(self, request: Request) -> Answer:

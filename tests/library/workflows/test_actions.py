@@ -54,18 +54,18 @@ async def test_events_and_messages_are_delivered_once_and_recorded_with_who_and_
         await flow.start("1")
         assert await act(world, "send?event=ok&dry_run=true", "0") == {
             "gid": "1",
-            "effects": ["It gets the event ok."],
+            "effects": ["It receives the event ok."],
         }
         for _ in range(2):
             await act(world, "send?event=ok", '{"by": "phone"}')
             await act(world, "send?message=note&message_id=7", "1")
         assert "different data" in await refusal(world, "send?event=ok&dry_run=true", "2")
         again = await act(world, "send?event=ok&dry_run=true", '{"by": "phone"}')
-        assert again["effects"] == ["Nothing changes: it has got the event ok already."]
+        assert again["effects"] == ["Nothing changes: it has already received the event ok."]
         await act(world, "send?message=note")
         assert await flow.result("1") == [{"by": "phone"}, 1, None]
         again = await act(world, "send?message=note&message_id=7&dry_run=true", "1")
-        assert again["effects"] == ["Nothing changes: it has got the message note already."]
+        assert again["effects"] == ["Nothing changes: it has already received the message note."]
     assert await recorded(world) == ["send event ok by ada: why", *["send message note by ada: why"] * 2]
 
 
@@ -85,7 +85,7 @@ async def test_a_dry_run_warns_if_something_else_is_awaited(
         await waits(world)
         _, *warnings = (await act(world, f"send?{sent}&dry_run=true"))["effects"]
     assert warnings == (
-        [] if is_awaited else ["It is not waiting for that now, but for the message approval."]
+        [] if is_awaited else ["It is currently waiting for something else: the message approval."]
     )
 
 
@@ -295,9 +295,9 @@ async def test_a_dry_run_says_what_is_undone_and_what_is_not(world: World, diary
     await run_for(1, world, order)
     assert (await act(world, "rerun?step=01&dry_run=true"))["effects"] == [
         'It runs again from step 01 (["key"]).',
-        "First these steps are undone, in this order: 04 (write), 03 (write).",
-        "These have no undo, so their effects stay, and may happen again: 02 (write).",
-        "It releases its lock, and waits for it again.",
+        "These steps are undone first, in this order: 04 (write), 03 (write).",
+        "These steps have no undo, so their effects remain and may recur: 02 (write).",
+        "It releases its lock and waits to reacquire it.",
     ]
     assert world.journal("1", "rewind") == await recorded(world) == []
 

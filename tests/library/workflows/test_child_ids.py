@@ -64,7 +64,7 @@ async def test_a_start_with_another_id_halts_until_the_recorded_one_is_first(wor
 async def test_only_accept_lets_a_start_with_another_id_go_on(world: World, diary: Diary, how: str) -> None:
     async with paying(world, diary) as child:
         await run_for(1, world, ordering(child, how, {"eu": "a"}))
-        assert "409 workflow 1 stays as it is: it has not halted" in await refusal(world, "accept?")
+        assert "409 workflow 1 was not changed: it has not halted" in await refusal(world, "accept?")
         async with running(world, ordering(child, how, {"us": "b"})) as flow:
             await asyncio.sleep(10)
             assert "it is not held" in await refusal(world, "release?")

@@ -179,7 +179,7 @@ async def test_a_name_carries_one_value_also_after_the_end(world: World) -> None
             if not is_over:
                 await flow.send("1", "go")
             assert await flow.run("1") == [{"euros": 40, "by": "ada"}, None]
-        with pytest.raises(Rejected, match="waits for no event"):
+        with pytest.raises(Rejected, match="cannot receive events"):
             await flow.send("1", "late")
 
 

@@ -85,9 +85,9 @@ class Node(cluster.Node):
         super().kill()
         self.died.set()
 
-    async def happens(self, event: str) -> None:
+    async def on_event(self, event: str) -> None:
         self.world.happened(self, event)
-        await super().happens(event)
+        await super().on_event(event)
 
     async def ask(self, request) -> Answer:
         await asyncio.sleep(self.world.participants.takes_s)
