@@ -202,7 +202,7 @@ async def test_fewer_requests_than_processes_are_refused(shared: LocalCluster) -
     """A process without a share of the requests would send for the whole duration."""
     words = ("--endpoints", shared.endpoints[0], "--processes", "2", "--count", "1", "--duration", "0.1")
     status, out, err = await program("load.py", *words)
-    assert (status != 0, out) == (True, "")
+    assert (status, out) == (1, "")
     assert "--processes 2 exceeds --count 1" in err
 
 
