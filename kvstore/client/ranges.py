@@ -94,7 +94,7 @@ async def read_up_to_limit(
                 first = await _request(calls, operation, timeout_s)
     except TimeoutError:
         raise Unavailable(
-            f"only a part of the keys arrived within {deadline.limit_s:g} s: retry with a smaller limit "
+            f"only some of the keys arrived within {deadline.limit_s:g} s: retry with a smaller limit "
             "or a longer timeout",
             code="RESOURCE_EXHAUSTED",
         ) from None

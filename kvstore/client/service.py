@@ -59,11 +59,11 @@ class Registration:
                 try:
                     await self._register(registered)
                 except LeaseLost:
-                    logger.warning("%s is not registered at %s any more", *self._name_and_address)
+                    logger.warning("%s is no longer registered at %s", *self._name_and_address)
                 except ClientError as error:
                     if not registered.done():
                         raise
-                    logger.info("%s is not registered at %s yet: %s", *self._name_and_address, error)
+                    logger.info("%s is not yet registered at %s: %s", *self._name_and_address, error)
                     await asyncio.sleep(RETRY_BACKOFF_S)
         except Exception as error:
             if registered.done():

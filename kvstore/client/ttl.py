@@ -30,11 +30,11 @@ from kvstore.client.results import TxnResult
 from kvstore.lock_leases import new_lease
 from kvstore.pb import rpc_pb2
 
-_LATE_TEXT: Final = "the TTL ended before the put arrived"
+_LATE_TEXT: Final = "the TTL expired before the put arrived"
 
 
 class _LatePut(Unavailable, RequestRefused):
-    """A put arrived after its lease ended. The manual guarantees that this is also a RequestRefused."""
+    """A put arrived after its lease expired. The manual guarantees that this is also a RequestRefused."""
 
     fault: ClassVar[Fault] = "cluster"
 
@@ -48,7 +48,7 @@ class _KeyTtl(NamedTuple):
     @classmethod
     def of(cls, put: Put) -> _KeyTtl:
         if put.lease or put.ignore_lease:
-            raise ValueError("ttl_s excludes lease and ignore_lease")
+            raise ValueError("ttl_s cannot be combined with lease or ignore_lease")
         if not isinstance(put.ttl_s, int):
             raise TypeError(f"ttl_s must be a whole number of seconds, not {type(put.ttl_s).__name__}")
         check_seconds("ttl_s", put.ttl_s)

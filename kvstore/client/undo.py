@@ -72,7 +72,6 @@ class UndoKeys:
     """The keys that share one outcome of an undo."""
 
     count: int = 0
-    """The total number of keys."""
     keys: list[bytes] = field(default_factory=list)
     """The first thousand keys."""
 
@@ -158,7 +157,7 @@ class UndoIncomplete(OutcomeUnknown):
         self.result = result
 
     def _explain(self, reason: str) -> str:
-        return f"incomplete, at least {self.result.undone} keys are undone: {reason}"
+        return f"incomplete, at least {self.result.undone} keys were undone: {reason}"
 
 
 class UndoPolicyUnmet(PolicyUnmet):
@@ -173,7 +172,7 @@ class _Write(NamedTuple):
     key: bytes
     before: KeyValue | None
     """The key's state before the revision."""
-    mod_revision_then: int
+    mod_revision_after: int
     """The key's `mod_revision` right after the revision; 0 if absent."""
     mod_revision: int
     """The `mod_revision` that the key must still have; 0 if it must be absent."""
@@ -288,7 +287,7 @@ class Undo:
     async def _newest_revision(self, key: bytes, *, at_least: int) -> int:
         newest = await self._reader.newest_revision(key)
         if at_least > newest:
-            text = f"there is no revision {at_least} yet: the newest is {newest}"
+            text = f"revision {at_least} does not exist yet: the newest is {newest}"
             raise RequestRefused(text, code="OUT_OF_RANGE")
         return newest
 
@@ -299,7 +298,7 @@ class Undo:
 
     def _compacted_error(self) -> RequestRefused:
         return RequestRefused(
-            f"the state before revision {self._after + 1} is compacted: only a backup can bring it back",
+            f"the state before revision {self._after + 1} is compacted: only a backup can restore it",
             code="OUT_OF_RANGE",
         )
 
@@ -400,7 +399,7 @@ class Undo:
         return writes
 
     async def _has_expired(self, key: bytes) -> bool:
-        """Return whether an absent key whose former lease ended did expire, rather than being moved."""
+        """Return whether an absent key whose former lease ended really expired and was not moved."""
         if self._range and not self._has_loaded_moved_keys:
             self._moved = await moved_keys(self._reader, self._range, self._after, self._through)
             self._has_loaded_moved_keys = True
@@ -424,7 +423,7 @@ class Undo:
             remaining = [
                 each
                 for write in writes
-                for each in await self._classify({write.key: write.mod_revision_then})
+                for each in await self._classify({write.key: write.mod_revision_after})
             ]
             attempts += len(remaining) == len(writes)
             if attempts == _ATTEMPTS_MAX:

@@ -105,7 +105,7 @@ class Watchdog:
         # One last chance: after an election, the members do not all resume serving at the same time.
         if serving is None or serving is connection or await connection.serves(self._timeout_s / 4):
             return
-        if is_working() or await self._is_behind_upload(exit_stack) or is_working():
+        if is_working() or await self._is_blocked_by_upload(exit_stack) or is_working():
             return
         self._answers_at_failover = answers
         if serving.endpoint == connection.endpoint:
@@ -138,7 +138,7 @@ class Watchdog:
                 return await first_success([probe_all] * ROUNDS, round_s)
         return None
 
-    async def _is_behind_upload(self, exit_stack: AsyncExitStack) -> bool:
+    async def _is_blocked_by_upload(self, exit_stack: AsyncExitStack) -> bool:
         """Whether the probes may only be queued behind large requests. A new connection has no queue."""
         connection = self._connection
         if connection.request_bytes < UPLOAD_BYTES_MIN and ngrpc.WHY_GRPCIO is None:

@@ -1,5 +1,5 @@
 """Multi-version concurrency control: every key with all its versions, as in etcd.
 
-Read keys.py first: it shows the layout of the records in LevelDB. view.py is how reads and commands see them.
+Start with keys.py, which defines the LevelDB record layout, and view.py, which provides access to it.
 Nothing here opens a file or uses the network: the caller passes in the LevelDB.
 """

@@ -1,7 +1,7 @@
 """Delivers applied changes to subscribers in this process: in order, without gaps, and exactly once.
 
-    store.feed.follow(prefix, receive)      the changes of keys that begin with `prefix`
-    store.feed.follow_groups(receive)       everything, as the store wrote it: for watches (kvstore.watch)
+    store.feed.follow(prefix, receive)      changes to the keys under `prefix`
+    store.feed.follow_groups(receive)       all raw records, used by watches (kvstore.watch)
 
 Every change that a command writes with `Overlay.change` appears in the feed automatically.
 
@@ -23,9 +23,9 @@ from kvstore.mvcc.keys import (
     EVENT_HEAD_BYTES,
     EVENT_PUT,
     HEADER_BYTES,
+    event_payload,
     key_of_event,
     request_span,
-    stored_of_event,
     unpack_revision,
 )
 from kvstore.mvcc.range_tombstones import RangeTombstone, overlapping
@@ -83,8 +83,8 @@ class Feed:
     def follow(
         self, prefix: AnyStr, receive: Receiver[AnyStr], ignored: Sequence[AnyStr] = ()
     ) -> Callable[[], None]:
-        """Subscribe `receive` to changes of keys that begin with `prefix`, but with none of the prefixes
-        `ignored`. Return a function that unsubscribes.
+        """Subscribe `receive` to changes to keys under `prefix`, except those under an `ignored` prefix.
+        Return a function that unsubscribes.
 
         If `prefix` is a str, the keys are too, and non-ASCII keys are left out.
         """
@@ -106,7 +106,6 @@ class Feed:
         return lambda: self.subscribers.remove(receive)
 
     def publish(self, group: AppliedGroup | None) -> None:
-        """Deliver an applied group to all subscribers, or None if a snapshot has replaced the state."""
         for receive in tuple(self.subscribers):
             receive(group)
 
@@ -118,7 +117,7 @@ def _bytes(key: str | bytes) -> bytes:
 def _changes(
     group: AppliedGroup, prefix: bytes, ignored: tuple[bytes, ...], *, as_text: bool
 ) -> list[KeyChange[Any]]:
-    """Return the changes of keys that begin with `prefix`, but with none of the prefixes `ignored`.
+    """Return the changes to keys under `prefix`, except those under an `ignored` prefix.
 
     A busy coordinator makes thousands of changes a second, so compiled code is used if available.
     """
@@ -136,5 +135,5 @@ def _changes(
 
 def _change(record: bytes, event: bytes) -> KeyChange[bytes]:
     key = key_of_event(event)
-    value = stored_of_event(event, key)[HEADER_BYTES:] if event[0] == EVENT_PUT else None
+    value = event_payload(event, key)[HEADER_BYTES:] if event[0] == EVENT_PUT else None
     return KeyChange(key, value, unpack_revision(record, len(EVENT))[0])

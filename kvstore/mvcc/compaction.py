@@ -53,7 +53,7 @@ at most one seek, which adds up to 2 ms on a slow machine."""
 SLICE_BYTES_MAX = 256 * 1024
 """Maximum event bytes read per slice. At least one event is read, bounded by the request size limit."""
 LAST_SLICE_FACTOR = 8
-"""A slice may grow by this factor so that it does not stop in the middle of the compact revision. A cursor
+"""The factor by which a slice may grow to avoid stopping in the middle of the compact revision. A cursor
 there cannot record that the revision's events are all retained, so a state without kept deletes would have to
 refuse watches that start at it."""
 
@@ -139,7 +139,7 @@ def sweep_slice(
     batch = db.write_batch()
     for record in superseded.records:
         batch.delete(record)
-    if keeps_deletes and not superseded.loses_put and end != swept_end_intact(compact_revision):
+    if keeps_deletes and not superseded.removes_put and end != swept_end_intact(compact_revision):
         kept_deletes.keep(db, batch, compact_revision, swept, end, superseded.deletes)
     batch.put(META_SWEPT, end)
     batch.write()
@@ -184,7 +184,7 @@ class _Superseded:
         """Whether all events of the compact revision are known to be retained."""
         self.deletes: list[bytes] = []
         """The deletes at the compact revision, in the format that `kept_deletes.keep` expects."""
-        self.loses_put = False
+        self.removes_put = False
         """Whether a put of the compact revision is removed. A nested txn can put and then delete a key."""
 
     def read(self, events: Iterator[tuple[bytes, bytes]]) -> bool:
@@ -210,7 +210,7 @@ class _Superseded:
         if revision >= self._compact_start:
             self.is_intact = False
             self.deletes.append(revision + key_of_event(tombstone))
-            self.loses_put |= predecessor >= self._compact_start
+            self.removes_put |= predecessor >= self._compact_start
         self._seeker.seek(EVENT + predecessor)
         deleted_bytes = len(self._seeker.value()) if self._seeker.valid() else 0
         self.value_bytes += deleted_bytes + len(tombstone)

@@ -47,9 +47,9 @@ from kvstore.mvcc.compaction import SweptSlice, bytes_in_files
 from kvstore.mvcc.history import (
     Version,
     count_all,
+    index_bounds,
     version_at,
     versions_at,
-    versions_between,
     versions_with_lease,
 )
 from kvstore.mvcc.keys import (
@@ -60,7 +60,7 @@ from kvstore.mvcc.keys import (
     META_SWEPT,
     NO_COMPACTION,
     Span,
-    event_of_index,
+    event_key_for,
     index_key,
     index_prefix,
     key_of_event,
@@ -133,25 +133,25 @@ def delete_range(
     count = 0
     budget = budget or Budget()
     if span.end is None:
-        stored = (state.get if request.prev_kv else state.head)(LATEST + span.key)
-        if stored is not None:
+        payload = (state.get if request.prev_kv else state.head)(LATEST + span.key)
+        if payload is not None:
             count = 1
             keys.append(span.key)
             if request.prev_kv:
-                budget.charge(len(span.key) + len(stored) + ITEM_BYTES)
-                fill_kv(response.prev_kvs.add(), span.key, stored)
+                budget.charge(len(span.key) + len(payload) + ITEM_BYTES)
+                fill_kv(response.prev_kvs.add(), span.key, payload)
     elif not span.is_empty:
         work_bytes = 0
         for item in (state if request.prev_kv else state.without_values()).live_items(*span.latest()):
             if item is None:
                 yield
                 continue
-            record, stored = item
+            record, payload = item
             count += 1
-            work_bytes += len(stored) + RECORD_COST_BYTES
+            work_bytes += len(payload) + RECORD_COST_BYTES
             if request.prev_kv:
-                budget.charge(len(record) + len(stored) + ITEM_BYTES)
-                fill_kv(response.prev_kvs.add(), record[1:], stored)
+                budget.charge(len(record) + len(payload) + ITEM_BYTES)
+                fill_kv(response.prev_kvs.add(), record[1:], payload)
             if count <= LARGE_DELETE_KEYS:
                 keys.append(record[1:])
             if work_bytes >= SLICE_BYTES:
@@ -168,8 +168,8 @@ def delete_range(
 def delete_keys(state: Overlay, keys: Iterable[bytes]) -> None:
     revision = state.base_revision + 1
     for key in keys:
-        stored = state.head(LATEST + key)
-        if stored is not None and (lease_id := unpack_header(stored)[3]):
+        payload = state.head(LATEST + key)
+        if payload is not None and (lease_id := unpack_header(payload)[3]):
             state.detach_from_lease(lease_id, key)
         position = pack_revision(revision, state.sub)
         state.change(LATEST + key, None, position, tombstone_event(key), index_prefix(key) + position)
@@ -180,7 +180,7 @@ def delete_leased(state: Overlay, lease_id: int, first: bytes) -> None:
     them may be pending."""
     index_start = leased_meta(lease_id)
     last = state.last(index_start, index_start[:-1] + b"0")  # "0" follows "/"
-    assert last is not None, "a lease with many keys has none"
+    assert last is not None, "the lease's key index is unexpectedly empty"
     start, stop = LATEST + first, LATEST + last[0][len(index_start) :] + b"\x00"
     revision = state.base_revision + 1
     state.delete_range(
@@ -215,13 +215,13 @@ def _find_small_delete(state: Overlay, start: bytes, stop: bytes) -> Sliced[list
         if item is None:
             yield
             continue
-        record, stored_bytes = item
+        record, payload_bytes = item
         records.append(record)
         # The decision must not depend on whether this member stores the value inline or in a file.
-        size += stored_bytes if stored_bytes > HEADER_BYTES else state.record_size(record)
+        size += payload_bytes if payload_bytes > HEADER_BYTES else state.record_size(record)
         if len(records) > LARGE_DELETE_KEYS or size > SEARCHED_BYTES_MAX:
             return None
-        slice_bytes += stored_bytes + RECORD_COST_BYTES
+        slice_bytes += payload_bytes + RECORD_COST_BYTES
         if slice_bytes >= SLICE_BYTES:
             slice_bytes = 0
             yield
@@ -242,9 +242,9 @@ def _live_records(state: Overlay, start: bytes, stop: bytes) -> Iterator[tuple[b
         if written is not None:
             yield from _scan_live_records(state, start, newest.start)
             for record in written:
-                stored = state.get(record)
-                if stored is not None:
-                    yield record, len(stored)
+                payload = state.get(record)
+                if payload is not None:
+                    yield record, len(payload)
             start = max(start, newest.stop)
     yield from _scan_live_records(state, start, stop)
 
@@ -258,7 +258,7 @@ def _scan_live_records(state: Overlay, start: bytes, stop: bytes) -> Iterator[tu
 def _written_keys(
     state: Overlay, deleted: RangeTombstone, start: bytes, stop: bytes
 ) -> Sliced[list[bytes] | None]:
-    """Return, as `c` records in order, the keys in [start, stop) that were written since `deleted`; None if
+    """Return the sorted `c` records in [start, stop) that were written since `deleted`, or None if
     there are too many events to scan."""
     written: set[bytes] = set()
     read_bytes = 0
@@ -282,9 +282,9 @@ def _events_between(after: int, through: int) -> tuple[bytes, bytes]:
 def tombstones_bytes(view: View, key: bytes, range_end: bytes) -> Sliced[int]:
     """Return the size of the tombstones for all keys in a range, including already deleted keys."""
     total = work_bytes = 0
-    for record, stored in view.without_values().items(*request_span(key, range_end).latest()):
+    for record, payload in view.without_values().items(*request_span(key, range_end).latest()):
         total += 2 * len(record) + TOMBSTONE_BYTES
-        work_bytes += len(stored) + RECORD_COST_BYTES
+        work_bytes += len(payload) + RECORD_COST_BYTES
         if work_bytes >= SLICE_BYTES:
             work_bytes = 0
             yield
@@ -306,10 +306,10 @@ def write_tombstones(db: Any, deleted: RangeTombstone, earlier: Sequence[RangeTo
     with db.raw.iterator(
         start=deleted.start, stop=deleted.stop, verify_checksums=True, fill_cache=False
     ) as records:
-        for record, stored in records:
+        for record, payload in records:
             scanned += 1
-            read_bytes += len(stored)
-            if record not in deleted.excluded and not (earlier and is_deleted(earlier, record, stored)):
+            read_bytes += len(payload)
+            if record not in deleted.excluded and not (earlier and is_deleted(earlier, record, payload)):
                 key = record[1:]
                 position = pack_revision(deleted.revision, sub)
                 batch.put(EVENT + position, tombstone_event(key))
@@ -356,7 +356,7 @@ def write_deferred_slice(
                     count += 1
                     if is_compacted:
                         deletes.append(position + index_key(prefix))
-                        event = event_of_index(version.record)
+                        event = event_key_for(version.record)
                         size_bytes = len(view.head(event) or b"")
                         removed += version.record, event
                         # an older state may already hold this tombstone, written ahead of its revision
@@ -399,7 +399,7 @@ def _versions_before(view: SnapshotView, deleted: RangeTombstone) -> Generator[V
     """Yield the keys whose tombstones may be unwritten, as they were just before `deleted`."""
     if deleted.lease_id:
         return versions_with_lease(view, deleted)
-    return versions_at(view, *versions_between(deleted.unwritten_from, deleted.stop), deleted.revision - 1)
+    return versions_at(view, *index_bounds(deleted.unwritten_from, deleted.stop), deleted.revision - 1)
 
 
 def count_deleted(view: SnapshotView, deleted: RangeTombstone) -> Sliced[int]:
@@ -422,10 +422,10 @@ def count_deleted(view: SnapshotView, deleted: RangeTombstone) -> Sliced[int]:
     if not rewritten_keys and not older:
         # Every record in the range was live just before the delete.
         return count + (yield from count_all(view.scan(start, deleted.stop)))
-    for record, stored in view.items(start, deleted.stop):
-        is_older = unpack_header(stored)[1] < deleted.revision
-        count += is_older and not (older and is_deleted(older, record, stored))
-        work_bytes += len(stored) + RECORD_COST_BYTES
+    for record, payload in view.items(start, deleted.stop):
+        is_older = unpack_header(payload)[1] < deleted.revision
+        count += is_older and not (older and is_deleted(older, record, payload))
+        work_bytes += len(payload) + RECORD_COST_BYTES
         if work_bytes >= SLICE_BYTES:
             work_bytes = 0
             yield
@@ -457,14 +457,14 @@ def remove_deleted_slice(
     with db.raw.iterator(
         start=deleted.start, stop=deleted.stop, verify_checksums=True, fill_cache=False
     ) as records:
-        for record, stored in records:
+        for record, payload in records:
             scanned += 1
-            read_bytes += len(stored)
-            _, revision, _, lease_id = unpack_header(stored)
+            read_bytes += len(payload)
+            _, revision, _, lease_id = unpack_header(payload)
             if revision < deleted.revision:
                 batch.delete(record)
                 removed.append(record)
-                value_bytes += len(stored)
+                value_bytes += len(payload)
                 if lease_id:
                     name = leased_meta(lease_id, record[len(LATEST) :])
                     batch.delete(name)
@@ -493,13 +493,13 @@ def _remove_leased_slice(
     ) as index_records:
         for visited, name in enumerate(index_records, 1):
             record = LATEST + name[len(index_start) :]
-            stored = db.raw.get(record, b"", verify_checksums=True)
-            read_bytes += len(stored)
-            _, revision, _, lease_id = unpack_header(stored or bytes(HEADER_BYTES))
+            payload = db.raw.get(record, b"", verify_checksums=True)
+            read_bytes += len(payload)
+            _, revision, _, lease_id = unpack_header(payload or bytes(HEADER_BYTES))
             if lease_id == deleted.lease_id and revision < deleted.revision:
                 batch.delete(record)
                 removed.append(record)
-                value_bytes += len(stored)
+                value_bytes += len(payload)
             is_detached = lease_id != deleted.lease_id or revision < deleted.revision
             if is_detached and not is_lease_index_needed(later, deleted.lease_id, record):
                 batch.delete(name)

@@ -25,10 +25,10 @@ from kvstore.mvcc.keys import (
     META_MEMBER,
     META_SESSIONS,
     REVISION_BYTES,
+    event_payload,
     index_prefix,
     key_of_event,
     pack_revision,
-    stored_of_event,
     unpack_event_head,
     unpack_header,
     unpack_revision,
@@ -40,8 +40,8 @@ from kvstore.mvcc.view import SnapshotView
 from kvstore.slices import RECORD_COST_BYTES, SLICE_BYTES, Sliced
 
 FORM = 1
-"""The version of the `hash_all` algorithm. Increment it with any change that alters the hash of a given
-state: members compare only hashes of the same version."""
+"""The version of the `hash_all` algorithm, published as `hash_form`. Increment it with any change that
+alters the hash of a given state: members compare only hashes of the same version."""
 
 SUPERSEDED_COST_BYTES = 16 * RECORD_COST_BYTES
 """Cost of checking whether an event is superseded: one or two reads."""
@@ -140,7 +140,7 @@ def _is_superseded(view: SnapshotView, record: bytes, event: bytes) -> bool:
             # Seeking that version would cost ten times as much.
             return bool(newest != main)
     unwritten = view.unwritten(name, name + b"\x00")
-    if is_deleted_since(unwritten, name, main, view.compact_revision, lambda: stored_of_event(event, key)):
+    if is_deleted_since(unwritten, name, main, view.compact_revision, lambda: event_payload(event, key)):
         return True
     prefix = index_prefix(key)
     bound = prefix + pack_revision(view.compact_revision + 1, 0)

@@ -28,14 +28,14 @@ from kvstore.mvcc.keys import (
     LATEST,
     LATEST_END,
     REVISION_BYTES,
-    event_of_index,
+    event_key_for,
+    event_payload,
     index_key,
     index_prefix,
     index_prefix_end,
     key_of_event,
     leased_meta,
     pack_revision,
-    stored_of_event,
     tombstone_event,
     unpack_header,
     unpack_revision,
@@ -49,13 +49,13 @@ VERSIONS_WALKED_MAX = 16
 """How many versions of one key a historical read steps over before it seeks instead."""
 
 VERSIONS_CHUNK = 256
-"""Index records walked in Python between two yield points: about half a millisecond."""
+"""The number of index records scanned between yield points, which takes about half a millisecond."""
 
 LEASED_CHUNK = 32
-"""Keys of a lease handled between two yield points. Each takes three reads."""
+"""The number of leased keys processed between yield points. Each takes three reads."""
 
 EVENTS_BYTES = 1024 * 1024
-"""After reading this much, `events_after` stops at the next revision boundary."""
+"""The number of bytes after which `events_after` stops at the next revision boundary."""
 
 RESULT_BYTES_MAX = 64 * 1024 * 1024
 """Maximum result size of `events_after`: a few hundred thousand deletes."""
@@ -109,7 +109,7 @@ def versions_at(view: View, start: bytes, stop: bytes, revision: int) -> Generat
             return
 
 
-def versions_between(start: bytes, stop: bytes) -> tuple[bytes, bytes]:
+def index_bounds(start: bytes, stop: bytes) -> tuple[bytes, bytes]:
     """Convert the bounds of a range of `c` records to the bounds of its `k` records."""
     return (
         index_prefix(start[len(LATEST) :]),
@@ -121,7 +121,7 @@ def alive_at(view: View, start: bytes, stop: bytes, revision: int) -> Iterator[b
     """Yield the `k` record of each key's version as of `revision`, skipping keys that did not exist then.
     `start` and `stop` are bounds of `c` records. None marks a yield point."""
     unwritten = view.unwritten(start, stop)
-    for version in versions_at(view, *versions_between(start, stop), revision):
+    for version in versions_at(view, *index_bounds(start, stop), revision):
         if version is None:
             yield None
         elif version.is_put:
@@ -135,7 +135,7 @@ def _is_deleted_since(
     main, _ = unpack_revision(index_record, len(index_record) - REVISION_BYTES)
     key = index_key(index_record[:-REVISION_BYTES])
     return is_deleted_since(
-        unwritten, LATEST + key, main, revision, lambda: stored_at(view, index_record, key)
+        unwritten, LATEST + key, main, revision, lambda: read_payload(view, index_record, key)
     )
 
 
@@ -155,14 +155,14 @@ def lookup(view: View, key: bytes, revision: int) -> bytes | None:
     if not revision:
         return view.get(LATEST + key)
     version = version_at(view, key, revision)
-    return None if version is None else stored_at(view, version, key)
+    return None if version is None else read_payload(view, version, key)
 
 
-def stored_at(view: View, index_record: bytes, key: bytes) -> bytes:
-    """Return header and value of the version of `key` that a `k` record points to."""
-    event = view.get(event_of_index(index_record))
-    assert event is not None, "the index points to a record that is not there"
-    return stored_of_event(event, key)
+def read_payload(view: View, index_record: bytes, key: bytes) -> bytes:
+    """Return the payload of the version of `key` that a `k` record points to."""
+    event = view.get(event_key_for(index_record))
+    assert event is not None, "the index points to a missing event"
+    return event_payload(event, key)
 
 
 def versions_with_lease(view: View, deleted: RangeTombstone) -> Generator[Version | None]:
@@ -176,7 +176,7 @@ def versions_with_lease(view: View, deleted: RangeTombstone) -> Generator[Versio
     for visited, name in enumerate(view.keys(start, stop), 1):
         key = name[len(index_start) :]
         record = version_at(view, key, revision)
-        if record is not None and unpack_header(stored_at(view, record, key))[3] != deleted.lease_id:
+        if record is not None and unpack_header(read_payload(view, record, key))[3] != deleted.lease_id:
             record = None
         yield Version(index_prefix(key), record or b"", INDEX_PUT)
         if visited % LEASED_CHUNK == 0:

@@ -1,22 +1,21 @@
 r"""The layout of the state in LevelDB: four families of records, distinguished by the first byte.
 
-    c | key                      the newest live version: header, value. Reading it takes one get.
-                                 A deleted key has none.
+    c | key                      the current version: header, value. A deleted key has none.
     r | main | sub               the event at that revision: flags, key, header, value.
     k | escaped key | main | sub index of r by key: empty for a put, one byte for a tombstone.
     m | name                     metadata: applied position, format, sweep cursor, range tombstones, leases,
                                  alarms, users and roles, client sessions, the members' published attributes,
                                  the backup that the state was restored from.
 
-main and sub are 8 bytes each, big endian, so that byte order is the order of revisions. A read at an old
-revision R seeks the largest (main, sub) <= R among a key's `k` records, then gets that one `r`.
+`main` is the revision and `sub` numbers the changes within it. Both are 8 bytes, big endian, so records
+sort by revision. A read at revision R seeks the key's last `k` record <= R, then gets its `r` record.
 
-In `k` more bytes follow the key, so it is escaped to keep byte order: 0x00 becomes 0x00 0xFF, and 0x00 0x01
-ends it. ("a" sorts before "a\x00", which sorts before "a\x01", as their raw forms do.)
+In a `k` record the revision follows the key, so the key is escaped to preserve byte order: 0x00 becomes
+0x00 0xFF, and 0x00 0x01 terminates it. (Thus "a" < "a\x00" < "a\x01" still holds after escaping.)
 
-Both `c` and `r` have the value of a put: so the newest version is read with one get, and history in one pass.
-A small value is stored twice. In FORMAT_WITH_VALUE_FILES, both point to one copy of a large value
-(kvstore.mvcc.stubs).
+A version's *payload* is its header followed by its value. Both `c` and `r` hold it, so the newest version is
+read with one get, and history in one pass. Small values are therefore stored twice. In
+FORMAT_WITH_VALUE_FILES, both records point to one copy of a large value (kvstore.mvcc.stubs).
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ META_BASE = META + b"base"
 """In a restored cluster, identifies the backup that the log builds on (`kvstore.snapshots.restore.Base`). It
 is the same on every member. Without it, an empty state with a log from index 1 would look complete."""
 META_ACK_POLICY = META + b"ack-policy"
-"""Only in a backup: its cluster's id in hex, a space, and that cluster's ack policy as text. Releases up to
+"""A backup-only record: the cluster id in hex, a space, and the ack policy as text. Releases up to
 0.12 restore it into the state, and copy it into later backups, where the id shows that it is stale."""
 META_ALARMS = META + b"alarms"
 META_AUTH = META + b"auth"
@@ -66,13 +65,13 @@ INDEXED = (
 INDEXED_PREFIXES = (LATEST, META + b"lease")
 
 FORMAT = 2
-"""Stored under META_FORMAT in a state that keeps all values in LevelDB. An empty state begins with it."""
+"""The storage format (META_FORMAT) of a state that keeps all values in LevelDB, and of every new state."""
 FORMAT_WITH_LEASES = 3
-"""Format in the header of a backup of a `FORMAT` state that has leases."""
+"""The format in a backup's header if the state uses `FORMAT` and has leases."""
 FORMAT_WITH_AUTH = 4
-"""Format in the header of a backup of a `FORMAT` state that has users or roles."""
+"""The format in a backup's header if the state uses `FORMAT` and has users or roles."""
 FORMAT_WITH_VALUE_FILES = 5
-"""Stored under META_FORMAT once a state may keep large values in files beside LevelDB (ADR 0039)."""
+"""The storage format of a state that may keep large values in files outside LevelDB (ADR 0039)."""
 
 INDEX_TERMINATOR = b"\x00\x01"
 INDEX_TOMBSTONE = b"\x01"
@@ -85,19 +84,19 @@ REVISION_BYTES = REVISION.size
 SUB_MAX = 2**64 - 1
 
 HEADER = Struct(">qqqq")
-"""create revision, mod revision, version, lease. The value follows."""
+"""A version's header: create revision, mod revision, version and lease. The value follows it."""
 pack_header = HEADER.pack
 unpack_header = HEADER.unpack_from
 HEADER_BYTES = HEADER.size
 
 
-def split_stored(stored: bytes) -> tuple[int, bytes]:
-    """Return the revision of a version of a key, and its value."""
-    return unpack_header(stored)[1], stored[HEADER_BYTES:]
+def split_stored(payload: bytes) -> tuple[int, bytes]:
+    """Return the mod revision and the value from a version's payload."""
+    return unpack_header(payload)[1], payload[HEADER_BYTES:]
 
 
 EVENT_HEAD = Struct(">BI")
-"""flags, length of the key. The key follows, and for a put the header and the value."""
+"""An event's first fields: flags and key length. Next come the key and, for a put, the payload."""
 pack_event_head = EVENT_HEAD.pack
 unpack_event_head = EVENT_HEAD.unpack_from
 EVENT_HEAD_BYTES = EVENT_HEAD.size
@@ -105,7 +104,7 @@ EVENT_PUT = 0
 EVENT_TOMBSTONE = 1
 
 POSITION = Struct(">QQqq")
-"""applied index, its term, current revision, compact revision: written with every batch."""
+"""The value of META_POSITION, written with every batch: applied index, term, revision, compact revision."""
 
 META_NUMBER = Struct(">Q")
 LEASE_ID = Struct(">q")
@@ -115,14 +114,14 @@ NO_COMPACTION = -1
 
 
 class Span(NamedTuple):
-    """The keys that a request addresses: a half-open range, one key, or all from a key on."""
+    """The keys that a request addresses: a single key, a half-open range, or an unbounded range."""
 
     key: bytes
     end: bytes | None
-    """None: only `key`. Empty: every key >= `key`."""
+    """The exclusive upper bound. None selects only `key`, and b"" selects every key >= `key`."""
 
     def latest(self) -> tuple[bytes, bytes]:
-        """Return start and stop among the `c` records."""
+        """Return the [start, stop) bounds of the span's `c` records."""
         start = LATEST + self.key
         if self.end is None:
             return start, start + b"\x00"
@@ -142,7 +141,7 @@ class Span(NamedTuple):
         return self.key < other.end and (not self.end or other.key < self.end)
 
     def without(self, other: Span | None) -> list[Span]:
-        """Return the parts before and after `other`, which is as in `overlaps`."""
+        """Return the parts of this span outside `other`, which must have an upper bound or be None."""
         if other is None or not self.overlaps(other):
             return [self]
         assert other.end
@@ -176,14 +175,14 @@ def index_key(prefix: bytes) -> bytes:
     return prefix[1:-2].replace(b"\x00\xff", b"\x00")
 
 
-def event_of_index(record: bytes) -> bytes:
+def event_key_for(record: bytes) -> bytes:
     """Return the `r` key to which a `k` key points."""
     return EVENT + record[-REVISION_BYTES:]
 
 
-def put_event(key: bytes, stored: bytes) -> bytes:
-    """Return the `r` record of a put. `stored`: header and value, as in the `c` record."""
-    return pack_event_head(EVENT_PUT, len(key)) + key + stored
+def put_event(key: bytes, payload: bytes) -> bytes:
+    """Return the `r` record of a put."""
+    return pack_event_head(EVENT_PUT, len(key)) + key + payload
 
 
 def tombstone_event(key: bytes) -> bytes:
@@ -202,8 +201,7 @@ def index_flag(event: bytes) -> bytes:
     return INDEX_TOMBSTONE if flags == EVENT_TOMBSTONE else INDEX_PUT
 
 
-def stored_of_event(event: bytes, key: bytes) -> bytes:
-    """Return header and value from the `r` record of a put of `key`."""
+def event_payload(event: bytes, key: bytes) -> bytes:
     return event[EVENT_HEAD_BYTES + len(key) :]
 
 

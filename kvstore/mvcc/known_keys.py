@@ -44,7 +44,7 @@ at 20 transactions a second (ADR 0049)."""
 SMALL_INDEX_BYTES: Final = 512 * 1024 * 1024
 """Lower bound on the index size limit, regardless of available memory."""
 MEMORY_SHARE: Final = 3
-"""The size limit is the available memory divided by this. The allocator adds a quarter to the index, and a
+"""The divisor of available memory that gives the size limit. Allocator overhead adds 25% and a
 member under load may need 1.2 GiB for caches and buffers. The total fits in the 2 GiB of
 deploy/kubernetes.yaml."""
 
@@ -68,10 +68,10 @@ def load_batch(known: KnownKeys, view: SnapshotView, start: bytes, stop: bytes) 
     """Add the first few records in [start, stop) to the index, and return where to continue. `view` must show
     what LevelDB holds right now."""
     work_bytes = 0
-    for record, stored in view.keeping_stubs().items(start, stop):
-        add = known.add_stub if is_stub(record, stored) else known.add
-        add(record, stored)
-        work_bytes += len(stored) + RECORD_COST_BYTES
+    for record, payload in view.keeping_stubs().items(start, stop):
+        add = known.add_stub if is_stub(record, payload) else known.add
+        add(record, payload)
+        work_bytes += len(payload) + RECORD_COST_BYTES
         if work_bytes >= SLICE_BYTES:
             return record + b"\x00"
     return stop
@@ -79,8 +79,8 @@ def load_batch(known: KnownKeys, view: SnapshotView, start: bytes, stop: bytes) 
 
 def _log_overflow(limit_bytes: int) -> None:
     logger.warning(
-        "the index of keys has outgrown %d MiB, and is dropped. Requests stay correct, but counts, locks and "
-        "puts are slower until this member is restarted with fewer keys",
+        "the key index exceeded %d MiB and was dropped. Results are unaffected, but counts, locks and "
+        "puts will be slower until this member is restarted with fewer keys",
         limit_bytes >> 20,
     )
 

@@ -5,7 +5,7 @@ revision. All lease state is replicated through the log, so members agree on it,
 where the previous one left off. The commands are:
 
     grant, renew, revoke    client requests
-    time                    advances the lease clock. Nothing else does
+    time                    advances the lease clock; no other command does
     expire                  revokes leases, except those that have not expired at this point in the log
 
 Time
@@ -22,7 +22,7 @@ Expiry
     whole interval: it expires at clock + `ADVANCE_MS_MAX` + TTL, which is never early. An expired lease can
     still be renewed until it is revoked.
 
-The keys of a lease
+Attached keys
     Each key has its lease id in its header. The `leased` records are an index from leases to keys. It may
     have stale entries for keys that are no longer attached, for example after a large delete. So readers of
     the index check each key's header.
@@ -65,7 +65,7 @@ TTL_S_MAX: Final = 9_000_000_000
 """As in etcd."""
 
 SLICE_KEYS: Final = 128
-"""How many keys of a lease are handled between two yield points."""
+"""The number of leased keys processed between yield points."""
 
 TTL_EXPONENT_MAX: Final = 23
 """Exponent of the last finite TTL histogram bucket, as in etcd: 2**23 s is 97 days."""
@@ -155,12 +155,12 @@ def apply(state: Overlay, command: LeaseCommand, counts: LeaseCounts) -> Sliced[
 
 
 def clock_ms(view: View) -> int:
-    stored = view.get(META_LEASE_CLOCK)
-    return 0 if stored is None else int(META_NUMBER.unpack(stored)[0])
+    payload = view.get(META_LEASE_CLOCK)
+    return 0 if payload is None else int(META_NUMBER.unpack(payload)[0])
 
 
-def is_quick(command: LeaseCommand) -> bool:
-    """Whether a command deletes no keys, and so has no yield points."""
+def is_nonblocking(command: LeaseCommand) -> bool:
+    """Whether a command never deletes keys, and so has no yield points."""
     return command.WhichOneof("command") in ("grant", "renew", "time")
 
 
@@ -210,13 +210,13 @@ def _indexed_keys(view: View, lease_id: int, start: bytes = b"", end: bytes = b"
 
 
 def has_lease(view: View, key: bytes, lease_id: int) -> bool:
-    stored = view.head(LATEST + key)
-    return stored is not None and unpack_header(stored)[3] == lease_id
+    payload = view.head(LATEST + key)
+    return payload is not None and unpack_header(payload)[3] == lease_id
 
 
 def _get_lease(state: Overlay, lease_id: int) -> Lease | None:
-    stored = state.get(lease_meta(lease_id))
-    return None if stored is None else Lease.unpacked(stored)
+    payload = state.get(lease_meta(lease_id))
+    return None if payload is None else Lease.unpacked(payload)
 
 
 def _grant(state: Overlay, lease_id: int, ttl_s: int) -> None:
@@ -292,7 +292,7 @@ class LeaseTable:
         return sorted(self._leases, key=lambda lease_id: (self._leases[lease_id].end_ms, lease_id))
 
     def update(self, record: bytes, value: bytes | None) -> None:
-        """Update the table from a record of the lease clock or of a lease. `value`: None if it is deleted."""
+        """Update the table from a record of the lease clock or of a lease. `value` is None for a delete."""
         if record == META_LEASE_CLOCK:
             self.clock_ms = 0 if value is None else META_NUMBER.unpack(value)[0]
             return

@@ -19,7 +19,7 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from kvstore.mvcc.history import lookup
-from kvstore.mvcc.keys import EVENT, Span, key_of_event, pack_revision, stored_of_event, unpack_header
+from kvstore.mvcc.keys import EVENT, Span, event_payload, key_of_event, pack_revision, unpack_header
 from kvstore.mvcc.scans import Record
 from kvstore.mvcc.view import SnapshotView
 from kvstore.slices import Sliced
@@ -62,9 +62,9 @@ class KeyDiff(NamedTuple):
         for _, event in view.without_values().items(*bounds):
             key = key_of_event(event)
             if first <= key and (not end or key < end):
-                if not (stored := stored_of_event(event, key)):
+                if not (payload := event_payload(event, key)):
                     size_bytes += _add_to_diff(key, deleted, opposite=created)
-                elif unpack_header(stored)[2] == 1:  # the key's first version
+                elif unpack_header(payload)[2] == 1:  # the key's first version
                     size_bytes += _add_to_diff(key, created, opposite=deleted)
             units += 1 + len(event) // EVENT_UNIT_BYTES
             if units > self.units_left or size_bytes > DIFF_BYTES_MAX:
@@ -87,16 +87,16 @@ class KeyDiff(NamedTuple):
         deleted = [*reversed(self.deleted[bisect_left(self.deleted, first) :])]
 
         def from_history(key: bytes) -> Iterator[Record | None]:
-            if (stored := lookup(view, key, revision)) is not None:
-                yield key, stored
+            if (payload := lookup(view, key, revision)) is not None:
+                yield key, payload
             yield None
 
-        for record, stored in chain.from_iterable(view.scan(*Span(first, self.span.end).latest(), needed)):
+        for record, payload in chain.from_iterable(view.scan(*Span(first, self.span.end).latest(), needed)):
             key = record[1:]
             while deleted and deleted[-1] < key:
                 yield from from_history(deleted.pop())
-            if unpack_header(stored)[1] <= revision:
-                yield key, stored
+            if unpack_header(payload)[1] <= revision:
+                yield key, payload
             else:
                 yield from from_history(key)
         yield from chain.from_iterable(map(from_history, reversed(deleted)))

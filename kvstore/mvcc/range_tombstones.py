@@ -109,26 +109,26 @@ def unpack_range_tombstone(record: bytes, value: bytes) -> RangeTombstone:
     )
 
 
-def is_deleted(tombstones: Sequence[RangeTombstone], record: bytes, stored: bytes) -> bool:
+def is_deleted(tombstones: Sequence[RangeTombstone], record: bytes, payload: bytes) -> bool:
     """Return whether a `c` record in LevelDB is deleted by one of `tombstones`."""
-    _, mod, _, lease_id = unpack_header(stored)
+    _, mod, _, lease_id = unpack_header(payload)
     return any(
         t.start <= record < t.stop and mod < t.revision and t.lease_id in (0, lease_id) for t in tombstones
     )
 
 
 def is_deleted_since(
-    unwritten: Sequence[RangeTombstone], record: bytes, main: int, revision: int, stored: Callable[[], bytes]
+    unwritten: Sequence[RangeTombstone], record: bytes, main: int, revision: int, payload: Callable[[], bytes]
 ) -> bool:
     """Return whether one of the `unwritten` deletes removed a version of a key at or before `revision`.
 
     `record` is the key's `c` record. The version, written at revision `main`, must be the key's newest one as
-    of `revision`. `stored` returns its header and value.
+    of `revision`. `payload` returns its header and value.
     """
     return any(
         main < t.revision <= revision
         and t.start <= record < t.stop
-        and (not t.lease_id or t.lease_id == unpack_header(stored())[3])
+        and (not t.lease_id or t.lease_id == unpack_header(payload())[3])
         for t in unwritten
     )
 

@@ -5,11 +5,11 @@ The rules are those of etcd 3.5, including its quirks, since clients rely on the
 * `count` is the number of keys in the range, regardless of `limit` and the revision filters.
 * With filters or an explicit order, every key is read and the limit is applied afterwards. An order of NONE
   with a target other than KEY sorts ascending, but only the first limit + 1 keys in key order.
-* Equal sort values stay in key order, ascending or descending. (etcd leaves their order open.)
+* Equal sort values stay in key order, ascending or descending. (etcd leaves their order unspecified.)
 
-Unlike in etcd, a response has a size limit. A *page*, which is a Range request with a `limit`, ends early at
-that size, with `more`. Any other read fails there. A page never ends early for any other reason, since many
-clients of etcd take a short page for the last one.
+Unlike in etcd, a response has a size limit. A *page*, which is a Range request with a `limit`, is truncated
+at that size and sets `more`. Any other read that exceeds the limit fails. A page is never truncated for any
+other reason, since many etcd clients assume that a short page is the last one.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from kvstore.mvcc.history import (
     count_all,
     gap_end,
     lookup,
-    stored_at,
+    read_payload,
 )
 from kvstore.mvcc.keys import (
     HEADER_BYTES,
@@ -47,16 +47,16 @@ from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.slices import Sliced
 
 type Item = tuple[bytes, bytes]
-"""A key and its stored header and value. With keys_only, the value is omitted."""
+"""A key and its payload (header and value). With keys_only, the value is omitted."""
 
 RESPONSE_BYTES_MAX = 512 * 1024 * 1024
-"""Keys and values in one response. A protobuf message is limited to 2 GiB, and the response exists three
-times in memory while it is sent. Not configurable: a txn that exceeds it must fail on every member."""
+"""The limit on the keys and values in one response. Protobuf allows 2 GiB, and sending a response takes
+three copies in memory. Not configurable: a txn that exceeds it must fail on every member."""
 
 SORT_RUN = 2048
 
 PAGE_UNITS_MAX = 1024
-"""A `KeyDiff` may always cost as many work units as the page has keys, up to this limit, because even a range
+"""The cap on the minimum budget of a `KeyDiff`, which is one work unit per key of the page. Even a range
 with few keys may have a long history (kvstore.mvcc.pages)."""
 
 ITEM_BYTES = 64
@@ -164,7 +164,7 @@ def range_over(
         )
         more = more or is_truncated
     elif request.keys_only and by_value:
-        items = [(key, stored[:HEADER_BYTES]) for key, stored in items]
+        items = [(key, payload[:HEADER_BYTES]) for key, payload in items]
     return RangeResult(items, count, more, view.revision)
 
 
@@ -175,8 +175,8 @@ def _revision_filter(request: RangeRequest) -> Callable[[bytes], bool] | None:
     if not (mod_low or mod_high or create_low or create_high):
         return None
 
-    def predicate(stored: bytes) -> bool:
-        create, mod, _, _ = unpack_header(stored)
+    def predicate(payload: bytes) -> bool:
+        create, mod, _, _ = unpack_header(payload)
         if (mod_high and mod > mod_high) or (mod_low and mod < mod_low):
             return False
         return not ((create_high and create > create_high) or (create_low and create < create_low))
@@ -230,8 +230,8 @@ def _collect(
             chunk = [item for item in chunk if predicate(item[1])]
         del chunk[fetch_limit - len(items) :]
         if headers_only:
-            chunk = [(key, stored[:HEADER_BYTES]) for key, stored in chunk]
-        sizes = [len(key) + len(stored) + ITEM_BYTES for key, stored in chunk]
+            chunk = [(key, payload[:HEADER_BYTES]) for key, payload in chunk]
+        sizes = [len(key) + len(payload) + ITEM_BYTES for key, payload in chunk]
         fitting = len(chunk)
         if collected_bytes + sum(sizes) > bytes_max:
             if not page_bytes:
@@ -249,14 +249,14 @@ def _collect(
 
 
 def _scan_span(view: View, span: Span, revision: int, needed: int) -> Scan:
-    """Scan (key, stored) as of `revision` (0: now)."""
+    """Scan (key, payload) pairs as of `revision` (0: now)."""
     if span.end is None:
-        stored = lookup(view, span.key, revision)
-        if stored is not None:
-            yield [(span.key, stored)]
+        payload = lookup(view, span.key, revision)
+        if payload is not None:
+            yield [(span.key, payload)]
     elif not revision:
         for records in view.latest(*span.latest(), needed):
-            yield [(record[1:], stored) for record, stored in records]
+            yield [(record[1:], payload) for record, payload in records]
     else:
         yield from in_slices(_scan_history(view, span, revision), needed)
 
@@ -267,7 +267,7 @@ def _scan_history(view: View, span: Span, revision: int) -> Iterator[Item | None
             yield None
             continue
         key = index_key(version[:-REVISION_BYTES])
-        yield key, stored_at(view, version, key)
+        yield key, read_payload(view, version, key)
 
 
 def _total_count(view: View, parts: list[_Part], revision: int, pages: PageCache) -> Sliced[int]:
@@ -350,9 +350,9 @@ def _sort(items: list[Item], target: int, descending: bool, count_max: int) -> S
 def _load_values(view: View, items: list[Item], revision: int) -> Iterator[Item]:
     """Yield header-only `items` with their values as of `revision` (0: now)."""
     for key, _ in items:
-        stored = lookup(view, key, revision)
-        assert stored is not None, "a key vanished from a view"
-        yield key, stored
+        payload = lookup(view, key, revision)
+        assert payload is not None, "a key vanished from a view"
+        yield key, payload
 
 
 # -- responses ----------------------------------------------------------------------------------------
@@ -368,29 +368,29 @@ def fill_response(response: RangeResponse, result: RangeResult, budget: Budget |
     response.count = result.count
     response.more = result.more
     for chunk in drained(result.items):
-        budget.charge(sum([len(key) + len(stored) + ITEM_BYTES for key, stored in chunk]))
+        budget.charge(sum([len(key) + len(payload) + ITEM_BYTES for key, payload in chunk]))
         add_items(response, chunk)
         yield
 
 
 def add_items(response: RangeResponse, items: list[Item]) -> None:
     add = response.kvs.add
-    for key, stored in items:
-        create, mod, version, lease = unpack_header(stored)
+    for key, payload in items:
+        create, mod, version, lease = unpack_header(payload)
         add(
             key=key,
             create_revision=create,
             mod_revision=mod,
             version=version,
             lease=lease,
-            value=stored[HEADER_BYTES:],
+            value=payload[HEADER_BYTES:],
         )
 
 
-def fill_kv(kv: KeyValue, key: bytes, stored: bytes) -> None:
+def fill_kv(kv: KeyValue, key: bytes, payload: bytes) -> None:
     kv.key = key
-    kv.create_revision, kv.mod_revision, kv.version, kv.lease = unpack_header(stored)
-    kv.value = stored[HEADER_BYTES:]
+    kv.create_revision, kv.mod_revision, kv.version, kv.lease = unpack_header(payload)
+    kv.value = payload[HEADER_BYTES:]
 
 
 def encode_items(items: list[Item], parts: list[bytes]) -> Sliced[None]:

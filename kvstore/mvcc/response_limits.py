@@ -23,14 +23,14 @@ RESPONSES_BYTES_MAX: Final = 640 * MIB
 twice its size while it is joined into one message."""
 
 SMALL_BYTES: Final = 256 * 1024
-"""Responses up to this size are not counted."""
+"""The maximum size of a response that is exempt from the budget."""
 
 MEDIUM_BYTES: Final = 4 * MIB
 HEADROOM_BYTES: Final = 64 * MIB
-"""Responses up to `MEDIUM_BYTES` may exceed the budget by this much, since large pages can use all of it."""
+"""Extra budget for responses up to `MEDIUM_BYTES`, since large pages can exhaust the regular budget."""
 
 WAITING_READS_MAX: Final = 4096
-"""Further reads get `too many requests`. Whenever memory is freed, all waiting reads are checked."""
+"""The wait queue limit, since freeing memory scans the queue. Excess reads get `too many requests`."""
 
 
 def _budget_bytes(size_bytes: int) -> int:

@@ -175,7 +175,7 @@ def _encode(result: Result) -> bytes:
 def _decode(response: bytes) -> Result:
     kind = response[0]
     if kind == _NOT_STORED:
-        return applied_fault("an earlier attempt was applied, and its response was too large to be kept")
+        return applied_fault("an earlier attempt was applied, but its response was too large to store")
     if kind in _MESSAGES:
         return _MESSAGES[kind].FromString(response[1:])
     number, rest = _NUMBER.unpack_from(response)[1], response[_NUMBER.size :]

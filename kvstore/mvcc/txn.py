@@ -52,7 +52,7 @@ from kvstore.slices import Sliced
 from kvstore.validation import is_known
 
 PUTS_AT_ONCE = 64
-"""How many puts of a txn are applied between two yield points."""
+"""The number of a txn's puts that are applied between yield points."""
 
 
 def put(state: Overlay, request: PutRequest) -> PutResponse | None:
@@ -84,9 +84,11 @@ def put(state: Overlay, request: PutRequest) -> PutResponse | None:
             state.detach_from_lease(old_lease, key)
     if lease:
         state.set(leased_meta(lease, key), b"")
-    stored = pack_header(create, revision, version, lease) + value
+    payload = pack_header(create, revision, version, lease) + value
     packed_revision = pack_revision(revision, state.sub)
-    state.change(latest, stored, packed_revision, put_event(key, stored), index_prefix(key) + packed_revision)
+    state.change(
+        latest, payload, packed_revision, put_event(key, payload), index_prefix(key) + packed_revision
+    )
     if old is None or not request.prev_kv:
         return None
     response = PutResponse()
@@ -218,7 +220,7 @@ def value_reads(request: object) -> Iterator[RangeRequest]:
 
 
 def read_txn(view: View, request: TxnRequest, share: ResponseShare | None = None) -> Sliced[TxnResponse]:
-    """Run a read-only txn (`validation.is_read_only`). `share`: as in `range_over`. Raises ApiError."""
+    """Run a read-only txn (`validation.is_read_only`). See `range_over` for `share`. Raises ApiError."""
     branch_path = yield from _choose_branches(view, request)
     _check_branch(view, request, iter(branch_path))
     response = TxnResponse()
@@ -259,9 +261,9 @@ def _evaluate(view: View, compare: Compare) -> Sliced[bool]:
         return _evaluate_key(view, compare)
     result = yield from range_over(view, RangeRequest(key=compare.key, range_end=compare.range_end))
     if not result.items:
-        return _evaluate_stored(compare, None)
-    for position, (_, stored) in enumerate(result.items, 1):
-        if not _compare(compare, stored):
+        return _evaluate_payload(compare, None)
+    for position, (_, payload) in enumerate(result.items, 1):
+        if not _compare(compare, payload):
             return False
         if not position % COUNT_CHUNK:
             yield
@@ -270,22 +272,22 @@ def _evaluate(view: View, compare: Compare) -> Sliced[bool]:
 
 def _evaluate_key(view: View, compare: Compare) -> bool:
     read = view.get if compare.target == Compare.VALUE else view.head
-    return _evaluate_stored(compare, read(LATEST + compare.key))
+    return _evaluate_payload(compare, read(LATEST + compare.key))
 
 
-def _evaluate_stored(compare: Compare, stored: bytes | None) -> bool:
-    """Like `_evaluate`, for one key. `stored`: None if the key is missing."""
-    if stored is None:
+def _evaluate_payload(compare: Compare, payload: bytes | None) -> bool:
+    """Like `_evaluate`, for one key. `payload` is None if the key is missing."""
+    if payload is None:
         return compare.target != Compare.VALUE and _compare(compare, bytes(HEADER_BYTES))
-    return _compare(compare, stored)
+    return _compare(compare, payload)
 
 
-def _compare(compare: Compare, stored: bytes) -> bool:
+def _compare(compare: Compare, payload: bytes) -> bool:
     # As in etcd, a target_union whose type does not match `target` reads as its default (0 or empty).
-    create, mod, version, lease = unpack_header(stored)
+    create, mod, version, lease = unpack_header(payload)
     difference: int
     if compare.target == Compare.VALUE:
-        value = stored[HEADER_BYTES:]
+        value = payload[HEADER_BYTES:]
         difference = (value > compare.value) - (value < compare.value)
     elif compare.target == Compare.VERSION:
         difference = version - compare.version
@@ -317,8 +319,7 @@ def _check_branch(view: View, request: TxnRequest, path: Iterator[bool]) -> None
             revision = op.request_range.revision
             if revision > view.revision:
                 raise FUTURE_REVISION.error()
-            # As in etcd, a negative revision means "current" in a plain Range, but counts as compacted in a
-            # txn.
+            # As in etcd, a negative revision counts as compacted in a txn, but as current in a Range.
             if revision and revision < view.compact_revision:
                 raise COMPACTED.error()
 
@@ -362,7 +363,7 @@ def _run_branch(
         elif kind == "request_txn":
             yield from _run_branch(view, op.request_txn, op_response.response_txn, path, state, budget)
         elif state is None:
-            raise AssertionError("a txn that only reads has a write in it")
+            raise AssertionError("a read-only txn contains a write")
         elif kind == "request_put":
             put_response = put(state, op.request_put)
             if op.request_put.ignore_value:
@@ -378,6 +379,5 @@ def _run_branch(
         elif kind == "request_delete_range":
             yield from delete_range(state, op.request_delete_range, op_response.response_delete_range, budget)
         else:
-            # Validation rejects such an op, so another release proposed it. All members reject it
-            # identically.
+            # Only another release can have proposed this invalid op. All members reject it identically.
             raise KEY_NOT_FOUND.error()

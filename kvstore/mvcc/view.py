@@ -154,11 +154,11 @@ class KnownKeys(Protocol):
         """Return the value of an indexed record in `db`, without reading `db` if possible."""
         ...
 
-    def record_write(self, record: bytes, stored: bytes | None) -> bool:
-        """Record a put, or a delete if `stored` is None. Return False if the write is a known no-op."""
+    def record_write(self, record: bytes, payload: bytes | None) -> bool:
+        """Record a put, or a delete if `payload` is None. Return False if the write is a known no-op."""
         ...
 
-    def add(self, record: bytes, stored: bytes) -> None:
+    def add(self, record: bytes, payload: bytes) -> None:
         """Add a record loaded from LevelDB."""
         ...
 
@@ -365,7 +365,7 @@ class SnapshotView:
         seeker = self._seeker
         seeker.seek(record)
         if not seeker.valid() or seeker.key() != record:
-            raise AssertionError("the index has a record that LevelDB lacks")
+            raise AssertionError("an indexed record is missing from LevelDB")
         return seeker.value()  # type: ignore[no-any-return]
 
     def scan_all(self, after: bytes = b"") -> Scan:
@@ -645,12 +645,12 @@ class Overlay:
     def can_detach_from_lease(self, lease_id: int, key: bytes) -> bool:
         return not is_lease_index_needed(self.range_tombstones, lease_id, LATEST + key)
 
-    def change(self, latest: bytes, stored: bytes | None, at: bytes, event: bytes, index: bytes) -> None:
+    def change(self, latest: bytes, payload: bytes | None, at: bytes, event: bytes, index: bytes) -> None:
         """Put or delete one key at the next sub-revision. This writes its `c` record `latest`, its `event` at
         the packed revision `at`, and its `k` record `index`."""
-        self.set(latest, stored)
+        self.set(latest, payload)
         self.set(EVENT + at, event)
-        self.set(index, INDEX_PUT if stored is not None else INDEX_TOMBSTONE)
+        self.set(index, INDEX_PUT if payload is not None else INDEX_TOMBSTONE)
         self.sub += 1
 
     def delete_range(self, tombstone: RangeTombstone) -> None:

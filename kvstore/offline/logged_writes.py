@@ -53,7 +53,7 @@ class MemberLog(NamedTuple):
 
 def read_log(inspection: Inspection, name: str, *, is_restored: bool = False) -> MemberLog:
     """Read the log of a data directory. Raises OSError, and ValueError if the log cannot be read as a whole.
-    `is_restored`: the cluster was restored from a backup, whose users are not in the log."""
+    Pass `is_restored` if the cluster was restored from a backup, whose users are not in the log."""
     commit_index = inspection.hard_state.commit_index if inspection.hard_state is not None else 0
     entries = list(_decode_entries(logged_commands(inspection), is_restored))
     memberships = inspection.memberships()

@@ -36,13 +36,13 @@ from kvstore.mvcc.keys import (
     META_SWEPT,
     POSITION,
     REVISION_BYTES,
-    event_of_index,
+    event_key_for,
+    event_payload,
     index_key,
     index_prefix,
     leased_meta,
     pack_revision,
     put_event,
-    stored_of_event,
     unpack_header,
     unpack_revision,
 )
@@ -254,11 +254,11 @@ def _recover_from_history(
             for version in filter(None, alive_at(view.without_values(), *unreadable, facts.revision)):
                 key, event = index_key(version[:-REVISION_BYTES]), None
                 with suppress(plyvel.CorruptionError):
-                    event = db.get(event_of_index(version))
+                    event = db.get(event_key_for(version))
                 if event is None:
                     losses.keys.append(LostKey(key, unpack_revision(version[-REVISION_BYTES:])[0]))
                 else:
-                    yield key, stored_of_event(event, key)
+                    yield key, event_payload(event, key)
                 start = LATEST + key + b"\x00"
         except plyvel.CorruptionError:
             losses.ranges.append(LostRange(start[len(LATEST) :], unreadable.stop[len(LATEST) :]))

@@ -29,7 +29,7 @@ from kvstore.mvcc.keys import (
     HEADER_BYTES,
     LATEST,
     SUB_MAX,
-    event_of_index,
+    event_key_for,
     index_prefix,
     key_of_event,
     pack_revision,
@@ -189,7 +189,7 @@ def version_records(db: Any, value: ValueId) -> Iterator[tuple[bytes, bytes]]:
     prefix = index_prefix(value.key)
     start, stop = (prefix + pack_revision(value.revision, sub) for sub in (0, SUB_MAX))
     with db.raw.iterator(start=start, stop=stop, include_value=False, verify_checksums=True) as index:
-        events = [event_of_index(record) for record in index]
+        events = [event_key_for(record) for record in index]
     for record in (LATEST + value.key, *events):
         raw = db.raw.get(record, verify_checksums=True)
         if raw is not None and head_of(record, raw).startswith(value.header, header_offset(record, raw)):

@@ -49,7 +49,7 @@ from kvstore.mvcc.keys import (
     LATEST_END,
     NO_COMPACTION,
     REVISION_BYTES,
-    event_of_index,
+    event_key_for,
     index_flag,
     index_key,
     index_prefix,
@@ -176,7 +176,7 @@ def _reconcile_history(view: SnapshotView, swept: bytes, slot: str, reached: OnP
     """Yield the changes needed so that each version has both an event and an index entry, or neither."""
     for record, flag in view.items(INDEX, INDEX_END):
         reached(record)
-        event = event_of_index(record)
+        event = event_key_for(record)
         if view.get(event) is None:
             was_compacted = record[-REVISION_BYTES:] <= swept
             yield (record, None) if was_compacted else (event, _rebuild_event(view, record, flag, slot))

@@ -14,8 +14,8 @@ from kvstore.mvcc.keys import (
     EVENT,
     EVENT_HEAD_BYTES,
     EVENT_PUT,
+    event_payload,
     key_of_event,
-    stored_of_event,
     unpack_header,
     unpack_revision,
 )
@@ -64,7 +64,7 @@ class Event:
         reply = WatchResponse()
         event = reply.events.add()
         if self.is_put:
-            fill_kv(event.kv, self.key, stored_of_event(self._record, self.key))
+            fill_kv(event.kv, self.key, event_payload(self._record, self.key))
         else:
             event.type = EventMessage.DELETE
             event.kv.key = self.key

@@ -93,7 +93,7 @@ async def test_the_size_limit_is_for_all_pages_together(endpoint, shorten_pages)
 async def test_the_timeout_is_for_all_pages_together(client, monkeypatch):
     short = RangeResponse(kvs=[{"key": b"k"}], more=True)
     monkeypatch.setattr("kvstore.client.ranges._request", lambda *_: asyncio.sleep(0.01, short))
-    with pytest.raises(Unavailable, match=r"only a part of the keys arrived within 0\.05 s"):
+    with pytest.raises(Unavailable, match=r"only some of the keys arrived within 0\.05 s"):
         await client.range("k", "l", limit=1000, timeout_s=0.05)
 
 

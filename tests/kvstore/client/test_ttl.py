@@ -98,10 +98,10 @@ async def test_a_late_put_blames_only_a_lease_that_the_caller_has_named(client, 
     named = await client.lease_grant(TTL_S)
     txn = Txn().then(Put(key, ttl_s=TTL_S), Put(key + "other", lease=named))
     write, client._write_keys = client._write_keys, late
-    with pytest.raises(Unavailable, match="nothing was applied: the TTL ended") as caught:
+    with pytest.raises(Unavailable, match="nothing was applied: the TTL expired") as caught:
         await put(client, key)
     assert isinstance(caught.value, RequestRefused) and caught.value.retryable
-    with pytest.raises(Unavailable, match="the TTL ended"):
+    with pytest.raises(Unavailable, match="the TTL expired"):
         await client.txn(txn)
     await client.lease_revoke(named)
     with pytest.raises(RequestRefused, match="lease not found"):

@@ -171,7 +171,7 @@ async def test_a_second_run_finishes_the_job(client: Client, key: str) -> None:
 
     revision = await filled_and_deleted(client, key, 300)
     before_write(client, 2, fail)
-    with pytest.raises(UndoIncomplete, match="at least 128 keys are undone") as stopped:
+    with pytest.raises(UndoIncomplete, match="at least 128 keys were undone") as stopped:
         await client.undo(revision)
     assert stopped.value.applied != "no"
     told = []

@@ -66,7 +66,7 @@ async def test_a_write_without_a_session_stays_on_its_connection(ours, key):
 
 @pytest.mark.slow
 async def test_an_upload_on_a_thin_link_is_not_interrupted(ours, key, monkeypatch):
-    is_behind_upload, verdicts = watchdog.Watchdog._is_behind_upload, []
+    is_behind_upload, verdicts = watchdog.Watchdog._is_blocked_by_upload, []
 
     async def record(*arguments):
         verdicts.append(await is_behind_upload(*arguments))
@@ -75,7 +75,7 @@ async def test_an_upload_on_a_thin_link_is_not_interrupted(ours, key, monkeypatc
 
     async with Gateway(ours) as gateway, gateway.client(connect_timeout_s=5, exactly_once=False) as client:
         await client.get(key)
-        monkeypatch.setattr(watchdog.Watchdog, "_is_behind_upload", record)
+        monkeypatch.setattr(watchdog.Watchdog, "_is_blocked_by_upload", record)
         gateway.stall()
         await client.put(key, bytes(1_000_000))
     assert verdicts[0]

@@ -67,7 +67,7 @@ def test_a_store_works_on_after_its_index_has_overflowed(tmp_path, monkeypatch, 
     store = Store(str(tmp_path))
     for _ in range(2):
         fill(store, *(PutRequest(key=b"%d" % number) for number in range(1000)))
-    assert store._database.known_keys.has_overflowed and caplog.text.count("has outgrown") == 1
+    assert store._database.known_keys.has_overflowed and caplog.text.count("index exceeded") == 1
     assert [each.version for each in asyncio.run(ask(store, everything())).kvs] == [2] * 1000
     store.close()
 
