@@ -297,7 +297,7 @@ def test_a_missing_table(new_shop: Shop) -> None:
     [
         ("sqlite:///shop.db", "str is not a database"),
         (None, "NoneType is not a database"),
-        (execute, "the database must be one that opens without arguments"),
+        (execute, "the database source must be callable without arguments"),
     ],
 )
 def test_what_is_no_database(source: Any, problem: str) -> None:

@@ -211,7 +211,7 @@ def test_a_row_that_can_never_be_inserted_is_an_error(
 def test_a_connection_that_commits_each_statement_is_refused(path: Path, attribute: dict[str, Any]) -> None:
     connection = Connection(path)
     connection.__dict__.update(attribute)
-    with pytest.raises(ValueError, match="is in autocommit mode: turn that off"):
+    with pytest.raises(ValueError, match="is in autocommit mode: turn autocommit off"):
         call(connection)
 
 

@@ -102,7 +102,7 @@ def test_without_the_server_it_has_three_commands(python_without_server):
     assert "CREATE TABLE" in python_without_server("-m", "quorumlog", "tables", "sqlite").stdout
     assert "quorumlog outbox relay" in python_without_server("-m", "quorumlog", "outbox", "--help").stdout
     checked = python_without_server("-m", "quorumlog", "check-deploy", "json:loads")
-    assert "json:loads is a function, and not the service's Workflows" in checked.stderr
+    assert "json:loads is a function, not the service's Workflows" in checked.stderr
     refused = python_without_server("-m", "quorumlog", "serve")
     assert (refused.returncode, "in a clone" in refused.stderr) == (1, True)
 

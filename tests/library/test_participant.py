@@ -197,7 +197,7 @@ def test_an_answer_that_is_no_json(bank: Bank) -> None:
 
 
 def test_a_decorator_without_its_database() -> None:
-    with pytest.raises(TypeError, match="opens without arguments"):
+    with pytest.raises(TypeError, match="must be callable without arguments"):
 
         @flask_participant
         def take(cursor: Any, count: int) -> None: ...

@@ -38,7 +38,7 @@ def test_the_file() -> None:
         ("0m page", "line 1: after the time, write a URL"),
         ("0m https:///hook", "line 1: after the time, write a URL"),
         ("0m /bin/page now", "line 1: there is something after the recipient"),
-        ("0m https://chat.example/ hidden!", "line 1: a secret is whsec_ and base64"),
+        ("0m https://chat.example/ hidden!", "line 1: a secret must be whsec_ followed by base64"),
     ],
 )
 def test_a_wrong_file(line, said) -> None:

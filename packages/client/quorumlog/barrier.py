@@ -71,7 +71,7 @@ from ._protocol.identity import Identity, Match
 from ._protocol.redeliveries import ACTION_DONE as ACTION_DONE
 from ._protocol.refusals import BEFORE_RESTORE, Refusal, attempt_refusal, reuse_refusal
 from ._protocol.signing import SECRET_VARIABLE, needs_verification, reject
-from .databases import AsyncSource, Database, Source, Work, WrongUse, transact, use
+from .databases import AsyncSource, Database, InvalidUsage, Source, Work, transact, use
 from .databases.base import SEND_WARNINGS, followed_by
 from .databases.errors import RowExists
 from .errors import InvalidPayload, Refused
@@ -569,7 +569,7 @@ class Barrier:
         except Exception as error:
             if "savepoint" not in str(database.driver_error(error) or error).lower():
                 raise
-            raise WrongUse(
+            raise InvalidUsage(
                 "the work has ended its transaction. It must neither commit nor roll back. MySQL"
                 " commits implicitly on CREATE, ALTER, DROP and TRUNCATE, so run those elsewhere"
             ) from error

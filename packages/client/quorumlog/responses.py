@@ -20,11 +20,11 @@ from .barrier import Barrier, Json, parameter
 from .databases import (
     AsyncSource,
     Database,
+    InvalidUsage,
     NotReplicated,
     Source,
     UnstorableText,
     Work,
-    WrongUse,
     transact,
     use,
 )
@@ -294,7 +294,7 @@ def _run_with_database(
             raise
 
     def failure_response(error: Exception) -> Response:
-        if not is_database_fault or isinstance(error, WrongUse):
+        if not is_database_fault or isinstance(error, InvalidUsage):
             raise error
         logger.error("the database has failed, and the message will be retried", exc_info=error)
         prefix = DATABASE_FAILURE if opened and opened[0].has_started_work else DATABASE_OUTAGE

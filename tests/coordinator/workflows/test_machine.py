@@ -94,7 +94,7 @@ def test_a_duplicate_appends_nothing_and_a_gap_ends_the_claim() -> None:
     assert (run.length, run.appended) == (1, 1)
     assert append(run, number=1, entries=[DONE], status=Status.SUCCEED) == Decision(run)
     for gap in {"number": 3}, {"seen": 2}:
-        with pytest.raises(Replaced, match="shorter than this worker knows it"):
+        with pytest.raises(Replaced, match="shorter than this worker expects"):
             append(run, **gap)
 
 
@@ -123,7 +123,7 @@ def test_a_deadline_that_has_passed_comes_before_an_event(now: int, expected: li
     ("run", "data", "message"),
     [
         (OWNED._replace(is_aborting=True), "1", "being rolled back"),
-        (OWNED, "é" * (machine.EVENT_BYTES_MAX // 2 + 1), "one event may have"),
+        (OWNED, "é" * (machine.EVENT_BYTES_MAX // 2 + 1), "bytes as JSON, over the limit of"),
         (OWNED._replace(events=machine.EVENTS_MAX), "1", "the limit"),
         (OWNED._replace(event_bytes=machine.ALL_EVENTS_BYTES_MAX), "1", "the limit"),
     ],

@@ -167,7 +167,7 @@ async def test_a_retry_that_cannot_ask_a_source_for_the_settings(way: Way) -> No
     with Session(way.engine()) as session:
         for statement in LOCAL:
             execute(session, statement)
-        with pytest.raises(ValueError, match="settings cannot be repeated"):
+        with pytest.raises(ValueError, match="settings cannot be reapplied"):
             await way.call(lambda: session, TAKE, way.conflict_once(), gid="other")
     assert (way.euros("acme.wallet"), way.euros()) == (1070, 100)
 

@@ -158,7 +158,7 @@ def test_a_callback_that_fails_changes_no_outcome(theatre: Theatre, error: Excep
 
     with caplog.at_level(logging.ERROR):
         assert (theatre.ask(work), theatre.state()) == (200, (["a"], ["a"]))
-    assert "an on_commit callback has failed" in caplog.text
+    assert "an on_commit callback failed" in caplog.text
 
 
 @everywhere

@@ -72,6 +72,6 @@ async def test_a_column_that_would_change_a_value(way: Way) -> None:
     way.use_database("narrow")
     way.sql("ALTER TABLE quorumlog_outbox MODIFY message_key VARCHAR(128) COLLATE latin1_bin NOT NULL")
     source = way.source(sql_mode="")
-    with pytest.raises(ValueError, match="MySQL has changed a value"):
+    with pytest.raises(ValueError, match="MySQL changed a value"):
         await way.call(source, "SET sql_mode = ''", lambda handle: outbox.add(handle, "http://a/", key=SMILE))
     assert way.count("quorumlog_outbox") == 0

@@ -162,13 +162,13 @@ WRONG: dict[str, tuple[type[Server], Callable[[Server], Any], Callable[[Any], An
         Postgres,
         lambda server: lambda: psycopg.connect(server.url, autocommit=True),
         SELECT,
-        "is in autocommit mode: turn that off",
+        "is in autocommit mode: turn autocommit off",
     ),
     "autocommit-mariadb": (
         Mariadb,
         lambda server: lambda: pymysql.connect(unix_socket=server.socket, database="shop", autocommit=True),
         SELECT,
-        "is in autocommit mode: turn that off",
+        "is in autocommit mode: turn autocommit off",
     ),
     "create": (
         Mariadb,

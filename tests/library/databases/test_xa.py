@@ -151,7 +151,7 @@ async def test_postgres_says_yes_to_a_failed_transaction(servers: Any, coordinat
         branch = prepared(database, "name")
         await branch.check_setup()
         take_and_fail(database.handle)
-        with pytest.raises(NotPrepared, match="a statement has failed before"):
+        with pytest.raises(NotPrepared, match="an earlier statement failed"):
             await branch.prepare()
     assert (server.prepared(), shop.balance()) == ([], 100)
 

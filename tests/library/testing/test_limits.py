@@ -33,7 +33,7 @@ def test_the_largest_event_is_delivered() -> None:
 
 @pytest.mark.parametrize("sent", ["events", "messages"])
 def test_a_larger_one_is_refused(sent: str) -> None:
-    with pytest.raises(ValueError, match=f"may have {EVENT_BYTES_MAX} bytes"):
+    with pytest.raises(ValueError, match=f"bytes as JSON, over the limit of {EVENT_BYTES_MAX}"):
         testing.everywhere(measure, check=print, **{sent: {"document": ["x" * EVENT_BYTES_MAX]}})
 
 
@@ -51,4 +51,4 @@ def test_a_step_cannot_send_a_larger_one() -> None:
 
     outcomes: list[testing.Outcome] = []
     testing.everywhere(sender, check=outcomes.append)
-    assert f"may have {EVENT_BYTES_MAX} bytes" in outcomes[0].result
+    assert f"bytes as JSON, over the limit of {EVENT_BYTES_MAX}" in outcomes[0].result

@@ -119,8 +119,8 @@ async def test_a_deploy_gets_a_workflow_past_a_message_of_the_wrong_type(world: 
         ("done?step=01/compensate", "1", "400 a compensation has no result"),
         ("done?step=01/action", "", "404 workflow 1 cannot complete 01/action: none of its steps is failing"),
         ("rerun?step=", "", "400 step must have"),
-        ("rerun?step=09", "", "404 workflow 1 cannot run again from 09: it has recorded no step 09"),
-        ("rerun?step=write", "", "409 workflow 1 cannot run again from write: 2 steps are called write"),
+        ("rerun?step=09", "", "404 workflow 1 cannot run again from 09: its journal has no step 09"),
+        ("rerun?step=write", "", "409 workflow 1 cannot run again from write: 2 steps are named write"),
     ],
 )
 @virtually
@@ -458,7 +458,7 @@ async def test_a_cancel_during_a_rewind_undoes_each_step_once(world: World, diar
         await waits(world)
         await act(world, "rerun?step=02")
         await act(world, "rerun?step=02")
-        assert "it is going back to step 02" in await refusal(world, "rerun?step=01")
+        assert "it is being rewound to step 02" in await refusal(world, "rerun?step=01")
         await until(lambda: len(diary.lines) == 3)
         await flow.cancel("1")
         assert "it is being rolled back" in await refusal(world, "rerun?step=01")
@@ -513,5 +513,5 @@ async def test_no_child_is_started_during_a_rewind_and_a_later_one_forbids_it(
         await order.start("1")
         await waits(world)
         assert diary.lines == ["a", "not a (a!)", "a", "pack"]
-        assert "it has run the workflow 2 since" in await refusal(world, "rerun?step=01")
+        assert "it has since run workflow 2," in await refusal(world, "rerun?step=01")
         await rerun(world, "end")

@@ -408,7 +408,7 @@ async def test_a_rerun_is_refused_if_it_would_repeat_a_call(world: World, diary,
 
         await child.start("a")
         await run_for(1, world, order)
-        assert "would take it for a duplicate" in await refusal(world, "rerun?step=01")
+        assert "would treat it as a duplicate" in await refusal(world, "rerun?step=01")
 
 
 @pytest.mark.parametrize("how", WAYS)

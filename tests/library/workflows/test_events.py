@@ -212,7 +212,7 @@ async def test_an_event_that_could_not_be_received_is_rejected(
 
     async with running(world, order) as flow:
         await flow.start("1")
-        with pytest.raises(Rejected, match="one event may have 400000 bytes"):
+        with pytest.raises(Rejected, match=r"the event is .* over the limit of 400000"):
             await flow.send("1", "text", "x" * 450_000)
         await flow.send("1", "text", "x" * 399_000)
         await flow.send("1", "go")

@@ -12,7 +12,7 @@ import pytest
 from coordinator.workflows import requests
 from quorumlog import Refused, Rejected, RolledBack, Run, SyncRun
 from quorumlog._protocol import machine
-from quorumlog.databases import WrongUse
+from quorumlog.databases import InvalidUsage
 from tests.library.workflows.clients import connected, serving
 from tests.library.workflows.diary import Diary
 from tests.library.workflows.world import (
@@ -245,7 +245,7 @@ async def test_messages_that_are_refused(world: World, monkeypatch: pytest.Monke
         ]:
             with pytest.raises(ValueError, match="message"):
                 await shop.send_message("1", name, value, message_id=message_id)
-        with pytest.raises(Rejected, match="one message may have 400000 bytes"):
+        with pytest.raises(Rejected, match=r"the message is .* over the limit of 400000"):
             await shop.send_message("1", "item", "x" * 400_000, message_id="big")
         for item in ("big", "end", "end"):
             await shop.send_message("1", "item", item, message_id=item)
@@ -288,7 +288,7 @@ async def test_a_function_sends_only_with_an_id(world: World, message_id: str | 
             await outcome(world, order)
             assert await shop.result("list") == ["a"]
         else:
-            with pytest.raises(WrongUse, match="pass a message_id, or send the message in a step"):
+            with pytest.raises(InvalidUsage, match="pass a message_id, or send the message in a step"):
                 await outcome(world, order)
             assert not world.journal("list", "message")
 

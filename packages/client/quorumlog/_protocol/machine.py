@@ -31,7 +31,7 @@ EVENTS_MAX: Final = 10_000
 """Events and messages in one journal."""
 JOURNAL_BYTES_MAX: Final = 48 << 20
 """The maximum journal size. The library's own limits are lower. A rollback may exceed it."""
-ENDS_BYTES_MAX: Final = JOURNAL_BYTES_MAX // 4
+CHILD_OUTCOMES_BYTES_MAX: Final = JOURNAL_BYTES_MAX // 4
 """The journal size at which the coordinator stops appending child outcomes. The owner has its own limits."""
 _ENTRY_BYTES: Final = 200
 """The approximate size of an entry, excluding its strings."""
@@ -68,7 +68,6 @@ class Decision(NamedTuple):
 
     run: Run
     entries: Sequence[Entry] = ()
-    """The entries to append to the journal."""
     status: Status | None = None
     """The new status. A final status deletes `run`."""
     text: str = ""
@@ -239,7 +238,7 @@ def append(
     if (request.worker, request.claim) != (run.process, run.starts):
         raise Replaced("another worker has taken the workflow over")
     if request.number > run.appended + 1 or request.seen > run.length:
-        raise Replaced("the journal is shorter than this worker knows it: the cluster has lost its end")
+        raise Replaced("the journal is shorter than this worker expects: the cluster lost its last entries")
     if request.seen == run.length and run.is_unread:
         run = run._replace(is_unread=False)
     if request.number != run.appended + 1:
@@ -335,7 +334,7 @@ def _record(run: Run, request: Append, now: Now) -> Decision:
             timers[entry.id] = now.steady_ms + after_ms
         elif entry.kind == "lock" and not run.is_aborting:
             if had_locks or run.locks:
-                raise Conflict("a workflow locks all its keys at once")
+                raise Conflict("a workflow must lock all its keys at once")
             run = run._replace(locks=tuple(json.loads(entry.name)), lock_wait=entry.id)
         elif entry.kind in CALL_KINDS:
             run = _apply_call_entry(run, entry.kind)
@@ -351,7 +350,7 @@ def _record(run: Run, request: Append, now: Now) -> Decision:
         timers.pop(timer, None)
     is_rollback = run.is_aborting or request.status is Status.ABORTING
     if request.entries and size > JOURNAL_BYTES_MAX * (1 + is_rollback):
-        raise Conflict(f"its journal would have over {JOURNAL_BYTES_MAX >> 20} MiB. Split the workflow")
+        raise Conflict(f"its journal would exceed {JOURNAL_BYTES_MAX >> 20} MiB. Split the workflow")
     entries = [*request.entries]
     if entries and run.starts == 1 and not run.size:  # the starting worker has no `claim` entry
         entries[0] = entries[0]._replace(worker=run.process)
@@ -397,7 +396,7 @@ def _append_child_end(decision: Decision, end: ChildEnd) -> Decision:
     """Append the outcome of a workflow, if a step still waits for it."""
     run = decision.run
     step, size = run.awaited.get(end.gid), run.size + _ENTRY_BYTES + len(end.text)
-    if not step or run.is_aborting or run.rewinds_to or size > ENDS_BYTES_MAX:
+    if not step or run.is_aborting or run.rewinds_to or size > CHILD_OUTCOMES_BYTES_MAX:
         return decision
     entry = Entry("ended", step, end.how, end.gid, data=end.text, at=end.unix_ms)
     entry = entry._replace(may_be_committed=int(end.may_be_committed))
@@ -446,11 +445,11 @@ def _deliver(run: Run, entry: Entry, now: Now, child_ends: Sequence[ChildEnd]) -
     if run.is_aborting:
         raise Conflict(f"it is being rolled back, and receives no more {kind}s")
     if size > EVENT_BYTES_MAX:
-        raise Conflict(f"one {kind} may have {EVENT_BYTES_MAX} bytes as JSON, and this has {size}")
+        raise Conflict(f"the {kind} is {size} bytes as JSON, over the limit of {EVENT_BYTES_MAX}")
     if run.events >= EVENTS_MAX or run.event_bytes + size > ALL_EVENTS_BYTES_MAX:
         raise Conflict(
             f"it has reached the limit of {EVENTS_MAX} events and messages, or of"
-            f" {ALL_EVENTS_BYTES_MAX >> 20} MiB for all. Received ones count until it continues as new"
+            f" {ALL_EVENTS_BYTES_MAX >> 20} MiB in total. Received ones count until it continues as new"
         )
     due = end_waits(Decision(run), now, 0, child_ends)
     run = due.run._replace(events=run.events + 1, event_bytes=run.event_bytes + size)
@@ -486,7 +485,7 @@ def retry(run: Run, *, is_deadlocked: bool = False) -> Decision:
 def complete(run: Run, step: str, op: str, name: str, result: str, now: Now) -> Decision:
     """Have the owner complete a step or a compensation with a result. Raises Conflict."""
     if (size := len(result.encode())) > EVENT_BYTES_MAX:
-        raise Conflict(f"a result may have {EVENT_BYTES_MAX} bytes as JSON, and this has {size}")
+        raise Conflict(f"the result is {size} bytes as JSON, over the limit of {EVENT_BYTES_MAX}")
     entry = Entry("complete", id=step, type=op, name=name, data=result, at=now.unix_ms)
     return append_operator_entry(_add_size(run, size), entry)
 
@@ -499,7 +498,7 @@ def begin_rewind(run: Run, rewind: Rewind, now: Now) -> Decision:
     if run.rewinds_to == step:
         return Decision(run)
     if run.rewinds_to:
-        raise Conflict(f"it is going back to step {run.rewinds_to}. Try again when that is done")
+        raise Conflict(f"it is being rewound to step {run.rewinds_to}. Try again when that is done")
     rewind.check()
     entry = Entry("rewind", id=step, seen=rewind.position, at=now.unix_ms)
     return append_operator_entry(_add_size(run, 0)._replace(rewinds_to=step), entry)
@@ -530,7 +529,7 @@ def append_operator_entry(run: Run, entry: Entry) -> Decision:
 
 def _add_size(run: Run, size: int) -> Run:
     if run.size + size > JOURNAL_BYTES_MAX * (2 if run.is_aborting else 1):
-        raise Conflict(f"its journal would have over {JOURNAL_BYTES_MAX >> 20} MiB")
+        raise Conflict(f"its journal would exceed {JOURNAL_BYTES_MAX >> 20} MiB")
     return run._replace(size=run.size + _ENTRY_BYTES + size)
 
 

@@ -20,7 +20,6 @@ def as_bytes(payload: Payload) -> bytes:
 
 
 def as_text(payload: Payload) -> str:
-    """Return text unchanged, and bytes in base64."""
     return payload if isinstance(payload, str) else b64encode(payload).decode()
 
 

@@ -63,10 +63,9 @@ class Rewind:
         """Plan a rewind to `step`: an id or a unique step name. Raises NotFound or Conflict."""
         self._entries = without_void(journal)
         self._first_entries: dict[str, Entry] = {}
-        """The first entry of each step."""
         for entry in self._entries:
             if entry.kind == "converted" and entry.start:
-                raise Conflict("it began under a release that kept no journal")
+                raise Conflict("it was started by a release that kept no journal")
             if entry.kind in REQUESTED_KINDS:
                 self._first_entries.setdefault(entry.id, entry)
         self.step = find_step(self._first_entries.values(), step)
@@ -84,7 +83,7 @@ class Rewind:
                 raise Conflict("it is being rolled back")
             if kind == "child" and self._is_void(position, entry):
                 raise Conflict(
-                    f"it has run the workflow {entry.name} since, whose id cannot be used again."
+                    f"it has since run workflow {entry.name}, whose id cannot be reused."
                     " Choose a later step, or roll the workflow back"
                 )
         void = [self._entries[position] for position in self._void_positions()]
@@ -93,14 +92,14 @@ class Rewind:
             if (is_request and not entry.undo) or entry.origin == _WORKFLOW_ORIGIN:
                 raise Conflict(
                     f"step {entry.id}, {entry.name}, is a request to another workflow, which would"
-                    " take it for a duplicate. Choose a later step, or roll the workflow back"
+                    " treat it as a duplicate. Choose a later step, or roll the workflow back"
                 )
             if entry.kind == "pivot":
-                raise Conflict("it has passed its point of no return since. Choose a later step")
+                raise Conflict("it has since passed its point of no return. Choose a later step")
         reopened = {entry.id for entry in void if entry.kind == "closed"}
         for entry in self._entries:
             if entry.kind == "unlock" and entry.id in self._kept_ids and entry.name in reopened:
-                raise Conflict(f"it has given up the lock of step {entry.id} since. Choose that step")
+                raise Conflict(f"it has since released the lock taken in step {entry.id}. Choose that step")
 
     def to_undo(self) -> list[Entry]:
         """Return the later steps that still need compensating, in compensation order."""
@@ -182,9 +181,9 @@ def find_step(steps: Iterable[Entry], wanted: str) -> Entry:
         if step.name == wanted:
             named.append(step)
     if len(named) > 1:
-        raise Conflict(f"{len(named)} steps are called {wanted}. Give an id, such as {named[-1].id}")
+        raise Conflict(f"{len(named)} steps are named {wanted}. Pass an id, such as {named[-1].id}")
     if not named:
-        raise NotFound(f"it has recorded no step {wanted}")
+        raise NotFound(f"its journal has no step {wanted}")
     return named[0]
 
 

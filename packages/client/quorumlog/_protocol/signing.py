@@ -58,7 +58,7 @@ def parse_secrets(text: str) -> Keys:
     """Decode one or more secrets, skipping comments. Raises ValueError without quoting any secret."""
     secrets = re.sub(r"#.*|,", " ", text).split()
     if not 1 <= len(secrets) <= SECRETS_MAX:
-        raise ValueError(f"it must have 1 to {SECRETS_MAX} secrets, and has {len(secrets)}")
+        raise ValueError(f"it must have 1 to {SECRETS_MAX} secrets, but has {len(secrets)}")
     keys = tuple(map(webhooks.key_of, secrets))
     if min(map(len, keys)) < KEY_BYTES_MIN:
         raise ValueError(f"a secret must have at least {KEY_BYTES_MIN} random bytes")
@@ -209,12 +209,12 @@ def _check_id(
     """Raise NotVerified unless a signed id belongs to this request."""
     signed_query, _, signed_path = call_id.rpartition("_")
     if signed_query != f"call_{_query_digest(method, pairs)}":
-        raise NotVerified("the call was signed for another method or other query parameters")
+        raise NotVerified("the call was signed for a different method or query")
     prefix = os.environ.get(PREFIX_VARIABLE, "").strip()
     if prefix != "*" and signed_path not in map(_path_digest, _sent_paths(path, root_path, prefix)):
         raise NotVerified(
-            f"the call was signed for another path. If this service has a root path, or a proxy rewrites"
-            f" paths, set {PREFIX_VARIABLE} in it"
+            f"the call was signed for a different path. If this service has a root path, or a proxy rewrites"
+            f" paths, set {PREFIX_VARIABLE} in its environment"
         )
 
 

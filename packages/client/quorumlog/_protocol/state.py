@@ -20,7 +20,6 @@ class Status(StrEnum):
     SUBMITTED = "submitted"
     """Submitted by the initiator and now executing."""
     ABORTING = "aborting"
-    """Rolling back."""
     SUCCEED = "succeed"
     FAILED = "failed"
 
@@ -62,7 +61,6 @@ class Run(NamedTuple):
     has_journal: bool = False
     """False only in a stored state that `coordinator.migrations.journals` has not converted yet."""
     length: int = 0
-    """The number of entries in the journal."""
     size: int = 0
     """The approximate size of the workers' entries in bytes."""
     appended: int = 0

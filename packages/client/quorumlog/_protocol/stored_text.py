@@ -1,4 +1,5 @@
-"""The text of a stored value: its JSON, optionally followed by a line of corrections (`values/stored.py`)."""
+"""The storage format of a value: its JSON, optionally followed by a line of *corrections*, which restore what
+the JSON alone would lose (`values/stored.py`)."""
 
 from __future__ import annotations
 
@@ -9,7 +10,6 @@ from typing import Any
 
 
 def join_stored(text: str, corrections: Sequence[Any]) -> str:
-    """Return the stored form of a value from its JSON and its corrections."""
     return f"{text}\n{json.dumps(corrections)}" if corrections else text
 
 

@@ -27,7 +27,7 @@ def key_of(secret: str) -> bytes:
     try:
         return b64decode(secret.removeprefix(_SECRET_PREFIX), validate=True)
     except ValueError:
-        raise ValueError(f"a secret is {_SECRET_PREFIX} and base64") from None
+        raise ValueError(f"a secret must be {_SECRET_PREFIX} followed by base64") from None
 
 
 def sign(keys: Sequence[bytes], message_id: str, body: bytes, unix_s: float) -> dict[str, str]:
@@ -45,8 +45,8 @@ def verify(keys: Sequence[bytes], headers: Mapping[str, str], body: bytes, unix_
     message_id, timestamp, signatures = (lowercased.get(name, "") for name in _HEADERS)
     if not signatures:
         raise NotVerified(
-            "the call is not signed: its sender has no signing secret, or a proxy has removed the header"
-            " webhook-signature"
+            "the call is not signed: its sender has no signing secret, or a proxy has removed the"
+            " webhook-signature header"
         )
     if not (message_id and (message_id + signatures).isascii() and _TIMESTAMP.fullmatch(timestamp)):
         raise NotVerified("the call's webhook-id, webhook-timestamp or webhook-signature is malformed")
@@ -56,7 +56,7 @@ def verify(keys: Sequence[bytes], headers: Mapping[str, str], body: bytes, unix_
     ):
         raise NotVerified(
             "the call's signature is wrong: its sender and this service share no signing secret, or its body"
-            " was changed on the way"
+            " was modified in transit"
         )
     age_s = int(unix_s) - int(timestamp)
     if abs(age_s) > TOLERANCE_S:

@@ -11,7 +11,6 @@ _INVISIBLE: Final = (
 """Whitespace, line endings, text direction marks and byte-order marks."""
 
 _QUOTES: Final = ('""', "''", "\u201c\u201d", "\u201e\u201c", "\u2018\u2019")
-"""Quote pairs, both ASCII and typographic."""
 
 
 def plain(text: str) -> str:

@@ -5,7 +5,7 @@ connection or session with SQLAlchemy, and a connection with asyncpg. docs/refer
 the rules. Start with the interface in `base.py`. `sources.py` imports a driver's adapter on first use.
 """
 
-from .base import Database, Work, WrongUse
+from .base import Database, InvalidUsage, Work
 from .conflicts import is_wrong_type, transact
 from .errors import NotReplicated, UnstorableText
 from .sources import AsyncSource, Source, check_source, join, open_database, use
@@ -13,11 +13,11 @@ from .sources import AsyncSource, Source, check_source, join, open_database, use
 __all__ = [
     "AsyncSource",
     "Database",
+    "InvalidUsage",
     "NotReplicated",
     "Source",
     "UnstorableText",
     "Work",
-    "WrongUse",
     "check_source",
     "is_wrong_type",
     "join",

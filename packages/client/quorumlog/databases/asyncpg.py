@@ -10,7 +10,7 @@ import asyncpg
 
 from .base import Values, bind
 from .borrowed import Borrowed
-from .errors import RowExists, WrongUse
+from .errors import InvalidUsage, RowExists
 from .open_work import TRANSACTION_OPEN, check_no_writes
 
 
@@ -34,13 +34,13 @@ class Asyncpg(Borrowed):
             await self._transaction.start()
             return
         if self.reopen is None:
-            raise WrongUse(TRANSACTION_OPEN)
+            raise InvalidUsage(TRANSACTION_OPEN)
         await check_no_writes(self, self.handle)
         self._has_setup = True
 
     async def join(self) -> None:
         if not self.handle.is_in_transaction():
-            raise WrongUse("the connection is in autocommit mode: begin a transaction first")
+            raise InvalidUsage("the connection is in autocommit mode: begin a transaction first")
 
     async def _commit(self) -> None:
         transaction, self._transaction = self._transaction, None

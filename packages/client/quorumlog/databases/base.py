@@ -11,8 +11,8 @@ from typing import Any, ClassVar, Final
 
 from ..cancellation import shielded
 from . import drivers, semi_sync, text
+from .errors import InvalidUsage as InvalidUsage
 from .errors import RowExists as RowExists
-from .errors import WrongUse as WrongUse
 
 type Values = Sequence[str | int]
 
@@ -89,7 +89,7 @@ class Database(ABC):
 
     @abstractmethod
     async def begin(self) -> None:
-        """Begin a transaction. Raises WrongUse under autocommit, or if the caller has uncommitted work."""
+        """Begin a transaction. Raises InvalidUsage under autocommit or if the caller has uncommitted work."""
 
     async def restart(self) -> None:
         """End the transaction, which must not have written, and begin a new one.
@@ -264,7 +264,7 @@ class Database(ABC):
         """Release per-transaction resources, such as a cursor. The connection stays open."""
 
     async def do(self, work: Work) -> Any:
-        """Run the work and return its result. Raises WrongUse on a sync/async mismatch with the driver."""
+        """Run the work. Raises InvalidUsage on a sync/async mismatch with the driver."""
         self.has_started_work = True
         result = work(self.handle)
         if inspect.isawaitable(result) == self.is_asynchronous:
@@ -275,10 +275,10 @@ class Database(ABC):
         kind = type(self.handle)
         name = f"{kind.__module__.partition('.')[0]}.{kind.__name__}"
         if self.is_asynchronous:
-            raise WrongUse(
+            raise InvalidUsage(
                 f"{name} is asynchronous: define the work with `async def`, and await its statements"
             )
-        raise WrongUse(
+        raise InvalidUsage(
             f"{name} is not asynchronous: define the work with `def`, or use an asynchronous driver"
         )
 
@@ -310,7 +310,7 @@ def run_after_commit(what: str, callback: Callable[[], object]) -> None:
     try:
         callback()
     except Exception:
-        logger.exception("%s has failed. The work is committed, and is reported as done", what)
+        logger.exception("%s failed. The work is committed and is reported as successful", what)
 
 
 def bind(paramstyle: str, sql: str, values: Sequence[Any]) -> tuple[str, Sequence[Any] | Mapping[str, Any]]:

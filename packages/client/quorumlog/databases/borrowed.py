@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from .base import Database, followed_by
 from .drivers import has_failed
-from .errors import WrongUse
+from .errors import InvalidUsage
 
 _CHANGED_SETTINGS_QUERY: Final = """
 SELECT name, current_setting(name, true) FROM (
@@ -61,7 +61,7 @@ class Borrowed(Database):
 
     async def commit(self) -> None:
         if has_failed(self._driver_connection):
-            raise WrongUse("a statement has failed and its error was ignored, so nothing can be committed")
+            raise InvalidUsage("a statement failed and its error was ignored, so nothing can be committed")
         await self._commit()
 
     @asynccontextmanager

@@ -26,7 +26,7 @@ from .drivers import (
     plain_statements,
     set_autocommit,
 )
-from .errors import RowExists, WrongUse
+from .errors import InvalidUsage, RowExists
 from .open_work import TRANSACTION_OPEN, UNCOMMITTED_WRITES, check_no_writes, is_open
 
 
@@ -52,7 +52,7 @@ class DbApi(Borrowed):
     async def _begin(self) -> None:
         connection = self._driver_connection
         if is_autocommit(connection):
-            raise WrongUse("the connection is in autocommit mode: turn that off")
+            raise InvalidUsage("the connection is in autocommit mode: turn autocommit off")
         self._open_cursor()
         if self.is_sqlite:
             await self._lock_sqlite()
@@ -69,7 +69,7 @@ class DbApi(Borrowed):
         has_just_written = not self.disconnects and await open_work.has_just_written(self)
         if await is_open(self, connection):
             if has_just_written:
-                raise WrongUse(UNCOMMITTED_WRITES)
+                raise InvalidUsage(UNCOMMITTED_WRITES)
             await check_no_writes(self, connection)
             connection.commit()  # a rollback would lose a write that went undetected
         else:
@@ -83,7 +83,7 @@ class DbApi(Borrowed):
             await check_no_writes(self, connection)
             await self.execute("ROLLBACK")
         elif connection.in_transaction:
-            raise WrongUse(TRANSACTION_OPEN)
+            raise InvalidUsage(TRANSACTION_OPEN)
         try:
             await self.execute("BEGIN" if self.is_read_only else "BEGIN IMMEDIATE")
         except self._driver.Error:
@@ -114,7 +114,7 @@ class DbApi(Borrowed):
         self._open_cursor()
         is_manual = self.is_sqlite and connection.isolation_level is None
         if (is_manual or is_autocommit(connection)) and not await is_open(self, connection):
-            raise WrongUse("the connection is in autocommit mode: begin a transaction first")
+            raise InvalidUsage("the connection is in autocommit mode: begin a transaction first")
 
     async def _commit(self) -> None:
         self._has_savepoint = False
@@ -206,9 +206,9 @@ def recognize(connection: Any) -> DbApi | None:
             module = sys.modules.get(name)
             if module is not None and hasattr(module, "paramstyle") and hasattr(module, "IntegrityError"):
                 if inspect.iscoroutinefunction(getattr(kind, "commit", None)):
-                    raise WrongUse(
+                    raise InvalidUsage(
                         f"{kind.__module__}.{kind.__name__} is asynchronous. Pass an engine from"
-                        " create_async_engine of SQLAlchemy, which can use this driver"
+                        " SQLAlchemy's create_async_engine, which can use this driver"
                     )
                 return DbApi(connection, module) if hasattr(connection, "cursor") else None
             name = name.rpartition(".")[0]

@@ -16,7 +16,7 @@ from django.db import transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.connection import ConnectionProxy
 
-from .base import Database, RowExists, Values, WrongUse, bind, run_after_commit
+from .base import Database, InvalidUsage, RowExists, Values, bind, run_after_commit
 from .drivers import overridden
 from .prepared import Unsupported
 
@@ -45,12 +45,12 @@ class Django(Database):
     async def begin(self) -> None:
         connection = self._connection
         if self._original.settings_dict != db.connections.settings.get(self.alias):
-            raise WrongUse("this connection is not one of Django's DATABASES: pass `connections[alias]`")
+            raise InvalidUsage("this connection is not one of Django's DATABASES: pass `connections[alias]`")
         if not connection.in_atomic_block:
             if connection.errors_occurred and connection.autocommit:
                 connection.close_if_unusable_or_obsolete()  # Django does that only between requests
             if not connection.get_autocommit():  # `atomic` would set a savepoint, and commit nothing
-                raise WrongUse(
+                raise InvalidUsage(
                     f"Django's database {self.alias!r} has autocommit turned off, so it may hold uncommitted"
                     " work. Use an alias that has AUTOCOMMIT on"
                 )
@@ -60,8 +60,8 @@ class Django(Database):
         except RuntimeError as error:
             if not connection.in_atomic_block:
                 raise
-            raise WrongUse(
-                f"Django's database {self.alias!r} is in a transaction already, so the work could not be"
+            raise InvalidUsage(
+                f"Django's database {self.alias!r} is already in a transaction, so the work could not be"
                 " committed. Call this outside transaction.atomic(), and exempt the view from ATOMIC_REQUESTS"
                 f" with @transaction.non_atomic_requests(using={self.alias!r})"
             ) from error
@@ -86,8 +86,8 @@ class Django(Database):
             if self._original.connection is not None and not self._original.autocommit:
                 self._connection = self._original  # it may not be registered in `connections`
         if self._connection.get_autocommit():
-            raise WrongUse(
-                f"Django is in autocommit mode: use transaction.atomic(using={self.alias!r}) around it"
+            raise InvalidUsage(
+                f"Django is in autocommit mode: wrap the call in transaction.atomic(using={self.alias!r})"
             )
 
     async def commit(self) -> None:
@@ -171,9 +171,9 @@ class Django(Database):
         """Exit the innermost block and keep its changes. Raises where Django would roll back silently."""
         if self._connection.needs_rollback:
             raise transaction.TransactionManagementError(
-                "Django has marked the transaction for rollback, so nothing was committed: the work has"
+                "Django has marked the transaction for rollback, so nothing was committed: the work"
                 " caught a database error, or called set_rollback(True). Raise Refused to reject the call,"
-                " or put transaction.atomic() around the statement that may fail"
+                " or wrap the statement that may fail in transaction.atomic()"
             )
         self._blocks.pop().__exit__(None, None, None)
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 
-class WrongUse(TypeError, ValueError):
+class InvalidUsage(TypeError, ValueError):
     """The program uses its database in a way that cannot work, so a retry would not help."""
 
 
-class UnstorableText(WrongUse):
+class UnstorableText(InvalidUsage):
     """The encoding of the database or the connection cannot represent an id, a key or other text."""
 
 

@@ -17,7 +17,7 @@ from contextlib import closing, suppress
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from .base import Database, WrongUse
+from .base import Database, InvalidUsage
 from .drivers import completed, has_failed, is_in_transaction
 
 TRANSACTION_OPEN: Final = "the connection has a transaction open: commit it or roll it back first"
@@ -40,7 +40,6 @@ _VARIABLES: Final = {
 
 
 async def is_open(database: Database, connection: Any) -> bool:
-    """Return whether the connection has an open transaction."""
     if not database.is_mysql:
         return is_in_transaction(connection)
     try:
@@ -53,13 +52,13 @@ async def is_open(database: Database, connection: Any) -> bool:
 
 
 async def check_no_writes(database: Database, connection: Any) -> None:
-    """Raise WrongUse if the open transaction has written or failed. The transaction is left untouched."""
+    """Raise InvalidUsage if the open transaction has written or failed. The transaction is left untouched."""
     if has_failed(connection):
-        raise WrongUse(
+        raise InvalidUsage(
             "the connection has a transaction open in which a statement failed: roll it back first"
         )
     if await has_written(database, connection):
-        raise WrongUse(UNCOMMITTED_WRITES)
+        raise InvalidUsage(UNCOMMITTED_WRITES)
 
 
 async def has_written(database: Database, connection: Any) -> bool:

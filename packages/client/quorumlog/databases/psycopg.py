@@ -9,7 +9,7 @@ from psycopg.rows import tuple_row
 
 from .dbapi import DbApi
 from .drivers import completed
-from .errors import WrongUse
+from .errors import InvalidUsage
 from .open_work import TRANSACTION_OPEN
 
 _RAW_CURSORS: Final = tuple(
@@ -23,7 +23,7 @@ class Psycopg(DbApi):
 
     async def _begin(self) -> None:
         if self._is_in_block and self.reopen is None:
-            raise WrongUse(TRANSACTION_OPEN)
+            raise InvalidUsage(TRANSACTION_OPEN)
         await super()._begin()
 
     async def _commit(self) -> None:

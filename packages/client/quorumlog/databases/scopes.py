@@ -31,7 +31,7 @@ def _logging_errors(what: str) -> Iterator[None]:
     try:
         yield
     except Exception:
-        logger.exception("%s has failed", what)
+        logger.exception("%s failed", what)
 
 
 # --- Django -------------------------------------------------------------------------------------------------

@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol
 
 from ..io import run
 from ..values import signature_of
-from .base import Database, WrongUse, followed_by
+from .base import Database, InvalidUsage, followed_by
 from .drivers import completed
 
 type Source = Any
@@ -50,12 +50,12 @@ type AsyncSource = (
     | AbstractAsyncContextManager[Any]  # psycopg's asynchronous connections, cursors and pools
     | Callable[[], Awaitable[Any] | _AsyncSession | AbstractAsyncContextManager[Any] | AsyncIterator[Any]]
 )
-"""An asynchronous `Source`. Functions that are given one return a coroutine."""
+"""An asynchronous `Source`. Functions that receive one return a coroutine."""
 
 SUPPORTED: Final = (
     "a function that opens a connection, such as `lambda: sqlite3.connect(path)` or"
-    " `lambda: psycopg.connect(url)`; an engine or a sessionmaker of SQLAlchemy; a pool of psycopg or"
-    " asyncpg; or Django's `connection`"
+    " `lambda: psycopg.connect(url)`; a SQLAlchemy engine or sessionmaker; a psycopg or asyncpg"
+    " pool; or Django's `connection`"
 )
 
 _CURSOR_OWNERS: Final = ("db", "_c", "connection", "_connection")
@@ -63,11 +63,11 @@ _CURSOR_OWNERS: Final = ("db", "_c", "connection", "_connection")
 
 
 def check_source(source: Source) -> None:
-    """Raise WrongUse unless `source` can give each concurrent request its own connection."""
+    """Raise InvalidUsage unless `source` can give each concurrent request its own connection."""
     database = _recognize(source)
     if database is not None:
         if not database.is_thread_local:
-            raise WrongUse(
+            raise InvalidUsage(
                 f"each request needs its own connection, but this one would be shared. Pass {SUPPORTED}"
             )
         return
@@ -76,7 +76,7 @@ def check_source(source: Source) -> None:
         param.default is param.empty and param.kind not in (param.VAR_POSITIONAL, param.VAR_KEYWORD)
         for param in parameters
     ):
-        raise WrongUse(f"the database must be one that opens without arguments. Pass {SUPPORTED}")
+        raise InvalidUsage(f"the database source must be callable without arguments. Pass {SUPPORTED}")
 
 
 def use[Result](source: Source, body: Callable[[Database], Coroutine[Any, Any, Result]]) -> Any:
@@ -119,9 +119,9 @@ def join[Result](handle: Any, body: Callable[[Database], Coroutine[Any, Any, Res
         owners = (getattr(handle, name, None) for name in _CURSOR_OWNERS)
         database = _recognize(next((owner for owner in owners if owner is not None), None))
     if database is None:
-        raise WrongUse(
-            f"{type(handle).__name__} has no open transaction. Pass the connection, the cursor or the session"
-            " with which you change your data"
+        raise InvalidUsage(
+            f"{type(handle).__name__} has no open transaction. Pass the connection, cursor or session"
+            " that you use to write your data"
         )
 
     async def joined(database: Database) -> Result:
@@ -193,7 +193,7 @@ def _opener(source: Source) -> Callable[[], Any]:
     opener: Callable[[], Any] | None = next(filter(callable, openers), None)
     if opener is not None:
         return opener
-    raise WrongUse(f"{type(source).__name__} is not a database. Pass {SUPPORTED}")
+    raise InvalidUsage(f"{type(source).__name__} is not a database. Pass {SUPPORTED}")
 
 
 def _is_scoped_session(source: Source) -> bool:
@@ -225,7 +225,7 @@ async def _borrow_async(registry: Any) -> AsyncIterator[Any]:
 def _require_adapter(connection: Any) -> Database:
     database = _recognize(connection)
     if database is None:
-        raise WrongUse(
+        raise InvalidUsage(
             f"{type(connection).__name__} is not a connection that a barrier can use. Pass {SUPPORTED}"
         )
     return database

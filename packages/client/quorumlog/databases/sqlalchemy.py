@@ -28,13 +28,13 @@ from .drivers import (
     plain_statements,
     set_autocommit,
 )
-from .errors import RowExists, WrongUse
+from .errors import InvalidUsage, RowExists
 from .open_work import TRANSACTION_OPEN, UNCOMMITTED_WRITES, check_no_writes, has_written, is_open
 from .prepared import Unsupported
 from .text import decoded
 
 _AUTOCOMMIT: Final = (
-    "the engine is in autocommit mode: remove the isolation level AUTOCOMMIT, or the driver's own option"
+    "the engine is in autocommit mode: remove the AUTOCOMMIT isolation level, or the driver's own option"
 )
 _END_EVENTS: Final = ("before_commit", "after_commit", "after_rollback", "after_soft_rollback")
 
@@ -68,12 +68,12 @@ class Alchemy(Borrowed):
         self._has_work_succeeded = None
         if self._inner.in_transaction():
             if self.reopen is None:
-                raise WrongUse(TRANSACTION_OPEN)
+                raise InvalidUsage(TRANSACTION_OPEN)
             await self._continue_transaction()
             return
         if self._inner is self._continued_handle:
-            raise WrongUse(
-                "the session had a transaction open, whose settings cannot be repeated for another one."
+            raise InvalidUsage(
+                "the session had a transaction open, whose settings cannot be reapplied to a new one."
                 " Commit it first, or pass a function that returns a new session each time"
             )
         self._check_not_bound_to_transaction()
@@ -99,7 +99,7 @@ class Alchemy(Borrowed):
     async def _continue_transaction(self) -> None:
         """Take over a transaction that the source began in order to apply its settings."""
         if isinstance(self._inner, Session) and (self._inner.new or self._inner.dirty or self._inner.deleted):
-            raise WrongUse(UNCOMMITTED_WRITES)
+            raise InvalidUsage(UNCOMMITTED_WRITES)
         await self._connect()
         self._check_not_bound_to_transaction()
         self._check_transactional()
@@ -111,7 +111,7 @@ class Alchemy(Borrowed):
         await self._lock_sqlite()
 
     def _check_not_bound_to_transaction(self) -> None:
-        """Raise WrongUse for a session whose `commit` would commit nothing, unless that is intended."""
+        """Raise InvalidUsage for a session whose `commit` would commit nothing, unless that is intended."""
         bound = self._inner.bind if isinstance(self._inner, Session) else None
         if not isinstance(bound, sqlalchemy.Connection) or not bound.in_transaction():
             return
@@ -119,7 +119,7 @@ class Alchemy(Borrowed):
         _, _, may_commit, _ = getattr(transaction, "_connections", {}).get(bound, (None, None, False, None))
         mode = self._inner.join_transaction_mode  # tests use savepoints in a transaction that they roll back
         if not (may_commit or mode == "create_savepoint" or bound.in_nested_transaction()):
-            raise WrongUse(
+            raise InvalidUsage(
                 "the session is bound to a connection that has a transaction open, so it cannot commit."
                 " Commit on that connection before you create the session"
             )
@@ -145,7 +145,7 @@ class Alchemy(Borrowed):
     def _check_transactional(self) -> None:
         skips_rollback = getattr(self._connection.dialect, "skip_autocommit_rollback", False)
         if self._is_autocommit() or (skips_rollback and self._is_manual_sqlite()):
-            raise WrongUse(_AUTOCOMMIT)
+            raise InvalidUsage(_AUTOCOMMIT)
 
     async def _lock_sqlite(self) -> None:
         """Take the write lock up front, as in dbapi.py."""
@@ -162,7 +162,7 @@ class Alchemy(Borrowed):
             if not self._connection.in_transaction():
                 await self._run(self._connection.begin)  # a listener may send BEGIN
             if not await is_open(self, self._driver_connection):
-                raise WrongUse(_AUTOCOMMIT)
+                raise InvalidUsage(_AUTOCOMMIT)
 
     # A session returns its connection to the pool when the transaction ends, so restore the settings first.
 
@@ -177,7 +177,7 @@ class Alchemy(Borrowed):
 
         def after_commit(_: Session) -> None:
             if self._has_work_succeeded:
-                run_after_commit("a listener for after_commit", listeners)
+                run_after_commit("an after_commit listener", listeners)
 
         with overridden(events, before_commit=_ignore, after_commit=after_commit):
             self._inner.commit()
@@ -264,9 +264,9 @@ class Alchemy(Borrowed):
     def check_preparable(self) -> None:
         if isinstance(self._inner, Session) and self._inner.dispatch.after_commit:
             raise Unsupported(
-                "a session with a listener for after_commit cannot be used in an XA branch, which is"
-                " committed or rolled back by a later request. Give the branch a sessionmaker without that"
-                " listener, or the engine. Add a message to the outbox for what must follow, or use TCC"
+                "a session with an after_commit listener cannot be used in an XA branch, which is"
+                " committed or rolled back by a later request. Pass the engine, or a sessionmaker without"
+                " that listener. Send follow-up work through the outbox, or use TCC"
             )
 
     def is_closed(self) -> bool:
@@ -305,7 +305,7 @@ def _ignore(session: Session) -> None:
 
 
 def _forbid() -> NoReturn:
-    raise WrongUse(
+    raise InvalidUsage(
         "the work must neither commit nor roll back: return to commit, or raise Refused to roll back"
     )
 

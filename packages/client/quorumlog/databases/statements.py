@@ -27,7 +27,6 @@ async def insert_rows(database: Database, table: str, rows: Sequence[Mapping[str
 
 
 def markers(values: Sized) -> str:
-    """Return a `?` for each value, separated by commas."""
     return ", ".join("?" * len(values))
 
 

@@ -68,7 +68,7 @@ async def checked(database: Database, values: Sequence[str | int]) -> AsyncItera
         codes = {code for _, code, _ in await database.select("SHOW WARNINGS")}
         if _TRUNCATED in codes or not _ENCODING_ERRORS.isdisjoint(codes):
             raise UnstorableText(
-                "MySQL has changed a value to fit its column, because the value is too long or the column's"
+                "MySQL changed a value to fit its column, because the value is too long or the column's"
                 " character set is not utf8mb4. The transaction must be rolled back"
             )
 
@@ -78,15 +78,15 @@ async def _advice(database: Database) -> str:
     if database.is_mysql:
         [(charset,)] = await database.select("SELECT @@character_set_client")
         return (
-            f"{problem}: the connection has the character set {charset}. Use only ASCII, or the encoding"
+            f"{problem}: the connection's character set is {charset}. Use only ASCII, or set"
             " utf8mb4 for both the connection and the table"
         )
     [(server, client)] = await database.select(
         "SELECT current_setting('server_encoding') AS server, current_setting('client_encoding') AS client"
     )
     return (
-        f"{problem}: the database has the encoding {server}, and the connection {client}. Use only ASCII, or"
-        " UTF8 for both"
+        f"{problem}: the database encoding is {server} and the client encoding is {client}. Use only ASCII,"
+        " or set UTF8 for both"
     )
 
 

@@ -32,7 +32,7 @@ Run it in the service's environment, before you deploy. It reads with the worker
 
 It claims and writes nothing, runs no step or undo, and calls no other workflow. It never unwinds a waiting
 workflow, so no `finally` or `__exit__` runs early. But code outside steps does run: the module is imported,
-and each function runs as far as its journal goes. Start-up hooks, such as a lifespan, do not run.
+and each function runs to the end of its journal. Start-up hooks, such as a lifespan, do not run.
 """
 
 _EPILOG = """\
@@ -55,7 +55,7 @@ examples:
 """
 
 _UNKNOWN_SERVICE: Final = (
-    "the cluster has no workers, schedules or open workflows of the service {service}, so nothing was"
+    "the cluster has no workers, schedules or open workflows for service {service}, so nothing was"
     " checked. Check that name and the coordinator's address. For a first deploy, add --allow-unknown"
 )
 
@@ -63,7 +63,7 @@ FAILURES_MAX: Final = 3
 """Skip a function's remaining workflows after this many hangs or crashes, each of which takes seconds."""
 EVENT_BYTES_MAX: Final = 16 << 20
 
-_CRASHED: Final = "its code outside steps has ended or blocked the process. Use --verbose to see why"
+_CRASHED: Final = "its code outside steps terminated or blocked the process. Use --verbose to see why"
 
 
 def main(arguments: Sequence[str], program: str) -> int:
@@ -99,7 +99,7 @@ def build_parser(program: str) -> argparse.ArgumentParser:
     )
     add = parser.add_argument
     add("workflows", metavar="WORKFLOWS", help="the service's Workflows or SyncWorkflows, as MODULE:NAME")
-    text = "only check this function, if other programs run the rest; may be repeated (default: all)"
+    text = "check only this function, e.g. if other programs run the rest; may be repeated (default: all)"
     add("--function", action="append", default=[], metavar="NAME", help=text)
     add("--strict", action="store_true", help="also exit with 1 if a workflow is at risk")
     add("--allow-unknown", action="store_true", help="pass if the cluster does not know the service")
@@ -180,7 +180,7 @@ class _Shard:
         elif not (replays or self._is_finished):
             task = "reading the workflows" if is_loaded else f"importing {self._job.target}"
             raise CheckFailed(
-                f"{task} has hung or crashed. Use --verbose to see why", is_usage_error=not is_loaded
+                f"{task} hung or crashed. Use --verbose to see why", is_usage_error=not is_loaded
             )
 
     def _split(self, shards: int) -> None:

@@ -34,14 +34,14 @@ from ..workflows.worker.suspension import find_external_waiters
 from ..workflows.worker.worker import Settings, run_workflow
 from . import tracebacks
 from .tracebacks import Stack
-from .verdicts import Kind, Place, Verdict
+from .verdicts import Kind, Location, Verdict
 
 CURRENT: Final[ContextVar[DryRun | None]] = ContextVar("dry_run", default=None)
 """The replay to which the running code belongs."""
 
 _CHANGED_DATA: Final = (
-    "step {id}, {name}, now gets other data than the journal has. The workflow halts if the new value reaches"
-    " a later step, a child or the result"
+    "step {id}, {name}, now receives data that differs from the journal. The workflow halts if the new value"
+    " reaches a later step, a child or the result"
 )
 
 
@@ -69,7 +69,7 @@ def _call_unless_frozen(callback: Callable[..., object], *args: object) -> None:
         callback(*args)
 
 
-async def forever() -> NoReturn:
+async def block_forever() -> NoReturn:
     await asyncio.Event().wait()
     raise AssertionError
 
@@ -155,10 +155,10 @@ class _NoEffects:
         return time.time_ns() // 1_000_000
 
     async def call(self, *_: object) -> NoReturn:
-        await forever()
+        await block_forever()
 
     async def post(self, *_: object) -> NoReturn:
-        await forever()
+        await block_forever()
 
     def stop_steps(self) -> None: ...
 
@@ -180,8 +180,8 @@ class DryRun(Execution):
         self._freezer = Freezer()
         self._is_rolling_back = False
         self._blocked: Verdict | None = None
-        """The verdict to report if the replay cannot continue without a call that `withhold` has blocked."""
-        self._call_sites: dict[str, Place] = {}
+        """The verdict to report if the replay cannot continue without a call stopped by `block_call`."""
+        self._call_sites: dict[str, Location] = {}
         """The call site of each step whose data changed or whose undo was removed."""
 
     @property
@@ -200,7 +200,7 @@ class DryRun(Execution):
             self.give_up(f"its journal cannot be read: {describe_bug(error)}")
         else:
             self.loop.when_idle(self._on_idle)
-            await run_workflow(self, self._settings, lambda _: forever())
+            await run_workflow(self, self._settings, lambda _: block_forever())
 
     def give_up(self, cause: str) -> None:
         self._conclude("unchecked", cause, self._locate([tracebacks.caller_stack()]))
@@ -211,17 +211,17 @@ class DryRun(Execution):
         stacks = chain(tracebacks.busy_thread_stacks(self.loop.thread), self._task_stacks())
         return self._blocked or Verdict("unchecked", cause, *self._locate(stacks))
 
-    async def withhold(self, call: str) -> NoReturn:
+    async def block_call(self, call: str) -> NoReturn:
         """Block forever instead of making a call to another workflow that is not in the journal."""
         cause = f"to replay its journal, a worker would {call}, which the check does not do"
         stacks = chain([tracebacks.caller_stack()], self._task_stacks())
         self._blocked = self._blocked or Verdict("unchecked", cause, *self._locate(stacks))
-        await forever()
+        await block_forever()
 
     # --- overrides that suppress side effects ---------------------------------------------------------------
 
     def attempt(self, attempts: Any, action: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
-        return forever()
+        return block_forever()
 
     async def perform(self, operation: Operation, inputs: Inputs | None = None) -> Entry:
         outcome = await super().perform(operation, inputs)
@@ -231,17 +231,17 @@ class DryRun(Execution):
 
     async def _begin_rollback(self, function: asyncio.Task[Any], reason: str) -> None:
         self._is_rolling_back = True
-        await forever()
+        await block_forever()
 
     async def _rewind(self) -> None:
-        await forever()
+        await block_forever()
 
     # --- overrides that turn a halt into a verdict ----------------------------------------------------------
 
     def halt(self, error: Halted) -> None:
         raised = error.__context__ or error  # the function may have skipped a recorded step by raising
-        place = self._locate([tracebacks.caller_stack(), tracebacks.error_stack(raised)])
-        self._conclude("would_halt", text_of(error), place)
+        location = self._locate([tracebacks.caller_stack(), tracebacks.error_stack(raised)])
+        self._conclude("would_halt", text_of(error), location)
         super().halt(error)
 
     def fail(self, error: Halted) -> NoReturn:
@@ -251,7 +251,7 @@ class DryRun(Execution):
     async def _halt(self, error: Exception) -> NoReturn:
         cause = text_of(error) if isinstance(error, Halted) else describe_bug(error)
         self._conclude("would_halt", cause, self._locate([tracebacks.error_stack(error)]))
-        await forever()
+        await block_forever()
 
     # --- the verdict ----------------------------------------------------------------------------------------
 
@@ -265,7 +265,7 @@ class DryRun(Execution):
             if is_waiting or self._blocked or not self.tasks:
                 self._conclude(*self._predict_remainder())
         elif self._blocked:
-            self._conclude("unchecked", self._blocked.cause, Place(self._blocked.file, self._blocked.line))
+            self._conclude("unchecked", self._blocked.cause, Location(self._blocked.file, self._blocked.line))
         elif (step := replay.blocker) and not find_external_waiters([self]):
             cause = (
                 f"nondeterminism: its replay would wait forever for the function to come to step {step.id}"
@@ -273,7 +273,7 @@ class DryRun(Execution):
             )
             self._conclude("would_halt", cause, self._locate(self._task_stacks()))
 
-    def _predict_remainder(self) -> tuple[Kind, str, Place]:
+    def _predict_remainder(self) -> tuple[Kind, str, Location]:
         """Predict what could happen after the journal's end: a rollback, or the use of changed data."""
         is_undoing = self._is_rolling_back or self.replay.has_rollback
         if is_undoing or self.actions.rewind:
@@ -287,9 +287,9 @@ class DryRun(Execution):
         ):
             cause = _CHANGED_DATA.format(id=step.id, name=redact(step.entry.name))
             return "at_risk", cause, self._call_site(step)
-        return "passed", "", Place()
+        return "passed", "", Location()
 
-    def _check_compensations(self, *, only_later: bool) -> tuple[str, Place] | None:
+    def _check_compensations(self, *, only_later: bool) -> tuple[str, Location] | None:
         """Return the cause and location if a rollback would halt. `only_later` checks a rewind instead."""
         rollback = self._new_rollback()
         step = next(filter(self._has_lost_undo, self.replay.operations.values()), None)
@@ -308,16 +308,16 @@ class DryRun(Execution):
     def _has_lost_undo(self, step: Operation) -> bool:
         return bool(self.replay.recorded.get(step.id, step.entry).undo) and not step.entry.undo
 
-    def _conclude(self, kind: Kind, cause: str, place: Place) -> None:
+    def _conclude(self, kind: Kind, cause: str, location: Location) -> None:
         if not self._freezer.is_frozen:
             self._freezer.freeze()
             self.loop.when_idle(None)
-            self.verdict.set_result(Verdict(kind, self._hide_values(cause), *place))
+            self.verdict.set_result(Verdict(kind, self._hide_values(cause), *location))
 
-    def _locate(self, stacks: Iterable[Stack]) -> Place:
+    def _locate(self, stacks: Iterable[Stack]) -> Location:
         return tracebacks.find_user_line(self.function, stacks)
 
-    def _call_site(self, step: Operation | None) -> Place:
+    def _call_site(self, step: Operation | None) -> Location:
         return self._call_sites.get(step.id if step else "") or self._locate([])
 
     def _task_stacks(self) -> Iterable[Stack]:

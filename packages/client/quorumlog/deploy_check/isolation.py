@@ -19,7 +19,7 @@ from ..workflows import SyncWorkflows, WorkflowClient, Workflows
 from ..workflows.calls.requests import Call
 from ..workflows.calls.service_client import ServiceClient
 from ..workflows.journal.connection import AccessDenied, Answer, Connection, HttpTransport, Transport
-from .dry_run import CURRENT, forever
+from .dry_run import CURRENT, block_forever
 from .verdicts import CheckFailed
 
 WORKER_CONTEXTS: Final[dict[str, Context]] = {}
@@ -51,7 +51,7 @@ async def _save_context(flows: Workflows, *_: object) -> None:
 
 
 def _refuse_to_serve(_: object) -> NoReturn:
-    raise RuntimeError('it calls `serve` when it is imported. Put that under `if __name__ == "__main__":`')
+    raise RuntimeError('it calls `serve` at import time. Move the call under `if __name__ == "__main__":`')
 
 
 @cache
@@ -68,13 +68,13 @@ class _Reader(ServiceClient):
         try:
             return await self.send_read(call.gid, {"do": "result"})
         except WorkflowNotFound:
-            await _withhold(f"start a workflow of {call.name}")
+            await _block_call(f"start a {call.name} workflow")
 
     async def send_request(self, gid: str, route: str, body: Mapping[str, object]) -> Answer:
-        await _withhold("cancel another workflow" if route == "cancel" else "send to another workflow")
+        await _block_call("cancel another workflow" if route == "cancel" else "send to another workflow")
 
     async def wait(self, gid: str) -> NoReturn:
-        await _withhold("wait for the end of another workflow")
+        await _block_call("wait for another workflow to finish")
 
     async def send_read(self, gid: str, command: Mapping[str, Any]) -> Answer:
         read, run = super().send_read(gid, {"do": command["do"]}), CURRENT.get()
@@ -87,15 +87,15 @@ class _Reader(ServiceClient):
             if isinstance(error, Rejected) and not isinstance(error, AccessDenied):
                 raise
             run.give_up(f"its query about another workflow failed: {error}")
-            await forever()
+            await block_forever()
         finally:
             run.reads -= 1
 
 
-async def _withhold(call: str) -> NoReturn:
+async def _block_call(call: str) -> NoReturn:
     if (run := CURRENT.get()) is None:
-        raise RuntimeError(f"it would {call} when it is imported, and the check writes nothing")
-    await run.withhold(call)
+        raise RuntimeError(f"it would {call} at import time, but the check is read-only")
+    await run.block_call(call)
 
 
 class ReadOnlyTransport:
@@ -110,7 +110,7 @@ class ReadOnlyTransport:
         if route != "journals" and not (
             route == "batch" and all(map(_is_read, json.loads(body)["commands"]))
         ):
-            raise Rejected(gid, "the check of a deploy sends no request that writes")
+            raise Rejected(gid, "write requests are not allowed during a deploy check")
         return await self._transport.post(route, body, gid)
 
     async def close(self) -> None:

@@ -87,9 +87,7 @@ def _load(job: Job) -> Workflows:
     flows = target._flows if isinstance(target, SyncWorkflows) else target
     if not isinstance(flows, Workflows):
         expected = "the service's Workflows or SyncWorkflows"
-        raise CheckFailed(
-            f"{job.target} is a {type(target).__name__}, and not {expected}", is_usage_error=True
-        )
+        raise CheckFailed(f"{job.target} is a {type(target).__name__}, not {expected}", is_usage_error=True)
     if unknown := [name for name in job.functions if name not in flows._functions]:
         raise CheckFailed(f"{job.target} has no workflow called {unknown[0]}", is_usage_error=True)
     # In journals, the module of a worker run as a script is named `__main__`.
@@ -112,7 +110,7 @@ class _Replayer:
         try:
             self._connection = DryConnection(make_transport(flows), self._settings.service)
         except (OSError, ValueError) as error:
-            raise CheckFailed(f"the settings of the coordinator: {error}", is_usage_error=True) from None
+            raise CheckFailed(f"invalid coordinator settings: {error}", is_usage_error=True) from None
         self._loop = FreezingLoop()
         self._frozen: list[tuple[DryRun, asyncio.Task[None]]] = []
         self._entries = self._bytes = 0
@@ -159,7 +157,7 @@ class _Replayer:
         if workflow["is"] != "claimed":
             return Verdict("unchecked", workflow["error"])
         if workflow["format"] > FORMAT:
-            return Verdict("would_halt", "a later release of the library has written its journal")
+            return Verdict("would_halt", "its journal was written by a newer release of the library")
         verdict = self._replay(workflow)
         if workflow["halted"] and verdict.kind == "would_halt":
             return verdict._replace(kind="halted")

@@ -117,9 +117,9 @@ class Report:
         """Return a table with one row per group, each followed by its cause, and then a summary."""
         groups, rows = self._sorted_groups(), [["VERDICT", "COUNT", "FUNCTION", "PLACE", "WORKFLOWS"]]
         for function, verdict, ids in groups:
-            place = verdict.file and f"{_relative(verdict.file)}:{verdict.line}"
+            location = verdict.file and f"{_relative(verdict.file)}:{verdict.line}"
             examples = " ".join(ids[:EXAMPLES_MAX]) + " ..." * (len(ids) > EXAMPLES_MAX)
-            cells = _LABELS[verdict.kind], f"{len(ids):,}", function, place, examples
+            cells = _LABELS[verdict.kind], f"{len(ids):,}", function, location, examples
             rows.append([printable(cell) or "-" for cell in cells])
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
         lines = ["  ".join(map(str.ljust, row, widths, strict=False)).rstrip() for row in rows]

@@ -15,7 +15,7 @@ from ..workflows.introspection.functions import globals_of, unwrap
 from ..workflows.introspection.shared_state import package_of
 from ..workflows.introspection.tasks import blocked_threads, frames_of
 from ..workflows.runtime.workflow_threads import Channel, in_thread
-from .verdicts import Place
+from .verdicts import Location
 
 type Stack = Iterable[tuple[FrameType, int]]
 """Frames and their line numbers, innermost first."""
@@ -23,16 +23,16 @@ type Stack = Iterable[tuple[FrameType, int]]
 _LIBRARIES: Final = ("<frozen ", *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")))
 
 
-def find_user_line(function: object, stacks: Iterable[Stack]) -> Place:
+def find_user_line(function: object, stacks: Iterable[Stack]) -> Location:
     """Return the first line of service code in `stacks`, or else the definition of `function`."""
     service_package = package_of(globals_of(function).get("__name__"))
     for stack in stacks:
         for frame, line in stack:
             package, file = package_of(frame.f_globals.get("__name__")), frame.f_code.co_filename
             if package != "quorumlog" and (package == service_package or not file.startswith(_LIBRARIES)):
-                return Place(file, line)
+                return Location(file, line)
     code = getattr(unwrap(function), "__code__", None)
-    return Place(code.co_filename, code.co_firstlineno) if code else Place()
+    return Location(code.co_filename, code.co_firstlineno) if code else Location()
 
 
 def error_stack(error: BaseException) -> Stack:

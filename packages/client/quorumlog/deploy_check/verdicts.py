@@ -27,7 +27,7 @@ class Job(NamedTuple):
     """The number of shards. If 0, the replayer chooses it from the number of workflows."""
 
 
-class Place(NamedTuple):
+class Location(NamedTuple):
     """A line of the service's code."""
 
     file: str = ""

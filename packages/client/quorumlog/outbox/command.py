@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn
 
 from .._standard_error import queue_standard_error
-from ..databases import Database, Source, WrongUse, transact, use
+from ..databases import Database, InvalidUsage, Source, transact, use
 from ..databases.outages import is_setup_error
 from ..databases.scopes import close_connections
 from ..io import DaemonThread
@@ -350,7 +350,7 @@ async def _wait_for_database(source: Source, requirements: Requirements) -> None
 
 async def _check(requirements: Requirements, database: Database) -> None:
     if requirements.async_driver and not database.is_asynchronous:
-        raise WrongUse("it is not asynchronous, so define the consumer's function with `def`")
+        raise InvalidUsage("it is not asynchronous, so define the consumer's function with `def`")
     await database.limit_lock_waits()
     for table in requirements.tables:
         try:

@@ -30,7 +30,7 @@ from typing import (
 )
 
 from ..acks import Ack
-from ..databases import WrongUse
+from ..databases import InvalidUsage
 from ..databases.scopes import close_connections, current_application
 from .introspection.reloaders import until_reloader_runs
 from .options import FOREVER, Retry
@@ -91,7 +91,7 @@ class SyncRun:
     def _wait[Result](self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         if current_thread() is not self._thread:
             coroutine.close()
-            raise WrongUse(
+            raise InvalidUsage(
                 f"only the thread of its own function may use `run`: for concurrency, use run.gather."
                 f" Also, {STEP_IN_STEP}"
             )

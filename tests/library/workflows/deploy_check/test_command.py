@@ -130,7 +130,7 @@ FINDINGS = [
     ("long", "would_halt", "step 13 was step charge"),
     ("new_call", "unchecked", "a worker would start a workflow of child"),
     ("lost_undo", "at_risk", "(only if the workflow is rolled back)"),
-    ("new_price", "at_risk", "step 01, charge, now gets other data"),
+    ("new_price", "at_risk", "step 01, charge, now receives data that differs"),
     ("broken", "halted", "KeyError: 'old'"),
 ]
 
@@ -183,7 +183,7 @@ def test_the_exit_status(arguments: str, status: int) -> None:
 def test_a_service_that_the_cluster_does_not_know_is_no_pass() -> None:
     found = check("right", "shop:unused")
     assert (found.status, found.out) == (3, "")
-    assert "no workers, schedules or open workflows of the service shpo" in found.err
+    assert "no workers, schedules or open workflows for service shpo" in found.err
 
 
 @pytest.mark.slow
@@ -210,9 +210,9 @@ def test_a_mistake_in_the_command_is_named(arguments: str, problem: str) -> None
 @pytest.mark.parametrize(
     ("code", "problem"),
     [
-        ("blocking.serve()", "it calls `serve` when it is imported"),
-        ("billed.start('new')", "it would start a workflow of billed when it is imported"),
-        ("os._exit(0)", "importing eager:flows has hung or crashed"),
+        ("blocking.serve()", "it calls `serve` at import time"),
+        ("billed.start('new')", "it would start a billed workflow at import time"),
+        ("os._exit(0)", "importing eager:flows hung or crashed"),
     ],
 )
 def test_a_module_that_acts_when_it_is_imported_has_no_effect(code: str, problem: str) -> None:
@@ -254,7 +254,7 @@ def test_code_that_hangs_or_exits_is_named_and_the_check_goes_on() -> None:
         *map(line_of, ("blocks", "awaits"))
     ]
     assert "skipped" in found.groups["blocks-3"]["cause"]
-    assert "has ended or blocked the process" in found.groups["exits-0"]["cause"]
+    assert "terminated or blocked the process" in found.groups["exits-0"]["cause"]
 
 
 @pytest.mark.slow

@@ -78,5 +78,5 @@ async def test_a_hold_after_a_restore_is_no_halt_that_would_excuse_a_wrong_deplo
     [("poll", {}), ("send", {}), ("batch", {"do": "claim"}), ("batch", {"do": "result", "parent": "1"})],
 )
 async def test_a_request_that_writes_is_not_sent(route: str, command: dict) -> None:
-    with pytest.raises(Rejected, match="no request that writes"):
+    with pytest.raises(Rejected, match="write requests are not allowed"):
         await ReadOnlyTransport(None).post(route, json.dumps({"commands": [command]}))

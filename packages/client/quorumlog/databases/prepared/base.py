@@ -47,7 +47,7 @@ class Prepared(ABC):
         size = len(name.encode())
         if size > self.name_bytes_max:
             raise Unsupported(
-                f"the ids of the transaction and its branch have {size} bytes together, and this database"
+                f"the transaction and branch ids total {size} bytes, but this database"
                 f" allows {self.name_bytes_max}. Give the transaction a shorter id"
             )
         self._database = database

@@ -70,7 +70,7 @@ class MysqlPrepared(Prepared):
             raise Unsupported(
                 "without xa_detach_on_prepare, MySQL needs a connection for each XA transaction, so the work"
                 " was not run. Turn that setting on (MySQL 8.0.29 or later), or pass a function that opens a"
-                " connection, such as `lambda: pymysql.connect(...)`, or an engine of SQLAlchemy"
+                " connection, such as `lambda: pymysql.connect(...)`, or a SQLAlchemy engine"
             )
 
     async def begin(self) -> None:
@@ -85,7 +85,7 @@ class MysqlPrepared(Prepared):
         await self._database.execute("ROLLBACK TO SAVEPOINT end_of_work")
         if any(code == _INCOMPLETE_ROLLBACK for _, code, _ in await self._database.select("SHOW WARNINGS")):
             raise Unsupported(
-                "the work has changed a table whose engine has no transactions, such as MyISAM, Aria or"
+                "the work changed a table with a non-transactional engine, such as MyISAM, Aria or"
                 " MEMORY. That change remains, and the rest was rolled back. Convert the table with"
                 " ALTER TABLE ... ENGINE=InnoDB"
             )

@@ -54,7 +54,7 @@ class PostgresPrepared(Prepared):
             await self._set_role(self._owner)
         await self._database.execute(f"PREPARE TRANSACTION {self._id}")
         if not await self.find():  # PostgreSQL reports no error in this case
-            raise NotPrepared("a statement has failed before, so PostgreSQL has rolled everything back")
+            raise NotPrepared("an earlier statement failed, so PostgreSQL rolled everything back")
         await self._database.commit()
 
     async def abort(self) -> None:

@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple
 
 from ..._protocol.redaction import redact
 from ...barrier import Barrier
-from ...databases import Database, WrongUse
+from ...databases import Database, InvalidUsage
 from ...databases.outages import causes, is_database_failure
 from ...errors import InvalidPayload, Refused
 from ...responses import _parse, _payload_type
@@ -158,7 +158,7 @@ class Series:
     def _failure(self, database: Database, error: Exception) -> AttemptResult:
         is_database_fault = is_database_failure(database, error)
         # Misuse of the database by the program is also no reason to give up on a message.
-        if self._was_called and not is_database_fault and not isinstance(error, WrongUse):
+        if self._was_called and not is_database_fault and not isinstance(error, InvalidUsage):
             return self._function.failure(error, ResultKind.FAILED)
         result = self._function.failure(error, ResultKind.DEFERRED)
         return result._replace(is_outage=is_database_fault and not self._was_called)

@@ -21,7 +21,7 @@ from ..._protocol.backoff import backoff_s
 from ..._protocol.starts import WITH_FINGERPRINT
 from ..._protocol.trace_context import trace_fields
 from ...acks import Ack, read_ack
-from ...databases import WrongUse
+from ...databases import InvalidUsage
 from ...errors import (
     NeedsAttention,
     OutcomeUnknown,
@@ -213,7 +213,9 @@ class ServiceClient:
 
     async def send_message(self, gid: str, name: str, value: Any, message_id: str | None) -> Ack:
         if message_id is None and isinstance(current_caller(), Branch):
-            raise WrongUse("a replay may send this again: pass a message_id, or send the message in a step")
+            raise InvalidUsage(
+                "a replay may send this again: pass a message_id, or send the message in a step"
+            )
         fields = message_fields(name, value, message_id)
         return await self._send(gid, "message", fields, has_id=message_id is not None)
 

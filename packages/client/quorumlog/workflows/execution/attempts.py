@@ -21,7 +21,7 @@ from ..._protocol.hints import tx_command
 from ..._protocol.limits import MESSAGE_CHARACTERS_MAX, TRACEBACK_CHARACTERS_MAX
 from ..._protocol.redaction import redact
 from ..._protocol.refusals import Refusal
-from ...databases import WrongUse
+from ...databases import InvalidUsage
 from ...errors import Refused, RolledBack, Stopped, UnclearAnswer
 from ...tracing import has_tracer, span
 from ...values import NotStorable
@@ -257,7 +257,7 @@ class Attempts:
                 "undo": undo,
                 "may_be_committed": int(isinstance(error, RolledBack) and error.may_be_committed),
             }
-        except (NotStorable, WrongUse) as error:  # raised in a transaction, which was rolled back
+        except (NotStorable, InvalidUsage) as error:  # raised in a transaction, which was rolled back
             raise Halted(f"{step} in step {self.operation.id}: {error}") from error
         if self.is_undo:
             return {}

@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from typing import Final
 
-from ...databases import WrongUse
+from ...databases import InvalidUsage
 
 _RUNNING: Final[ContextVar[str]] = ContextVar("workflow", default="")
 """The id of the workflow whose function or step runs in the current context."""
@@ -70,7 +70,7 @@ class Slots:
     def lend(self, gid: str) -> Iterator[None]:
         """Lend the current workflow's slot, if there is one, while it waits for the workflow `gid`."""
         if _IS_TRANSACTION.get():
-            raise WrongUse(
+            raise InvalidUsage(
                 f"it must not wait for workflow {gid}, which may need what it has locked. Run that in a step"
                 " before, such as `run.step(pack.run, ...)`"
             )
