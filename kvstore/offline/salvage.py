@@ -65,8 +65,8 @@ SEARCH_PADDING_BYTES: Final = 64
 """The search for the end of a corrupt block considers keys up to this much longer than the last one read."""
 
 _NO_METADATA: Final = (
-    "the corruption is in what describes the state: its list of tables, its position in the log, its leases "
-    "or its users. What to do: use the data directory of another member, or a backup"
+    "the corruption is in the state's metadata: its table list, log position, leases or users. "
+    "What to do: use the data directory of another member, or a backup"
 )
 
 
@@ -120,7 +120,7 @@ def salvage(
     arguments are as for StoppedMember. Raises StorageError, OSError."""
     if not base:
         _check_not_restored(inspection, work)
-    problem = f"there is no state in {inspection.path} that could be salvaged"
+    problem = f"there is no state in {inspection.path} to salvage"
     for number, slot in enumerate(_candidate_slots(inspection, has_log=has_log)):
         path = os.path.join(work, f"source-{number}")
         try:

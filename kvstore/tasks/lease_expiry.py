@@ -35,7 +35,7 @@ from kvstore.mvcc.leases import ADVANCE_MS_MAX
 from kvstore.pb.command_pb2 import LeaseCommand, Leases, LeaseTime
 from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.replica import propose_internal
-from kvstore.server.requests.command_kinds import unaware_members
+from kvstore.server.requests.command_kinds import members_without_support
 from raft import AcksMissing, RaftError
 
 if TYPE_CHECKING:
@@ -171,7 +171,7 @@ class LeaseExpiry:
             return False
         if CommandKind.LEASE not in replica.command_kinds:
             # The leases were restored from a backup.
-            if not unaware_members(self._context, CommandKind.LEASE):
+            if not members_without_support(self._context, CommandKind.LEASE):
                 await replica.allow_command_kind(CommandKind.LEASE, timeout_s=self._timeout_s)
             return False
         if replica.term != self._term:

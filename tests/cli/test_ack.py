@@ -171,7 +171,9 @@ def test_the_most_replicas_are_those_of_the_library() -> None:
 def test_a_policy_above_the_number_of_members_is_refused(server: LocalServer, endpoint: str) -> None:
     server.replica.refusals = [raft.ChangeRefused(raft.ChangeRefusal.ACKS_IMPOSSIBLE)]
     refused = quorumlog("ack", "set", "--replicas", "5", endpoints=endpoint)
-    assert_one_line(refused, Exit.REFUSED, "quorumlog ack set: refused", "no such ack policy", "5")
+    assert_one_line(
+        refused, Exit.REFUSED, "quorumlog ack set: refused", "cannot satisfy this ack policy", "5"
+    )
 
 
 @pytest.mark.parametrize(

@@ -452,7 +452,7 @@ def headings(page: str, start: str = "\n") -> set[str]:
 
 
 def test_a_finding_of_all_members_is_reported_once() -> None:
-    line = "n3: its state differs from that of the majority of the members"
+    line = "n3: its state differs from that of the majority"
     (found,) = diagnose(ClusterState([seen(i, line) for i in (1, 2, 3)], MEMBERS))
     assert f"{found.where}: {found.what}" == line
 

@@ -114,13 +114,13 @@ _STATUS: Final = {
 }
 """All other codes map to 500."""
 
-PARSED_IN_LOOP_BYTES_MAX: Final = 8 << 10
+INLINE_PARSE_BYTES_MAX: Final = 8 << 10
 """A larger body may take milliseconds to parse, so it is parsed in a thread."""
 PART_BYTES: Final = 64 << 10
 """A large reply is converted in parts of about this size. Other tasks run between them."""
 
 _METADATA: Final = "grpc-metadata-"
-_FROM_BROWSER: Final = "requests from web pages are refused: this one has an Origin header"
+_FROM_BROWSER: Final = "requests from web pages are refused, and this request has an Origin header"
 
 
 class JsonCall:
@@ -210,7 +210,7 @@ class Gateway:
     async def _serve(self, method: AnyMethod, body: bytes, call: JsonCall) -> AsyncGenerator[bytes]:
         """Admit a request and return a generator. Once the first reply is ready, the generator yields either
         the whole response body, or b"" followed by the chunks. Both may raise ApiError."""
-        if len(body) <= PARSED_IN_LOOP_BYTES_MAX:
+        if len(body) <= INLINE_PARSE_BYTES_MAX:
             requests = gateway_json.parse(body, method.request_type)
         else:
             requests = await asyncio.to_thread(gateway_json.parse, body, method.request_type)

@@ -91,7 +91,7 @@ def _constructor_arguments(value: object, descriptor: Any, depth: int) -> dict[s
             continue
         name, oneof, is_repeated, message_type, convert = fields[key]
         if oneof is not None and chosen.setdefault(oneof, name) != name:
-            raise ValueError(f"{chosen[oneof]} and {name} exclude each other")
+            raise ValueError(f"{chosen[oneof]} and {name} are mutually exclusive")
         if is_repeated and not isinstance(field_value, list):
             raise ValueError(f"{name} must be a list")
         if message_type is None:

@@ -147,7 +147,7 @@ class GrpcCall:
         self._sent_callbacks.append(callback)
 
     def release_reply(self) -> None:
-        """Report that the reply was sent or discarded."""
+        """Run the `when_sent` callbacks, once the reply is sent or discarded."""
         while self._sent_callbacks:
             self._sent_callbacks.pop()()
 

@@ -48,8 +48,6 @@ _KEY_CHARS_SHOWN: Final = 40
 
 
 class AckOptions(NamedTuple):
-    """The acknowledgement options of a request."""
-
     request: AckRequest
     is_leader: bool
     """Whether the leader's disk alone is enough, which is weaker than a majority."""
@@ -64,13 +62,13 @@ def parse_ack_options(pairs: Sequence[tuple[str, str | bytes]]) -> AckOptions | 
         if key not in _KEYS:
             raise _invalid(f"metadata {key[:_KEY_CHARS_SHOWN]} is unknown; use {', '.join(_KEYS)}")
         if key in options or not isinstance(value, str):
-            raise _invalid(f"metadata {key} is given twice, or as bytes")
+            raise _invalid(f"metadata {key} is duplicated or has a binary value")
         options[key] = value
     if not options:
         return None
     if ACK_KEY in options:
         if options[ACK_KEY] != "leader" or len(options) > 1:
-            raise _invalid(f"metadata {ACK_KEY} must be leader, and excludes other {ACK_KEY}-* metadata")
+            raise _invalid(f"metadata {ACK_KEY} must be leader and cannot be combined with {ACK_KEY}-*")
         return AckOptions(AckRequest(), True)
     stage = options.get(STAGE_KEY)
     if stage is not None and stage not in [each.value for each in AckStage]:
@@ -93,7 +91,7 @@ def refuse_ack_options(call: Call) -> None:
         )
 
 
-def check_possible(request: AckRequest, view: AckView) -> None:
+def check_satisfiable(request: AckRequest, view: AckView) -> None:
     """Raise ApiError if even all members together could not satisfy `request`, which would only time out."""
     if request.replicas:
         requirement = view.settings.policy.requirement

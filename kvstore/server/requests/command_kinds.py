@@ -58,7 +58,7 @@ def can_allow(member: Member, kind: CommandKind) -> bool:
     )
 
 
-def unaware_members(member: Member, kind: CommandKind) -> list[str]:
+def members_without_support(member: Member, kind: CommandKind) -> list[str]:
     """Return the names of the members that do not support `kind` yet.
 
     Every member supports the common kinds, whatever it has published: a member that is down can only rejoin
@@ -106,11 +106,11 @@ async def _check_supported(member: Member, kind: CommandKind, timeout_s: float) 
     yet. Call this after a read barrier."""
     now_s = asyncio.get_running_loop().time
     end_s = now_s() + min(FIRST_PUBLICATION_S, timeout_s / 2)
-    while unaware := unaware_members(member, kind):
+    while outdated := members_without_support(member, kind):
         if now_s() >= end_s or member.store.published_members().keys() >= {*started_members(member)}:
-            names = ", ".join(unaware)
+            names = ", ".join(outdated)
             raise ApiError(
                 Code.FAILED_PRECONDITION,
-                f"etcdserver: not capable: {names} must be upgraded first, to support this request",
+                f"etcdserver: not capable: {names} must be upgraded to support this request",
             )
         await asyncio.sleep(FIRST_PUBLICATION_POLL_S)

@@ -39,7 +39,7 @@ from kvstore.server.requests.ack_metadata import (
     ACK_KEY,
     ack_trailers,
     check_leader_ack,
-    check_possible,
+    check_satisfiable,
     leader_trailers,
     parse_ack_options,
     policy_unmet,
@@ -199,14 +199,13 @@ class ApiContext:
         return self._header
 
     def with_header[Response: _HasHeader](self, response: Response, revision: int = 0) -> Response:
-        """Fill in the header of `response` and return it."""
         self.fill_header(response.header, revision)
         return response
 
     def admits_any_call(self) -> bool:
         """Return whether `admit` has nothing to check. The fast path serves requests only then.
 
-        Every request calls this first, which makes long-running work share the event loop with it."""
+        Every request calls this first. It counts as client activity, which throttles long-running work."""
         self.activity += 1
         return bool(self.replica.leader) and not self.replica.is_learner
 
@@ -234,7 +233,7 @@ class ApiContext:
         return SLOW_TRAILERS if self.replica.is_slow else ()
 
     def share_for(self, call: Call) -> ResponseShare:
-        """Return the object that accounts for the memory of a read's response."""
+        """Return a read's share of the memory budget for responses."""
         return ResponseShare(self._response_memory, call.when_sent)
 
     async def propose(
@@ -361,7 +360,7 @@ class ApiContext:
                 acked = await replica.propose_leader_acked(command(), timeout_s=timeout_s)
                 return LeaderAcked(), leader_trailers(acked)
             else:
-                check_possible(options.request, replica.acks)
+                check_satisfiable(options.request, replica.acks)
                 proposed = replica.propose_acked_nowait(command(), timeout_s=timeout_s, ack=options.request)
             ack = await proposed
         except RaftError as error:
@@ -418,7 +417,7 @@ class ApiContext:
         work: Awaitable[T],
         call: Call,
         *,
-        unfinished: str = "the write is applied, and what follows from it is not done yet",
+        unfinished: str = "the write was applied, but its follow-up work is not done yet",
     ) -> T:
         """Await the follow-up work of an applied write and return its result. Raises ApiError with the text
         `unfinished` if the client's deadline expires first."""

@@ -63,6 +63,7 @@ class Shortage(IntEnum):
     DISK = 1
     QUOTA = 2
     NO_START = 3
+    """The disk is too full for the member to start normally, so it only serves reads."""
     LARGE_REQUEST = 4
     """This member rejected a request that was too large for that disk. Unlike the other shortages, it is not
     published and blocks no other write."""
@@ -71,8 +72,8 @@ class Shortage(IntEnum):
 _REASONS: Final[Mapping[int, str]] = {
     Shortage.DISK: "its disk is nearly full",
     Shortage.QUOTA: "its state has reached --quota-backend-bytes",
-    Shortage.NO_START: "its disk is full, and it only serves reads until somebody frees space there",
-    Shortage.LARGE_REQUEST: "its disk is nearly full, and has no room for a large request",
+    Shortage.NO_START: "its disk is full, and it only serves reads until space is freed",
+    Shortage.LARGE_REQUEST: "its disk is nearly full and has no room for a large request",
 }
 
 

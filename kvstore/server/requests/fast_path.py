@@ -65,10 +65,8 @@ class FastPathKv:
         self._context = context
         self._open: dict[int, _BarrierGroup] = {}
         """The open batches of the current event loop iteration, by `timeout_bucket`."""
-        self._waiting = 0
-        """The number of requests waiting at the read barrier."""
+        self._waiting_at_barrier = 0
         self._range_tasks: set[asyncio.Task[None]] = set()
-        """The tasks that serve range requests."""
 
     def write_in_session(self, kind: CommandKind, data: bytes, call: DirectCall) -> bool:
         if len(data) > REQUEST_BYTES_MAX:
@@ -153,7 +151,7 @@ class FastPathKv:
 
     def _join_batch(self, timeout_s: float) -> _BarrierGroup | None:
         """Return the batch for one more request; None if the request must take the general path."""
-        if self._waiting >= WAITING_MAX:
+        if self._waiting_at_barrier >= WAITING_MAX:
             return None
         bucket = timeout_bucket(timeout_s)
         batch = self._open.get(bucket)
@@ -161,7 +159,7 @@ class FastPathKv:
             batch = self._open[bucket] = _BarrierGroup(timeout_s, self._context.store.auth, self._handle)
             asyncio.get_running_loop().call_soon(self._close, bucket, batch)
         batch.size += 1
-        self._waiting += 1
+        self._waiting_at_barrier += 1
         return batch
 
     def _close(self, bucket: int, batch: _BarrierGroup) -> None:
@@ -178,7 +176,7 @@ class FastPathKv:
 
     def _handle(self, batch: _BarrierGroup, error: Exception | None) -> None:
         """Propose the puts and answer the reads, or fail them with the error of their read barrier."""
-        self._waiting -= batch.size
+        self._waiting_at_barrier -= batch.size
         if error is not None:
             failure = _client_error(self._context, "a get", error)
             for _, _, _, call in batch.puts:

@@ -89,8 +89,8 @@ class ReservedKeys:
             return None
         if call.metadata(REPAIR_KEY) == "true":
             if any(isinstance(write, PutRequest) and write.lease for write in writes):
-                raise self._refusal("They cannot have a lease, whose end would delete them")
-            logger.warning("a client asks to repair reserved keys: %s", _describe(writes))
+                raise self._refusal("They cannot have a lease, since its expiry would delete them")
+            logger.warning("a client requested a repair of reserved keys: %s", _describe(writes))
             return None
         if any(isinstance(write, PutRequest) or not self._split(write) for write in writes):
             raise self._refusal(f"To repair one, pass --repair (gRPC metadata {REPAIR_KEY}: true)")

@@ -187,7 +187,7 @@ class AckService:
             membership = context.replica.acks.membership
             reasons = unsatisfiable_reasons(requested, membership) if requested is not None else ()
             if error.refusal is ChangeRefusal.ACKS_IMPOSSIBLE and reasons:
-                text = f"etcdserver: no such ack policy with these members: {'; '.join(reasons)}"
+                text = f"etcdserver: the current members cannot satisfy this ack policy: {'; '.join(reasons)}"
                 labels = sorted(
                     {f"{name}={value}" for _, pairs in membership.labels for name, value in pairs}
                 )
@@ -255,7 +255,7 @@ def _apply_update(policy: AckPolicy, update: pb.AckSettings) -> AckPolicy:
 def _from_number[T](table: dict[int, T], number: int) -> T:
     """Return the value for an enum number. Raises ValueError if it is unknown to this release."""
     if number not in table:
-        raise ValueError("a setting has a value that this version does not know")
+        raise ValueError("a setting has a value that this version does not recognize")
     return table[number]
 
 

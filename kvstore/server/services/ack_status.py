@@ -32,7 +32,7 @@ def health(context: ApiContext) -> AckHealth:
         (names.get(member, f"{member:x}"), slow if member in stats.slow else "is down, cut off or recovering")
         for member in stats.absent | stats.slow
     )
-    reason = "; ".join(map(" ".join, problems)) or "the cluster lacks the members that it requires"
+    reason = "; ".join(map(" ".join, problems)) or "the cluster lacks the required members"
     return AckHealth(is_met=False, blocked_by=[name for name, _ in problems], reason=reason)
 
 
@@ -69,7 +69,7 @@ def policy_to_back_up(policy: AckPolicy, undismissed: Recovery | None) -> str | 
     return undismissed.policy or None
 
 
-def own_policy_to_back_up(context: ApiContext) -> str | None:
+def current_backup_policy(context: ApiContext) -> str | None:
     return policy_to_back_up(context.replica.acks.settings.policy, pending_recovery(context))
 
 

@@ -29,7 +29,7 @@ from kvstore.pb.archive_pb2 import (
 from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.server.requests.calls import BULK_REPLY_BYTES, AnyMethod, Call, Method, Reply, StreamMethod
 from kvstore.server.requests.context import ApiContext
-from kvstore.server.services.ack_status import own_policy_to_back_up
+from kvstore.server.services.ack_status import current_backup_policy
 from kvstore.server.services.backups import BACKUPS_MAX, paced
 from raft import Compacted, Node, SnapshotSource
 
@@ -40,7 +40,6 @@ class ArchiveService:
     def __init__(self, context: ApiContext) -> None:
         self._context = context
         self._active_bases = 0
-        """The number of bases being sent."""
 
     def methods(self) -> list[AnyMethod]:
         return [
@@ -57,7 +56,7 @@ class ArchiveService:
         record = ArchiveRecord(
             index=context.store.applied_index,
             revision=context.store.revision,
-            ack_policy=own_policy_to_back_up(context),
+            ack_policy=current_backup_policy(context),
         )
         response = ArchiveLogResponse(origin=self._origin(), record=record)
         # Not `fill_header`: a poll must not count as client activity, which throttles backups.
@@ -95,7 +94,7 @@ class ArchiveService:
                     index=source.index,
                     revision=store.revision,
                     restored_from=store.base,
-                    ack_policy=own_policy_to_back_up(context),
+                    ack_policy=current_backup_policy(context),
                 )
                 yield ArchiveBaseResponse(header=header)
                 pieces = paced(chunks, lambda: self._active_bases, store.activity)

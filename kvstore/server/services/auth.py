@@ -54,7 +54,7 @@ _PLAIN_CHANGES: Final = {
 """The methods whose requests are proposed unchanged, mapped to their AuthCommand field."""
 
 ROOT_PASSWORD_EMPTY: Final = Fault(
-    Code.INVALID_ARGUMENT, "etcdserver: the new password is empty, which would lock the user root out"
+    Code.INVALID_ARGUMENT, "etcdserver: the new password is empty, which would lock out the root user"
 )
 
 

@@ -19,7 +19,7 @@ from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES
 from kvstore.pb import backup_pb2, rpc_pb2
 from kvstore.server.requests.calls import Call, Reply, StreamMethod
 from kvstore.server.requests.context import ApiContext
-from kvstore.server.services.ack_status import own_policy_to_back_up
+from kvstore.server.services.ack_status import current_backup_policy
 from kvstore.slices import Idleness
 from kvstore.snapshots.backup import DIGEST_BYTES
 
@@ -92,7 +92,7 @@ class BackupService:
                 if not accepts_version_2 and context.store.format == FORMAT_WITH_VALUE_FILES:
                     raise ApiError(
                         Code.FAILED_PRECONDITION,
-                        "etcdserver: a cluster with storage format 5 writes no backup in the old format",
+                        "etcdserver: a cluster with storage format 5 cannot write a backup in the old format",
                     )
                 replica, now_ms = context.replica, int(time.time() * 1000)
                 backup = context.store.backup(
@@ -100,7 +100,7 @@ class BackupService:
                     replica.node_id,
                     now_ms,
                     has_footer=has_footer,
-                    ack_policy=own_policy_to_back_up(context),
+                    ack_policy=current_backup_policy(context),
                 )
                 pieces = paced(backup, self._count_running, context.store.activity)
                 async with aclosing(backup), aclosing(pieces):

@@ -49,7 +49,7 @@ logger = logging.getLogger(__name__)
 TIMEOUT_S_MIN: Final = 0.05
 """The minimum timeout of a change, in case the preceding steps used nearly all the time."""
 
-SECOND_VOTER_S: Final = 0.5
+SECOND_VOTER_WAIT_S: Final = 0.5
 """How long adding a second voter waits for the commit before responding without it."""
 
 NAME_KEY: Final = "quorumlog-member-name"
@@ -288,7 +288,7 @@ class ClusterService:
         task.add_done_callback(self._second_voter_added)
         task.add_done_callback(lambda _: is_proposed.set())
         await is_proposed.wait()
-        await asyncio.wait([task], timeout=SECOND_VOTER_S)
+        await asyncio.wait([task], timeout=SECOND_VOTER_WAIT_S)
         if task.done():
             await task
 

@@ -26,8 +26,8 @@ class Differences(NamedTuple):
     def describe(self, member: int) -> str:
         """Describe the problem with a `wrong` or `undecided` member's state."""
         if member in self.wrong:
-            return "its state differs from that of the majority of the members"
-        return "the members' states differ, and none of them is that of a majority"
+            return "its state differs from that of the majority"
+        return "the members' states differ, and no state has a majority"
 
 
 def differences(published: Mapping[int, PublishRequest], members: Collection[int]) -> Differences:

@@ -170,7 +170,7 @@ class Guards:
             if path == allowed_path and now_s - self._last_hint_s.get(kind, -math.inf) >= HINT_INTERVAL_S:
                 self._last_hint_s[kind] = now_s
                 logger.warning(
-                    "auth: refused a %s without a login. If the client needs it, as with etcd before 3.5.28, "
+                    "auth: refused a %s request without a login. To allow it, as etcd did before 3.5.28, "
                     "start every member with --auth-allow-anonymous=%s",
                     kind.replace("-", " "),
                     kind,

@@ -213,7 +213,7 @@ class KvService:
             deleted = await context.wait_applied(
                 context.store.deleted(result),
                 call,
-                unfinished=f"the keys are deleted, and still being counted (revision {result.revision})",
+                unfinished=f"the keys were deleted but are still being counted (revision {result.revision})",
             )
             result = context.with_header(DeleteRangeResponse(deleted=deleted), result.revision)
         return write_response(context, kind, result)
@@ -238,5 +238,5 @@ class KvService:
         await context.wait_applied(
             context.store.wait_swept(request.revision),
             call,
-            unfinished="the history is compacted, and still being removed from the disk",
+            unfinished="the history was compacted but is still being removed from disk",
         )

@@ -48,7 +48,7 @@ LINGER_S: Final = 0.001
 """The pause after a batch while many renewals are in flight. More are likely to follow, and a replication
 round costs far more than an extra renewal in it."""
 
-PATIENCE_S: Final = 0.005
+LEADER_DELAY_S: Final = 0.005
 """How long the leader may delay a large batch, so that it shares a replication round with other members'."""
 
 BATCH_WAIT_S_MAX: Final = 0.5
@@ -224,22 +224,22 @@ class Renewals:
         if not batch or self._renewals_in_flight + len(batch) <= UNBATCHED_RENEWALS_MAX:
             self._begin_batch()
             if batch:
-                await self._renew(batch, patience_s=0.0)
+                await self._renew(batch, delay_s=0.0)
             return
         timer = self._next_batch = asyncio.get_running_loop().call_later(BATCH_WAIT_S_MAX, self._begin_batch)
-        await self._renew(batch, PATIENCE_S)
+        await self._renew(batch, LEADER_DELAY_S)
         await asyncio.sleep(LINGER_S)
         if self._next_batch is timer:
             timer.cancel()
             self._begin_batch()
 
-    async def _renew(self, batch: list[tuple[int, asyncio.Future[Renewal]]], patience_s: float) -> None:
+    async def _renew(self, batch: list[tuple[int, asyncio.Future[Renewal]]], delay_s: float) -> None:
         """Renew a batch of leases with one command, and resolve their futures."""
         self._renewals_in_flight += len(batch)
         try:
-            renewed = await self._propose([lease_id for lease_id, _ in batch], patience_s)
+            renewed = await self._propose([lease_id for lease_id, _ in batch], delay_s)
         except Exception as error:
-            failure = error if isinstance(error, ApiError) else as_api_error("a renewal of leases", error)
+            failure = error if isinstance(error, ApiError) else as_api_error("lease renewal", error)
             for _, future in batch:
                 if not future.done():  # its client may have disconnected
                     future.set_exception(_copy(failure))
@@ -250,7 +250,7 @@ class Renewals:
             if not future.done():
                 future.set_result(Renewal(renewed.revision, ttl_s))
 
-    async def _propose(self, lease_ids: list[int], patience_s: float) -> Renewed:
+    async def _propose(self, lease_ids: list[int], delay_s: float) -> Renewed:
         command = LeaseCommand(renew=Leases(ids=lease_ids))
         try:
             result = await propose_internal(
@@ -258,7 +258,7 @@ class Renewals:
                 CommandKind.LEASE,
                 command,
                 timeout_s=self._timeout_s(),
-                patience_s=patience_s,
+                patience_s=delay_s,
                 is_urgent=True,
             )
         except RaftError as error:

@@ -138,5 +138,5 @@ def test_an_empty_password_leaves_a_user_without_one(server: Server, password: s
 
 def test_root_keeps_its_password_if_the_new_one_is_empty(server: Server) -> None:
     change = pb.AuthUserChangePasswordRequest(name="root")
-    assert "would lock the user root out" in server.call("root", "Auth/UserChangePassword", change)
+    assert "would lock out the root user" in server.call("root", "Auth/UserChangePassword", change)
     assert log_in(server, "root", PASSWORD).token

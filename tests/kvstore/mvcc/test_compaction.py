@@ -327,7 +327,7 @@ def test_physical_waits_for_the_removal_and_for_no_longer_than_the_client(
     assert server.store.is_swept
     monkeypatch.setattr(server.store._sweeper, "_is_done", lambda: True)  # a removal that does not begin
     answer = client.call("KV/Compact", CompactionRequest(revision=5, physical=True), timeout_s=5)
-    unfinished = "etcdserver: the history is compacted, and still being removed from the disk"
+    unfinished = "etcdserver: the history was compacted but is still being removed from disk"
     # Clients retry on UNAVAILABLE.
     assert answer[:2] == (grpc.StatusCode.ABORTED, unfinished)
     assert answer.trailers["quorumlog-applied"] == "yes"

@@ -639,7 +639,7 @@ def test_a_client_that_gives_up_is_told_that_it_was_applied(
     monkeypatch.setattr("kvstore.server.requests.context.DEADLINE_SHARE", 0.1)
     answer = client.call("KV/DeleteRange", DELETE_ALL, timeout_s=5)
     unfinished = (
-        f"etcdserver: the keys are deleted, and still being counted (revision {server.store.revision})"
+        f"etcdserver: the keys were deleted but are still being counted (revision {server.store.revision})"
     )
     assert answer[:2] == (grpc.StatusCode.ABORTED, unfinished)  # clients repeat what is UNAVAILABLE
     assert answer.trailers["quorumlog-applied"] == "yes"

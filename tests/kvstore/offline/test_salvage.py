@@ -160,7 +160,7 @@ async def test_one_corrupt_block_loses_no_key_since_each_is_stored_twice(tmp_pat
             assert await member.salvage(str(offset)) == (expected, Losses())
             saved += 1
         except StorageError as error:  # the block with the metadata
-            assert "describes the state" in str(error)
+            assert "the state's metadata" in str(error)
         flip(table, offset)
     assert saved >= 14
 

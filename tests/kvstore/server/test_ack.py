@@ -319,7 +319,7 @@ def test_settings_that_are_not_given_stay(server: LocalServer, client: Client) -
     [
         ({"replicas": 256}, "256"),
         ({"wait_timeout_ms": 0}, "wait_timeout_ms"),
-        ({"stage": 7}, "does not know"),
+        ({"stage": 7}, "does not recognize"),
         ({"wait_point": ack_pb2.BEFORE_APPLY, "stage": ack_pb2.APPLIED}, "its own application"),
         ({"rules": ack_pb2.AckRules(rules=[ack_pb2.AckRule(label="a b", count=1)])}, "letters"),
     ],

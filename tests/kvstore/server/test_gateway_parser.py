@@ -75,7 +75,7 @@ def test_base64_needs_no_padding() -> None:
         (MemberAddRequest, '{"peerURLs":"a"}', "peerURLs must be a list"),
         (MemberAddRequest, '{"peerURLs":[null]}', "peerURLs must be a string"),
         (TxnRequest, '{"compare":[{"result":"SMALLER"}]}', "result must be one of EQUAL, GREATER, LESS"),
-        (TxnRequest, '{"compare":[{"version":1,"lease":1}]}', "version and lease exclude each other"),
+        (TxnRequest, '{"compare":[{"version":1,"lease":1}]}', "version and lease are mutually exclusive"),
         (TxnRequest, '{"success":[{"request_txn":' * 50 + "{}" + "}]}" * 50, "nested too deeply"),
         (TxnRequest, '{"x":[' + ",".join(["[" * 100 + "]" * 100] * 600) + "]}", "more than 50000 objects"),
         (WatchRequest, "{}" * (ITEMS_MAX + 1), "more than 50000 objects"),

@@ -59,7 +59,7 @@ async def test_all_callers_hear_of_a_failure_that_nobody_foresaw(
         results = await asyncio.gather(renewals.begin(1), renewals.begin(2), return_exceptions=True)
     assert [error.code for error in results if isinstance(error, ApiError)] == [Code.INTERNAL] * 2
     assert [record.getMessage().partition("\n")[0] for record in caplog.records] == [
-        "a renewal of leases: unexpected KeyError"
+        "lease renewal: unexpected KeyError"
     ]
     store.close()
 

@@ -186,5 +186,5 @@ async def test_a_client_that_asks_for_an_old_backup_gets_no_new_one(context: Api
 
     assert await backup()
     fill(context.store, FormatCommand())
-    with pytest.raises(ApiError, match="no backup in the old format"):
+    with pytest.raises(ApiError, match="cannot write a backup in the old format"):
         await backup()

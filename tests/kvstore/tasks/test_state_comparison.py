@@ -285,9 +285,7 @@ async def test_where_nobody_can_tell_who_is_right_all_keep_running_and_say_so(tm
     await asyncio.sleep(2 * PERIOD_S)
     assert not cluster.failures
     await cluster.stop()
-    told = [
-        record.message for record in caplog.records if "none of them is that of a majority" in record.message
-    ]
+    told = [record.message for record in caplog.records if "no state has a majority" in record.message]
     assert len(told) == 4  # each member says it of both, once
 
 
