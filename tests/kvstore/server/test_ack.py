@@ -374,7 +374,7 @@ def test_simultaneous_changes_of_different_settings_are_both_kept(
     # Not for ever.
     others += [replace(AckPolicy(ONE), wait_timeout_ms=ms) for ms in range(1, 99)]
     answer = client.call("/quorumlogpb.Ack/Set", request)
-    assert answer.code is grpc.StatusCode.UNAVAILABLE and "at the same time" in answer.message
+    assert answer.code is grpc.StatusCode.UNAVAILABLE and "changed concurrently" in answer.message
     assert answer.trailers["quorumlog-applied"] == "no"
 
 
