@@ -35,8 +35,8 @@ class _Metric(NamedTuple):
 
 
 _METRICS: Final = (
-    _Metric("requests per second (more is better)", 360, lambda result: result.throughput_per_s, "{:,.0f}"),
-    _Metric("median latency (less is better)", 690, lambda result: result.p50_ms, "{:,.1f} ms"),
+    _Metric("requests per second (higher is better)", 360, lambda result: result.throughput_per_s, "{:,.0f}"),
+    _Metric("median latency (lower is better)", 690, lambda result: result.p50_ms, "{:,.1f} ms"),
 )
 
 

@@ -14,6 +14,6 @@ def cpu_s(pid: int, *, with_ended_children: bool = False) -> float:
     try:
         times = psutil.Process(pid).cpu_times()
     except psutil.NoSuchProcess:
-        raise MemberDied(f"process {pid} ended") from None
+        raise MemberDied(f"process {pid} has exited") from None
     children_s = times.children_user + times.children_system if with_ended_children else 0.0
     return float(times.user + times.system + children_s)

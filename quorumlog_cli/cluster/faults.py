@@ -46,7 +46,7 @@ def parse_groups(text: str, cluster: Cluster) -> list[list[Node]]:
     named = [node for group in groups for node in group]
     for node in named:
         if named.count(node) > 1:
-            raise UsageError(f"node {node.number} occurs twice in {text!r}")
+            raise UsageError(f"node {node.number} appears twice in {text!r}")
     unlisted = [node for node in cluster.nodes if node not in named]
     groups += [unlisted] if unlisted else []
     if len(groups) < 2:
@@ -166,7 +166,7 @@ def send_and_report(requests: Requests, output: Output, program: str, *, first_l
             report.line(f"{node.name}  {links}{counters}")
         elif response is not None:
             reason = response if isinstance(response, AskError) else response.get("error")
-            report.add_error(f"{node.name} could not be {'asked' if is_query else 'told'}: {reason}")
+            report.add_error(f"{node.name} could not be {'queried' if is_query else 'updated'}: {reason}")
         elif state == "paused":
             report.add_error(f"{node.name} is paused, and keeps its faults")
         else:
@@ -192,7 +192,7 @@ def compact_logs(cluster: Cluster, output: Output) -> int:
 
 
 class _Report:
-    """Prints the results, line by line."""
+    """Prints each node's result, and derives the exit status from them."""
 
     def __init__(self, output: Output, program: str) -> None:
         self._program = program

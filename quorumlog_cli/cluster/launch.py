@@ -95,7 +95,6 @@ def label_flags(node: Node, environ: Mapping[str, str]) -> list[str]:
 
 
 def initial_cluster(members: Iterable[Node]) -> str:
-    """Return the value of --initial-cluster."""
     return ",".join(f"{member.name}={member.peer_url}" for member in members)
 
 
@@ -111,7 +110,7 @@ def check_sockets(directory: Path) -> None:
     except OSError as error:
         if error.errno in _UNSUPPORTED:
             raise ClusterError(
-                f"the nodes need Unix sockets, and the file system of {directory} has none "
-                f"({error.strerror}). That is so on a Windows drive in WSL, and in some shared folders. "
+                f"the nodes need Unix sockets, which the file system of {directory} does not support "
+                f"({error.strerror}). This happens on a Windows drive in WSL, and in some shared folders. "
                 'Choose a directory elsewhere: export QUORUMLOG_CLUSTER_DIR="$HOME/quorumlog-cluster"'
             ) from None

@@ -43,7 +43,7 @@ def find_member_id(cluster: Cluster, node: Node) -> int | None:
     response = request(
         cluster,
         lambda client: client.member_list(),
-        f"cannot list the members; is there a majority? {cluster.program} ctl doctor says more",
+        f"cannot list the members; is there a majority? For details, run {cluster.program} ctl doctor",
     )
     return next((member.member_id for member in response.members if node.peer_url in member.peer_urls), None)
 
@@ -51,7 +51,7 @@ def find_member_id(cluster: Cluster, node: Node) -> int | None:
 def voters(cluster: Cluster) -> list[Node]:
     """Return the voting nodes, or all nodes if the member list is unavailable."""
     try:
-        response = request(cluster, lambda client: client.member_list(linearizable=False), "no list")
+        response = request(cluster, lambda client: client.member_list(linearizable=False), "failed")
     except ClusterError:
         return cluster.nodes
     voting = {url for member in response.members if not member.is_learner for url in member.peer_urls}
@@ -64,7 +64,7 @@ def promote(cluster: Cluster, node: Node, timeout_s: float) -> None:
     deadline = time.monotonic() + timeout_s
     while True:
         try:
-            request(cluster, lambda client: client.member_promote(member or 0), f"{node.name} has no vote")
+            request(cluster, lambda client: client.member_promote(member or 0), f"cannot promote {node.name}")
             return
         except ClusterError as error:
             cause = error.__cause__

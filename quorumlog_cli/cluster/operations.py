@@ -111,7 +111,6 @@ def _restart_instructions(cluster: Cluster) -> str:
 
 
 def _client_command(cluster: Cluster) -> str:
-    """Return the command that sends requests to this cluster."""
     return "quorumlog" if cluster.port == FIRST_PORT else f"{cluster.program} ctl"
 
 
@@ -153,8 +152,8 @@ def restore(
         tx = f"{_client_command(cluster)} tx"
         _print(
             output,
-            f"Its distributed transactions wait for `{tx} resume`. `{tx} list --stuck 1s` shows what would "
-            "resume. Never resume them in a copy of a cluster that still runs",
+            f"Its distributed transactions are paused until `{tx} resume`. `{tx} list --stuck 1s` shows what "
+            "would resume. Never resume them in a copy of a running cluster",
         )
 
 
@@ -197,8 +196,8 @@ def warn_if_stale(cluster: Cluster) -> None:
     elif older := stale.find_outdated(cluster.nodes):
         complain(
             cluster.name,
-            f"warning: quorumlog has changed, but the older code still runs on {_join_names(older)}. To use "
-            f"the new code, {_restart_instructions(cluster)}. The data is kept",
+            f"warning: quorumlog has changed, but the old code is still running on {_join_names(older)}. To "
+            f"use the new code, {_restart_instructions(cluster)}. The data is kept",
         )
 
 
@@ -257,11 +256,11 @@ def restart(cluster: Cluster, output: Output, node: Node) -> None:
     if not has_majority:
         _print(
             output,
-            f"{running} of {len(voting)} nodes run, less than a majority: waiting for serializable reads "
-            "only",
+            f"{running} of {len(voting)} nodes are running, less than a majority: waiting for serializable "
+            "reads only",
         )
     wait_until_serving(cluster, [node], linearizable=has_majority and not has_faults(cluster, output))
-    _print(output, f"{node.name} serves at {node.client_url}")
+    _print(output, f"{node.name} is serving at {node.client_url}")
 
 
 def add(cluster: Cluster, output: Output, option: str | None = None) -> None:
@@ -269,7 +268,7 @@ def add(cluster: Cluster, output: Output, option: str | None = None) -> None:
     from quorumlog_cli.cluster.members import find_member_id, promote, request
 
     if option not in (None, "--learner"):
-        raise UsageError("add takes nothing but --learner")
+        raise UsageError("add takes only --learner")
     number = next((n for n in range(1, SIZE_MAX + 1) if n not in cluster.numbers), None)
     if number is None:
         raise ClusterError(f"there are {SIZE_MAX} nodes already, which is the limit")
@@ -318,7 +317,7 @@ def replace(cluster: Cluster, output: Output, node: Node) -> None:
     member = find_member_id(cluster, node)
     if member is None:
         raise ClusterError(
-            f"no member is at {node.peer_url}: {cluster.program} remove {node.number}, then add"
+            f"no member has the URL {node.peer_url}: run {cluster.program} remove {node.number}, then add"
         )
     was_stopped = node.state == "stopped"
     _stop_nodes([node], output)
@@ -368,10 +367,9 @@ def _wipe_node(cluster: Cluster, output: Output, node: Node) -> None:
     _remove(node.home)
     _print(
         output,
-        f"the data of {node.name} is gone; the others know that and will not take it back under its old "
-        "identity",
+        f"the data of {node.name} is deleted; the other members will not let it rejoin under its old ID",
     )
-    _print(output, f"(to have a new member in its place: {cluster.program} replace {node.number})")
+    _print(output, f"(to replace it with a new member: {cluster.program} replace {node.number})")
 
 
 def _print(output: Output, text: str) -> None:
@@ -391,7 +389,7 @@ def has_faults(cluster: Cluster, output: Output) -> bool:
         return False
     _print(
         output,
-        f"network faults are active ({cluster.program} faults), and a node that starts has none of its own: "
+        f"network faults are active ({cluster.program} faults), but a node starts without its own: "
         "waiting for serializable reads only",
     )
     return True
@@ -408,7 +406,7 @@ def wait_until_serving(cluster: Cluster, nodes: Sequence[Node], *, linearizable:
             failed.append(cluster.node(number))
             lines = last_log_lines(failed[-1])
             heading = "Its last log lines:" if lines else "It has logged nothing"
-            complain(cluster.name, f"{failed[-1].name} does not serve: {answer.reason}. {heading}")
+            complain(cluster.name, f"{failed[-1].name} is not serving: {answer.reason}. {heading}")
             for line in lines:
                 complain(failed[-1].name, line)
             if lines and DATA_LOSS_MARKER in lines[-1]:
@@ -416,8 +414,8 @@ def wait_until_serving(cluster: Cluster, nodes: Sequence[Node], *, linearizable:
     if lost:
         commands = ", ".join(f"{cluster.program} replace {number}" for number in lost)
         raise ClusterError(
-            f"the others refuse a node that has lost its data. If they are a majority: {commands}. If not, "
-            "see `quorumlog manual backup`"
+            f"the other members reject a node that has lost its data. If they form a majority: {commands}. "
+            "If not, see `quorumlog manual backup`"
         )
     if failed:
         check_sockets(cluster.directory)  # the directory may have moved to another file system
@@ -425,13 +423,13 @@ def wait_until_serving(cluster: Cluster, nodes: Sequence[Node], *, linearizable:
 
 
 def _startup_advice(program: str, failed: Sequence[Node]) -> str:
-    """Return advice for nodes that do not serve. A running node may just be waiting for its peers."""
+    """Return advice for unresponsive nodes. A running node may just be waiting for its peers."""
     if exited := [node for node in failed if node.state == "stopped"]:
         return (
-            f"{_join_names(exited)} exited. Remove the cause, and run {program} start again; "
-            f"to see more: {program} logs {exited[0].number}"
+            f"{_join_names(exited)} exited. Fix the cause, and run {program} start again; "
+            f"for details: {program} logs {exited[0].number}"
         )
     return (
         f"on a busy machine, run {program} start again to wait longer; "
-        f"to see more: {program} logs {failed[0].number}, or {program} ctl doctor"
+        f"for details: {program} logs {failed[0].number}, or {program} ctl doctor"
     )

@@ -35,8 +35,8 @@ def check_ports(nodes: Iterable[Node]) -> None:
         ):
             if is_listening(port):
                 raise ClusterError(
-                    f"port {port}, which {node.name} needs, is taken. Choose another with {variable}, or end "
-                    f"{_describe_listener(port)}"
+                    f"port {port}, which {node.name} needs, is taken. Choose another with {variable}, or "
+                    f"stop {_describe_listener(port)}"
                 )
 
 
@@ -68,7 +68,7 @@ def claim_port_block() -> tuple[int, socket.socket]:
             if all(is_free(port) for port in range(first, first + BLOCK_PORTS)):
                 return first, claim
         claim.close()
-    raise OSError(f"no {BLOCK_PORTS} free ports in a row from {RANGE.start} to {RANGE.stop - 1}")
+    raise OSError(f"found no {BLOCK_PORTS} consecutive free ports from {RANGE.start} to {RANGE.stop - 1}")
 
 
 def is_free(port: int) -> bool:

@@ -56,7 +56,7 @@ async def query_all(
 
 async def query_node(node: Node, deadline: float, linearizable: bool) -> Serving | NotServing:
     """Read from one node until it answers, or until `deadline`, a value of `time.monotonic`."""
-    reason = "its process has ended"
+    reason = "its process has exited"
     while node.state != "stopped":
         attempt_s = min(ATTEMPT_S_MAX, max(RETRY_INTERVAL_S, deadline - time.monotonic()))
         try:
@@ -148,7 +148,9 @@ async def find_leader(nodes: Sequence[Node]) -> Node:
         if leaders:
             return next(node for node in nodes if node.number == leaders[max(leaders)])
         if 2 * len(running) <= len(nodes):
-            raise ClusterError(f"there is no leader: {len(running)} of {len(nodes)} nodes run, no majority")
+            raise ClusterError(
+                f"there is no leader: {len(running)} of {len(nodes)} nodes are running, no majority"
+            )
         if time.monotonic() >= deadline:
             raise ClusterError(
                 "there is no leader: either an election is in progress, or there is no majority"

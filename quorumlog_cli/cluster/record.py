@@ -168,7 +168,7 @@ def parse(text: str, settings: Settings) -> Cluster:
     lists = [fields.get(name, "") for name in ("nodes", "joined", "gone")]
     saved_port = fields.get("coordinator_port") or default_coordinator_port(int(port))
     if not re.fullmatch("[1-9 ]*", "".join(lists)) or not re.fullmatch("[0-9]{1,5}", str(saved_port)):
-        raise ClusterError(f"{path} is damaged: the number of a node or a port is invalid")
+        raise ClusterError(f"{path} is damaged: a node number or port is invalid")
     numbers, joined, removed = (list(map(int, words.split())) for words in lists)
     return Cluster(
         settings.directory,
@@ -227,7 +227,7 @@ def check_unused(node: Node) -> None:
     except FileNotFoundError:
         return
     raise ClusterError(
-        f"the data of {node.name} is in use by pid {holder}, which was not started here: end it first"
+        f"the data of {node.name} is in use by pid {holder}, which was not started here: stop it first"
     )
 
 
@@ -249,7 +249,6 @@ def resolve_node(text: str, cluster: Cluster) -> Node:
 
 
 def no_such_node(text: str, cluster: Cluster) -> str:
-    """Return the error message for a name that matches no node."""
     nodes = "nodes" if len(cluster.numbers) > 1 else "only node"
     return f"no node {text!r}: this cluster has {nodes} {numbers(cluster)}"
 

@@ -37,8 +37,8 @@ def restore_nodes(
     for node in cluster.nodes:
         if os.path.lexists(node.home):
             raise ClusterError(
-                f"{node.home} is there already, though there is no cluster: nothing was restored. Move it "
-                "away, or delete it if nobody needs it"
+                f"{node.home} already exists, although there is no cluster: nothing was restored. Move it "
+                "away, or delete it if it is no longer needed"
             )
     members = {
         member_id([node.peer_url], cluster.token): InitialMember(node.name, (node.peer_url,))

@@ -40,7 +40,7 @@ async def wait_until(condition: Callable[[], Awaitable[bool]], what: str, timeou
     deadline = time.monotonic() + timeout_s
     while not await condition():
         if time.monotonic() > deadline:
-            raise ClusterError(f"not within {timeout_s:g} s: {what}")
+            raise ClusterError(f"timed out after {timeout_s:g} s waiting until {what}")
         await asyncio.sleep(POLL_S)
 
 
@@ -89,7 +89,7 @@ class Nodes:
             answer = answers[node.number]
             if isinstance(answer, probe.NotServing):
                 log = node.log.read_text(errors="replace").splitlines()
-                raise ClusterError(f"{node.name} does not serve: {answer.reason}; {' '.join(log[-1:])}")
+                raise ClusterError(f"{node.name} is not serving: {answer.reason}; {' '.join(log[-1:])}")
 
     async def leader(self) -> int:
         """Return the leader's index. Raises ClusterError."""

@@ -34,7 +34,7 @@ The state is `sync` (the policy is enforced), `degraded` (it timed out, and a ma
 `recovering` (it is met again, but not yet for --recover-hold). On a terminal, the policy is explained in
 sentences; `-o simple` lists its settings instead.
 
-Exit status 0: every endpoint answered and knows a leader. 3: an endpoint did not answer, or knows no leader.
+Exit status 0: every endpoint answered and has a leader. 3: an endpoint did not answer, or has no leader.
 """
 
 _COUNTERS_HELP = """\
@@ -159,7 +159,7 @@ def _add_settings(parser: argparse.ArgumentParser) -> None:
         help="zone=dr:1 waits for one member labelled zone=dr; zone:2 waits for members in two different "
         "zones. The leader counts. May be given several times; replaces all earlier rules",
     )
-    parser.add_argument("--no-require", action="store_true", help="remove all rules on labels")
+    parser.add_argument("--no-require", action="store_true", help="remove all label rules")
     parser.add_argument(
         "--stage",
         type=word,
@@ -172,7 +172,7 @@ def _add_settings(parser: argparse.ArgumentParser) -> None:
         type=word,
         choices=("after_apply", "before_apply"),
         help="after_apply: only the reply waits; before_apply: nobody sees the write until the policy is "
-        "met, and renewals of leases wait too",
+        "met, and lease renewals wait too",
     )
     parser.add_argument(
         "--wait-timeout",
@@ -253,9 +253,9 @@ def _parse_settings(args: argparse.Namespace) -> AckSettings:
     from kvstore.client import AckRule, AckSettings
 
     if args.require and args.no_require:
-        raise UsageError("--require and --no-require exclude each other")
+        raise UsageError("--require and --no-require are mutually exclusive")
     if args.off and (args.replicas or args.require):
-        raise UsageError("--off excludes --replicas and --require")
+        raise UsageError("--off cannot be combined with --replicas or --require")
     rules = tuple(AckRule(*rule) for rule in args.require or ())
     settings = AckSettings(
         replicas=0 if args.off else args.replicas,
@@ -269,7 +269,7 @@ def _parse_settings(args: argparse.Namespace) -> AckSettings:
         recover_hold_ms=_milliseconds(args.recover_hold),
     )
     if settings == AckSettings():
-        raise UsageError("nothing to set is given")
+        raise UsageError("no settings were given")
     return settings
 
 
@@ -292,7 +292,7 @@ def run_labels(args: argparse.Namespace) -> Exit:
 
     new_labels = tuple(label for argument in args.labels for label in argument)
     if args.none and new_labels:
-        raise UsageError("--none and NAME=VALUE exclude each other")
+        raise UsageError("--none and NAME=VALUE are mutually exclusive")
     if len(dict(new_labels)) < len(new_labels):
         raise UsageError("a label is given twice")
     is_change = bool(args.none or new_labels)
@@ -336,7 +336,7 @@ async def run_show(args: argparse.Namespace, client: Client, output: Output) -> 
         return Exit.UNAVAILABLE
     leaderless = await _find_leaderless(client)
     if leaderless:
-        complain("quorumlog ack show", f"no leader is known to {', '.join(leaderless)}")
+        complain("quorumlog ack show", f"there is no leader on {', '.join(leaderless)}")
         return Exit.UNAVAILABLE
     return Exit.OK
 
@@ -399,11 +399,11 @@ def _print_status(output: Output, status: AckStatus) -> None:
     if status.recovery is not None:
         output.line(f"after a recovery: {status.recovery.report}")
     header = ("ID", "NAME", "ROLE", "LABELS", "HEARD", "PERSISTED", "APPLIED", "LAG", "LAG BYTES", "LAST ACK")
-    rows = [_member_cells(member, tells_applied=status.tells_applied) for member in status.members]
+    rows = [_member_cells(member, show_applied=status.tells_applied) for member in status.members]
     output.rows(header, rows)
 
 
-def _member_cells(member: AckMember, *, tells_applied: bool) -> tuple[str, ...]:
+def _member_cells(member: AckMember, *, show_applied: bool) -> tuple[str, ...]:
     role = "leader" if member.is_leader else "learner" if member.is_learner else "follower"
     identity = (f"{member.member_id:x}", member.name or "-", role, _labels_text(member.labels) or "-")
     if not member.is_known:
@@ -412,7 +412,7 @@ def _member_cells(member: AckMember, *, tells_applied: bool) -> tuple[str, ...]:
         *identity,
         "yes" if member.is_heard else "no",
         str(member.persisted_index),
-        str(member.applied_index) if tells_applied and member.applied_index else "-",
+        str(member.applied_index) if show_applied and member.applied_index else "-",
         str(member.lag_entries),
         "-" if member.lag_bytes is None else str(member.lag_bytes),
         "-" if member.last_ack_age_ms is None else f"{member.last_ack_age_ms} ms",
@@ -530,7 +530,9 @@ def _parse_rule(text: str) -> tuple[str, str, int]:
     number = plain(number)
     is_number = number.isascii() and number.isdigit() and len(number) < 4
     if not (colon and label and is_number and bool(equals) == bool(value)):
-        raise argparse.ArgumentTypeError(f"{text!r} is not a rule: give e.g. zone=dr:1 or zone:2")
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not a valid rule: expected a form like zone=dr:1 or zone:2"
+        )
     return label, value, int(number)
 
 
@@ -542,5 +544,5 @@ def _parse_labels(text: str) -> list[tuple[str, str]]:
 def _parse_label(text: str) -> tuple[str, str]:
     name, _, value = split_pair(text)
     if not name or not value or not f"{name}{value}".isprintable():  # this excludes invalid UTF-8 as well
-        raise argparse.ArgumentTypeError(f"{text!r} is not a label: give e.g. zone=dr")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a valid label: expected a form like zone=dr")
     return name, value

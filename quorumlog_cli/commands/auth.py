@@ -22,12 +22,12 @@ if TYPE_CHECKING:
     from kvstore.client.auth import Auth, Names, Permission, Role
 
 _HELP = """\
-While authentication is off, every client that can connect may do everything. Once it is on, a client must log
-in or have the certificate of a user, and may do what that user's roles permit.
+While authentication is off, any client that can connect has full access. Once it is on, a client must log
+in or present a user's certificate, and is limited to what that user's roles permit.
 """
 
 _ENABLE_HELP = """\
-Turn authentication on. The user root must exist, and gets the role root if it lacks it. All members must be
+Turn authentication on. The root user must exist, and is granted the root role if needed. All members must be
 running. The coordinator then requires tokens, so first give them to your services, and give every member a
 --coordinator-token-file: see `quorumlog manual security`.
 """
@@ -47,12 +47,12 @@ examples:
 _ROOT: Final = "root"
 _USER_HELP = """\
 A user logs in with a password, or with a client certificate that has its name, and may do what its roles
-permit. Users take effect with `quorumlog auth enable`. From then on, changes need the role root.
+permit. Users take effect with `quorumlog auth enable`. From then on, changes need the root role.
 """
 
 _INPUT_HELP = """\
 On a terminal, the command prompts for the new password twice. Otherwise it takes the first line of standard
-input. --user and --password-file say who you are, as with every command.
+input. --user and --password-file are your own credentials, as with every command.
 """
 
 _USER_EXAMPLES = """\
@@ -63,7 +63,7 @@ examples:
   quorumlog user grant-role app config-reader
 """
 _ROLE_HELP = """\
-A role permits its users to read or write some keys. The role root permits everything, and is needed to change
+A role permits its users to read or write some keys. The root role permits everything, and is needed to change
 roles once authentication is on.
 """
 
@@ -105,9 +105,9 @@ async def _enable(auth: Auth) -> Header:
     # Report each step, since a later failure's error message would claim that nothing was applied.
     if _ROOT not in (await auth.role_list()).names:
         await auth.role_add(_ROOT)
-        complain("quorumlog auth enable", "added the role root")
+        complain("quorumlog auth enable", "added the root role")
     await auth.user_grant_role(_ROOT, _ROOT)
-    complain("quorumlog auth enable", "granted the role root to the user root")
+    complain("quorumlog auth enable", "granted the root role to the root user")
     return await auth.enable()
 
 
@@ -136,7 +136,7 @@ def _add_user_commands(subparsers: Any) -> None:
         "--new-user-password",
         metavar="PASSWORD",
         type=_parse_name,
-        help="its password; other users of this machine can see it, as they can one after a colon",
+        help="the password; like USER:PASSWORD, it is visible to other users of this machine",
     )
     summary = "change the password of a user"
     passwd = add_command(commands, "user passwd", run_passwd, summary, f"Change a password.\n\n{_INPUT_HELP}")
@@ -167,7 +167,7 @@ def run_user_add(args: argparse.Namespace) -> Exit:
     if password is None and not args.no_password:  # with either option, a colon is part of the name
         user, colon, password = user.partition(":")
         if not user or (colon and not password):
-            raise UsageError("write USER or USER:PASSWORD, and leave neither empty")
+            raise UsageError("expected USER or USER:PASSWORD, with neither part empty")
         password = password or _new_password(args, user)
     return _run_change(args, lambda auth: auth.user_add(user, password), f"User {user} created")
 
@@ -227,7 +227,7 @@ def _new_password(args: argparse.Namespace, user: str) -> str:
         raise UsageError("no new password was given: standard input is closed")
     password = _prompt(user) if sys.stdin.isatty() and args.interactive != "false" else _read_password_line()
     if not password:
-        raise UsageError("the new password is empty: type it at the prompt, or give it on standard input")
+        raise UsageError("the new password is empty: type it at the prompt, or pass it on standard input")
     return password
 
 
@@ -235,9 +235,9 @@ def _prompt(user: str) -> str:
     from getpass import getpass
 
     try:
-        password = getpass(f"New password of {printable(user)}: ")
+        password = getpass(f"New password for {printable(user)}: ")
         if password and password != getpass("Type it again: "):
-            raise UsageError("the two passwords differ; nothing was changed")
+            raise UsageError("the passwords do not match; nothing was changed")
         password.encode()
     except EOFError:
         return ""
@@ -254,7 +254,7 @@ def _read_password_line() -> str:
     try:
         data = read(PASSWORD_BYTES_MAX + 1)
         if len(data) > PASSWORD_BYTES_MAX:
-            raise UsageError(f"standard input has more than {PASSWORD_BYTES_MAX} bytes, so it is no password")
+            raise UsageError(f"standard input exceeds the password limit of {PASSWORD_BYTES_MAX} bytes")
         return decoded(data).partition("\n")[0].removesuffix("\r")
     except OSError as error:
         raise UsageError(f"cannot read standard input: {error.strerror}") from None

@@ -29,14 +29,14 @@ if TYPE_CHECKING:
 
 _HELP = """\
 Check a history: a record of the requests that clients sent to a cluster, and of its responses (FILE, or - for
-standard input; see `quorumlog manual fault-testing`). Is it linearizable? Is every acknowledged write there,
-and nothing that nobody wrote? Did watches receive every change, and did leases last as long as they should?
+standard input; see `quorumlog manual fault-testing`). Is it linearizable? Did every acknowledged write
+survive, and nothing else appear? Did watches receive every change, and did leases last their full TTL?
 With more evidence the check finds more:
 
   --log DIR        data directory of a stopped member, or a copy of it. It shows what became of writes whose
-                   outcome was unknown. Give the directories of all members.
+                   outcome was unknown. Pass the directories of all members.
   --final FILE     a read of all keys after the run, made by `quorumlog get --from-key '' -o json`. If you
-                   give several of the same revision, they must be equal.
+                   pass several of the same revision, they must be equal.
   --endpoints ...  ask these members for all keys, and for the hash of their history
 """
 _EXAMPLES = """\
@@ -86,7 +86,7 @@ def add_arguments(subparsers: Any) -> None:
         "--steps-max",
         metavar="N",
         type=count,
-        help="give up that search after N steps on a key: not decided (1 or more; default: 3000000)",
+        help="report `not decided` after N search steps on a key (1 or more; default: 3000000)",
     )
     parser.add_argument(
         "--html", metavar="OUT", help="draw the history to this HTML file, with the violations marked"
@@ -95,7 +95,7 @@ def add_arguments(subparsers: Any) -> None:
 
 def run_check(args: argparse.Namespace) -> Exit:
     if args.steps_max is not None and not args.wgl:
-        raise UsageError("--steps-max is a limit of the search: give --wgl as well")
+        raise UsageError("--steps-max requires --wgl")
     if args.steps_max == 0:
         raise UsageError("--steps-max must be 1 or more")
     if args.html is not None:
@@ -145,9 +145,6 @@ def _check_html_path(args: argparse.Namespace) -> None:
             raise UsageError(f"--html {args.html} is in the data directory {path}: write it elsewhere")
 
 
-# Files
-
-
 def _read_history(path: str, progress: Progress) -> History:
     from kvstore.checking.history_file import HistoryUnreadable, read_history
 
@@ -191,25 +188,22 @@ def _load_evidence(args: argparse.Namespace, progress: Progress) -> Evidence:
             raise UsageError(f"{path} is not a directory")
         inspection = inspect_directory(os.path.abspath(path))
         if inspection.holder is not None:
-            raise UsageError(f"a running member uses {path}: stop it, or give a copy")
+            raise UsageError(f"{path} is in use by a running member: stop it, or pass a copy")
         if inspection.directory is None:
-            raise UsageError(f"{path} is not a readable data directory (`quorumlog wal verify` says more)")
+            raise UsageError(f"{path} is not a readable data directory (see `quorumlog wal verify`)")
         try:
             name = os.path.basename(os.path.normpath(path))
             members.append(read_log(inspection, name, is_restored=bool(read_base(path))))
             for _, config in inspection.memberships():
                 configurations.update(voters for voters in (config.voters, config.voters_outgoing) if voters)
         except (OSError, StorageError, ValueError) as error:
-            raise UsageError(f"{path}: {error} (`quorumlog wal verify` says more)") from None
+            raise UsageError(f"{path}: {error} (see `quorumlog wal verify`)") from None
     evidence.logs = [member.log for member in members]
     voters = frozenset[int]().union(*(member.voters for member in members))
     evidence.has_all_voters = bool(voters) and voters <= {member.member_id for member in members}
     ids = [member.member_id for member in members]
     evidence.has_quorum = is_quorum(evidence.logs, ids, list(configurations))
     return evidence
-
-
-# Running members
 
 
 def _query_members(args: argparse.Namespace, evidence: Evidence, progress: Progress) -> Exit:
@@ -263,9 +257,6 @@ async def _fetch_hash(client: Client, endpoint: str, revision: int) -> NodeHash:
     return NodeHash(endpoint, response.hash_revision or revision, response.compact_revision, response.hash)
 
 
-# Output
-
-
 def _write_html(args: argparse.Namespace, report: Report) -> Exit:
     if args.html is None:
         return Exit.OK
@@ -301,7 +292,7 @@ def _print(output: Output, report: Report, *, has_html: bool) -> None:
         output.line("")
         _print_violation(output, report, violation)
     if len(report.violations) > _VIOLATIONS_SHOWN:
-        output.line(f"... and {len(report.violations) - _VIOLATIONS_SHOWN} more (-o json has all)")
+        output.line(f"... and {len(report.violations) - _VIOLATIONS_SHOWN} more (-o json lists them all)")
     if report.hint:
         output.line("")
         output.line(report.hint)

@@ -57,7 +57,7 @@ class Command(NamedTuple):
         parameters = self.usage.split()
         required_count = sum(parameter == parameter.strip("[]") for parameter in parameters)
         if not given and parameters[:1] == ["NODE"]:
-            raise UsageError(f"which node? Give its number, {numbers(cluster)}, or say leader")
+            raise UsageError(f"which node? Pass its number ({numbers(cluster)}) or `leader`")
         if not required_count <= len(given) <= len(parameters) and "..." not in self.usage:
             raise UsageError(f"{name} takes {_USAGE_HINTS.get(self.usage, self.usage)}")
         return [
@@ -88,14 +88,14 @@ _PARSERS: Final[Mapping[str, Callable[[str, Cluster], Any]]] = {
 }
 
 _USAGE_HINTS: Final = {
-    "": "nothing",
+    "": "no arguments",
     "[N]": "one number",
-    "FILE [N]": "the file of a backup, and the number of nodes if that is not 3",
-    "NODE": "the number of one node",
-    "[NODE]": "the number of one node, or nothing",
+    "FILE [N]": "a backup file, and optionally the number of nodes (default: 3)",
+    "NODE": "one node number",
+    "[NODE]": "one node number, or none",
     "GROUPS": 'GROUPS, e.g. "1|2,3"',
-    "[--learner]": "nothing but --learner",
-    "[-o json]": "nothing but -o json",
+    "[--learner]": "only --learner",
+    "[-o json]": "only -o json",
 }
 """Hints for users who gave too many arguments, or too few."""
 
@@ -104,7 +104,7 @@ def _status(cluster: Cluster, output: Output, *options: str) -> int:
     if options:
         chosen = re.fullmatch(f"(?:-[ow]|--output|--write-out)[ =]?({'|'.join(FORMATS)})", " ".join(options))
         if chosen is None:
-            raise UsageError("status takes nothing but -o json")
+            raise UsageError("status takes only -o json")
         output.format = chosen[1]
     return operations.status(cluster, output)
 
@@ -129,7 +129,7 @@ def _resume(cluster: Cluster, output: Output, node: Node | None = None) -> None:
 
 def _logs(_: Cluster, __: Output, node: Node, *options: str) -> None:
     if options and not options[0].startswith("-"):
-        raise UsageError("logs takes the number of one node, and options of tail")
+        raise UsageError("logs takes one node number, followed by options for tail")
     if not node.log.exists():
         raise ClusterError(f"{node.name} was never started")
     os.execvp("tail", ["tail", "-n", "50", *options, str(node.log)])  # noqa: S606, S607 (no shell)
@@ -159,7 +159,7 @@ def _ui(cluster: Cluster, output: Output, size: int | None = None) -> None:
 
     def announce(address: str) -> None:
         output.line(f"The live view is at {address}")
-        output.line(f"Ctrl-C ends it. The nodes go on until `{cluster.program} stop`.")
+        output.line(f"Press Ctrl-C to quit. The nodes keep running until `{cluster.program} stop`.")
         output.flush()
 
     with locked(cluster.directory):
@@ -197,7 +197,7 @@ COMMANDS: Final[Mapping[str, Command]] = {
     "restore": Command(
         "FILE [N]",
         "start a new cluster of N nodes (3 by default) from a backup that `snapshot save` wrote. The "
-        "revision is raised beyond those of the old cluster, unless you give --bump-revision 0",
+        "revision is raised beyond those of the old cluster, unless you pass --bump-revision 0",
         operations.restore,
         int_options=("--bump-revision",),
     ),
@@ -263,7 +263,7 @@ COMMANDS: Final[Mapping[str, Command]] = {
     "compact-logs": Command(
         "",
         "make the running nodes drop all applied entries from their Raft logs now. A node that has missed "
-        "some then catches up by a snapshot. Keys and their history stay",
+        "some then catches up from a snapshot. Keys and their history stay",
         faults.compact_logs,
     ),
     "add": Command(
@@ -281,7 +281,7 @@ COMMANDS: Final[Mapping[str, Command]] = {
     ),
     "replace": Command(
         "NODE",
-        "replace a node by a new, empty member at the same addresses, as after the loss of its disk. The "
+        "replace a node with a new, empty member at the same addresses, as after the loss of its disk. The "
         "other nodes must form a majority",
         operations.replace,
         needs_login=True,
@@ -341,7 +341,7 @@ a network partition, on a cluster with all three nodes running:
   {program} heal
 
 By default, n1 serves clients at 127.0.0.1:2379, peers at port 2380, and distributed transactions at port
-36789. Each further node adds 10 to these ports. With another first client port P, n1 uses P, P + 1 and P + 2.
+36789. Each later node adds 10 to these ports. With another first client port P, n1 uses P, P + 1 and P + 2.
 Transactions may call services anywhere on loopback.
 
 environment:
@@ -473,11 +473,11 @@ def _help(settings: Settings, topics: Sequence[str]) -> str:
     program = settings.program
     if topics:
         if len(topics) > 1 or topics[0] not in COMMANDS:
-            raise UsageError("help takes nothing, or the name of a command")
+            raise UsageError("help takes at most one command name")
         command = COMMANDS[topics[0]]
         return f"usage: {program} {topics[0]} {command.usage}\n\n{textwrap.fill(command.help, _WIDTH)}"
     texts = {f"{name} {command.usage}": command.help for name, command in COMMANDS.items()}
-    texts["help [COMMAND]"] = "show this text, or what it says about a command"
+    texts["help [COMMAND]"] = "show this text, or the help for one command"
     lines = [
         textwrap.fill(
             text, _WIDTH, initial_indent=f"  {usage} ".ljust(_INDENT), subsequent_indent=" " * _INDENT

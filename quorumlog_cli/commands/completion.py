@@ -15,7 +15,7 @@ from quorumlog_cli.console.runner import print_locally
 SHELLS: Final = ("bash", "zsh", "fish")
 
 _HELP = """\
-Print the script with which SHELL completes commands, options, values and file names. Save it where your shell
+Print a SHELL completion script for commands, options, values and file names. Save it where your shell
 looks for such scripts, and start a new shell. After an upgrade, save it again.
 """
 

@@ -20,16 +20,16 @@ if TYPE_CHECKING:
     from quorumlog_cli.hosts.directory import Change
 
 _HELP = """\
-Write a folder for each host of a cluster with TLS: its certificate, its settings, the unit for systemd, and
+Write a folder for each host of a cluster with TLS: its certificate, its settings, the systemd unit, and
 a script that installs them. HOST is the DNS name or IP address at which members and clients reach the host.
 NAME is the name of its member, and by default the same. This command contacts no host.
 
 The first run also creates the certificate authorities (CAs), which last ten years, a folder for the client
-admin, and clients/archive-host, which installs the continuous backup on a further machine. Later runs in the
+admin, and clients/archive-host, which installs the continuous backup on another machine. Later runs in the
 same directory add hosts and clients to that cluster. They keep what you have edited in a folder.
 --load-balancer and --metrics apply to all hosts, present and future. Certificates last a year.
 
-Keep the directory, and keep it secret: whoever has its folder ca has full access to the cluster.
+Keep the directory, and keep it secret: anyone with its ca folder has full access to the cluster.
 """
 
 _EXAMPLES = """\
@@ -46,7 +46,7 @@ examples:
 _COMMAND: Final = "quorumlog configure"
 
 _UPDATE_OTHER_HOSTS: Final = (
-    "once that member serves, install each other host's folder with --replace-settings too, one at a time, "
+    "once that member is up, install each other host's folder with --replace-settings too, one at a time, "
     "since it restarts the member. First copy into the folder what you have changed on the host. A restore "
     "fails if a host still has the old address in initial-cluster"
 )
@@ -70,7 +70,7 @@ def add_arguments(subparsers: Any) -> None:
         action="append",
         default=[],
         metavar="HOST",
-        help="a further DNS name or IP address for the certificates of all members, such as that of a load "
+        help="an extra DNS name or IP address for the certificates of all members, such as that of a load "
         "balancer; may be given several times",
     )
     parser.add_argument(
@@ -133,14 +133,14 @@ def run_configure(args: argparse.Namespace) -> Exit:
         return Exit.USAGE
     except OSError as error:
         reason = f"{error.filename or args.dir}: {error.strerror}"
-        complain(_COMMAND, f"{reason}; no file is half written, so correct that and repeat the command")
+        complain(_COMMAND, f"{reason}; no file was left half written. Fix the error and rerun the command")
         return Exit.REFUSED
     status = print_locally(args, lambda output: _print(output, changes), default_output="table")
     if advice := _next_step_after_move(hosts[0], changes[-1].folder) if args.move else _next_step(changes):
         complain(_COMMAND, advice)
     for change in changes:
         if change.files and change.folder == Path(args.dir, "clients", directory.ARCHIVE_HOST):
-            advice = "for the continuous backup, run this with a machine that has no member"
+            advice = "for the continuous backup, run this against a machine that hosts no member"
             complain(_COMMAND, f"{advice}: {_install_script(change.folder)} root@HOST")
     if args.move:
         complain(_COMMAND, _UPDATE_OTHER_HOSTS)
@@ -164,7 +164,6 @@ def _print(output: Output, changes: Sequence[Change]) -> None:
 
 
 def _next_step(changes: Sequence[Change]) -> str | None:
-    """Return the next step for the user, if any."""
     hosts = [change for change in changes if change.files and change.folder.parent.name == "hosts"]
     if updated := [change.folder for change in hosts if change.state == "updated"]:
         return (

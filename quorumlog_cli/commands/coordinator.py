@@ -25,18 +25,18 @@ EXIT_CONFIG: Final = 2
 
 _DESCRIPTION: Final = """\
 Run a coordinator of distributed transactions until SIGTERM or SIGINT, with its records in an existing etcd.
-Any number of these processes share the work. Members of quorumlog need none: `serve` includes the
-coordinator. `quorumlog manual coordinator-on-etcd` says how to prepare etcd, which must compact its history.
+Any number of these processes share the work. quorumlog members do not need one: `serve` includes it.
+`quorumlog manual coordinator-on-etcd` says how to prepare etcd, which must compact its history.
 """
 
 _EPILOG: Final = f"""\
-You can also give every flag as an environment variable (QUORUMLOG_STORE for --store), or without its dashes
+You can also set every flag as an environment variable (QUORUMLOG_STORE for --store), or without its dashes
 in the TOML file of --config-file. A flag overrides a variable, and a variable overrides the file. No flag
 takes the password for etcd: it comes from --store-password-file, or else from {PASSWORD_VARIABLE}.
 
 exit status:
   0  stopped by SIGTERM or SIGINT
-  1  fatal error, after which a new start may succeed: etcd was restored from a backup, or a port or the
+  1  fatal error, after which a restart may succeed: etcd was restored from a backup, or a port or the
      temporary directory cannot be used
   2  invalid settings, or etcd refuses them
 

@@ -27,15 +27,15 @@ Examine a running cluster, or the data directory DIR of a member. Print what is 
 it. Nothing is changed. One endpoint is enough: it knows the other members. If it belongs to a local cluster
 and does not answer, the other members are asked.
 
-If standard error is a terminal, or something needs attention, lines there say which losses of members and
-zones the cluster survives, and where a vote would be better placed. They do not affect the exit status.
+If standard error is a terminal, or something needs attention, notes on it say which member and zone
+failures the cluster survives, and where a voter would be better placed. They do not affect the exit status.
 """
 _EPILOG = """\
 examples:
   quorumlog doctor --endpoints 10.0.0.1:2379
   quorumlog doctor n1.data
   quorumlog doctor -o json                      # for monitoring
-  quorumlog doctor -o json --tolerance          # also which losses the cluster survives
+  quorumlog doctor -o json --tolerance          # also which failures the cluster survives
 
 exit status:
   0  all is well, or the findings can wait (in JSON: "urgent": false)
@@ -57,7 +57,7 @@ def add_arguments(subparsers: Any) -> None:
     parser.add_argument(
         "--tolerance",
         action="store_true",
-        help="print which losses the cluster survives to standard output. The JSON is then an object with "
+        help="print which failures the cluster survives to standard output. The JSON is then an object with "
         "`findings` and `tolerance`",
     )
 

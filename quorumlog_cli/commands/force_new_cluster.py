@@ -20,13 +20,13 @@ if TYPE_CHECKING:
 _HELP = """\
 Turn the stopped member in --data-dir into the only member of a new cluster, after the majority of the old
 one was permanently lost. It keeps everything in its log, including writes that it did not know to be
-committed. Start it with the flags that it had. Members of the old cluster cannot talk to it. The old data is
-kept.
+committed. Start it with the same flags as before. Members of the old cluster cannot talk to it. The old data
+is kept.
 
 First stop the other members for good, or fence them off from all clients. Otherwise you would have two
 clusters with different data.
 
-The revision is raised beyond any that the old cluster can have reached. So fencing tokens keep growing, and
+The revision is raised beyond any that the old cluster could have reached, so fencing tokens keep growing, and
 old watches end as compacted. Every lease gets its full TTL again. An ack policy is suspended until you set it
 again. See `quorumlog manual two-data-centres`.
 """
@@ -174,12 +174,12 @@ def _warning(stopped: Stopped, name: str, report: str) -> list[str]:
 def _next_steps(old_data: str, policy: str) -> list[str]:
     set_policy = f"once the members have their labels, set the ack policy again: quorumlog ack set {policy}"
     steps = [
-        "make sure that no other member of the old cluster runs, or starts again, unless this is only a copy",
-        "if acknowledged writes can be missing, so can locks: let their longest TTL pass",
-        "start this member with the flags that it had, and check the data",
+        "ensure no other member of the old cluster is running or can restart, unless this is only a copy",
+        "if acknowledged writes may be missing, so may locks: wait for their longest TTL",
+        "start this member with the same flags as before, and check the data",
         "distributed transactions, if there are any, are paused until you run: quorumlog tx resume",
         "add other members, with empty data directories: quorumlog member add NAME --peer-urls URL --learner",
         *([set_policy] if policy else []),
-        f"remove {old_data}, the old data, when nobody needs it any more",
+        f"remove {old_data}, the old data, once it is no longer needed",
     ]
     return ["what to do next:", *(f"  {number}. {step}" for number, step in enumerate(steps, 1))]

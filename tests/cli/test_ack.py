@@ -154,7 +154,7 @@ def test_applied_indexes_are_shown_only_during_a_request_for_them(server: LocalS
 def test_a_missing_leader_is_reported(server: LocalServer, endpoint: str) -> None:
     server.replica.leader = 0
     shown = quorumlog("ack", "show", endpoints=endpoint)
-    assert_one_line(shown, Exit.UNAVAILABLE, f"quorumlog ack show: no leader is known to {endpoint}")
+    assert_one_line(shown, Exit.UNAVAILABLE, f"quorumlog ack show: there is no leader on {endpoint}")
     assert "policy: off" in shown.text
 
 

@@ -187,7 +187,7 @@ def test_usage_errors_are_one_line_and_status_2(arguments: tuple[str, ...], reas
         (("get", "a", "b", "--", "--", "c"), " get", "unrecognized arguments: -- c"),
         (("put", "--bad", "k", "v"), " put", "unrecognized arguments: --bad"),
         (("--bad", "get", "k"), "", "unrecognized arguments: --bad"),
-        (("ack", "set"), " ack set", "nothing to set is given"),
+        (("ack", "set"), " ack set", "no settings were given"),
         (("ack", "set", "--replicas", "1", "--off"), " ack set", ""),
         (("ack", "labels", "n1", "zone"), " ack labels", ""),
     ],

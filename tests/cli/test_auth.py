@@ -84,7 +84,7 @@ def test_two_commands_require_a_password(endpoint: str, tmp_path: Path) -> None:
 
     enabled = ours(endpoint, "auth enable")
     assert (enabled.status, enabled.text) == (0, "Authentication Enabled\n")
-    assert "granted the role root" in enabled.stderr and "--coordinator-token-file" in enabled.stderr
+    assert "granted the root role" in enabled.stderr and "--coordinator-token-file" in enabled.stderr
     assert_one_line(ours(endpoint, "user add eve:pw"), 1, "log in with --user")
     assert "Status: true" in ok(ours(endpoint, f"auth status {root}"))
     assert "<open ended>" in ok(ours(endpoint, f"user get root --detail {root}"))
@@ -108,7 +108,7 @@ def test_the_prompt_asks_twice_and_shows_nothing(etcd: str, again: bytes, status
         subprocess.Popen(command, stdout=subprocess.DEVNULL, start_new_session=True) as process,
         open(master, "r+b", buffering=0) as terminal,
     ):
-        for prompt, answer in ((b"New password of typed: ", b"s3cret"), (b"again: ", again)):
+        for prompt, answer in ((b"New password for typed: ", b"s3cret"), (b"again: ", again)):
             while not shown.endswith(prompt):
                 shown += terminal.read(1)
             terminal.write(answer + b"\n")
@@ -126,7 +126,7 @@ def test_the_prompt_asks_twice_and_shows_nothing(etcd: str, again: bytes, status
         ("user add ada", b"s3cret" * 1000, "more than 4096 bytes"),
         ("user add ada", b"s3cret\xff", "UTF-8"),
         ("user add ada:s3cret\udcff", b"", "UTF-8"),
-        ("user add :s3cret", b"", "neither empty"),
+        ("user add :s3cret", b"", "neither part empty"),
         ("user add ada --no-password --new-user-password s3cret", b"", "not allowed with"),
         ("role grant-permission r all k", b"", "readwrite"),
         ("role grant-permission r read a b --prefix", b"", "excludes"),

@@ -216,7 +216,7 @@ def test_the_picture_is_written_atomically(
 
 def test_the_limit_of_the_search_is_one(scribe: Scribe, save: Save) -> None:
     path = save(scribe)
-    assert_one_line(quorumlog("check-history", path, "--steps-max", "9"), 2, "give --wgl as well")
+    assert_one_line(quorumlog("check-history", path, "--steps-max", "9"), 2, "requires --wgl")
     assert_one_line(quorumlog("check-history", path, "--wgl", "--steps-max", "0"), 2, "must be 1 or more")
 
 

@@ -114,7 +114,7 @@ def test_the_file_of_a_cluster_keeps_its_form() -> None:
     [
         ("", "size, port or token is missing"),
         (OLD_FILE.replace("size=3", "size=30"), "size, port or token is missing"),
-        (OLD_FILE + "nodes=1 ../2\n", "the number of a node or a port is invalid"),
+        (OLD_FILE + "nodes=1 ../2\n", "a node number or port is invalid"),
     ],
 )
 def test_a_damaged_file(text: str, says: str) -> None:
@@ -135,13 +135,13 @@ def test_names_of_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("name", "given", "says"),
     [
-        ("kill", [], "which node? Give its number, 1 to 3, or say leader"),
-        ("kill", ["1", "2"], "kill takes the number of one node"),
-        ("stop", ["1", "2"], "stop takes the number of one node, or nothing"),
+        ("kill", [], "which node? Pass its number (1 to 3) or `leader`"),
+        ("kill", ["1", "2"], "kill takes one node number"),
+        ("stop", ["1", "2"], "stop takes one node number, or none"),
         ("partition", [], 'partition takes GROUPS, e.g. "1|2,3"'),
         ("cut", ["1"], "cut takes FROM TO"),
         ("slow", ["1"], "slow takes NODE MS"),
-        ("heal", ["--"], "heal takes nothing"),
+        ("heal", ["--"], "heal takes no arguments"),
         ("start", ["0"], "a cluster has 1 to 9 nodes, not '0'"),
     ],
 )
@@ -234,7 +234,7 @@ def test_restored_nodes_are_those_that_start(tmp_path: Path) -> None:
         config = load(parser.parse_args(serve_command(cluster, node)[5:]), {})
         identity = cluster_id(list(config.members), read_base(config.data_dir)), config.node_id
         DataDirectory.open(config.data_dir, cluster_id=identity[0], node_id=identity[1]).close()
-    with pytest.raises(ClusterError, match=f"{cluster.directory}/n1 is there already, though there is no"):
+    with pytest.raises(ClusterError, match=f"{cluster.directory}/n1 already exists, although there is no"):
         restore_nodes(cluster, backup)
 
 
@@ -308,8 +308,8 @@ def test_a_node_that_lost_its_data_is_told_how_to_rejoin(monkeypatch: pytest.Mon
     ("running", "advice"),
     [
         ((2, 3), "^on a busy machine, .* wait longer; .* logs 2,"),
-        ((2,), "^n3 exited. Remove the cause, .* logs 3$"),
-        ((), "^n2, n3 exited. Remove the cause, .* logs 2$"),
+        ((2,), "^n3 exited. Fix the cause, .* logs 3$"),
+        ((), "^n2, n3 exited. Fix the cause, .* logs 2$"),
     ],
 )
 def test_waiting_is_advised_only_for_nodes_that_still_run(

@@ -69,7 +69,7 @@ def sleeper() -> Iterator[subprocess.Popen[bytes]]:
         (["start", "three"], {}, "1 to 9 nodes, not 'three'"),
         (["start", ""], {}, "1 to 9 nodes, not ''"),
         (["start", "3", "5"], {}, "start takes one number"),
-        (["help", "me"], {}, "help takes nothing"),
+        (["help", "me"], {}, "help takes at most one command name"),
         (["start"], {"QUORUMLOG_CLUSTER_PORT": "http"}, "QUORUMLOG_CLUSTER_PORT is not a port"),
         (["start"], {"QUORUMLOG_CLUSTER_PORT": "65500"}, "QUORUMLOG_CLUSTER_PORT is not a port"),
         (["start"], {"QUORUMLOG_CLUSTER_PORT": "02379"}, "QUORUMLOG_CLUSTER_PORT is not a port"),
@@ -101,7 +101,7 @@ def test_a_port_that_is_taken(script: Script, above: int, variable: str) -> None
     with socket.create_server(("127.0.0.1", script.port + above)):
         said = script.refused("start")
     assert f"port {script.port + above}, which n2 needs, is taken. Choose another with {variable}, " in said
-    assert f"or end pid {os.getpid()}: " in said and Path(sys.executable).name in said
+    assert f"or stop pid {os.getpid()}: " in said and Path(sys.executable).name in said
     assert not (script.directory / "cluster").exists()
 
 
@@ -212,15 +212,15 @@ WRONG_NODES = [
     (["wipe", "../n1"], "no node '../n1'"),
     (["remove", "4"], "no node '4'"),
     (["replace"], "which node?"),
-    (["add", "4"], "add takes nothing but --learner"),
-    (["status", "-x"], "status takes nothing but -o json"),
-    (["faults", "1"], "faults takes nothing"),
-    (["heal", "1"], "heal takes nothing"),
+    (["add", "4"], "add takes only --learner"),
+    (["status", "-x"], "status takes only -o json"),
+    (["faults", "1"], "faults takes no arguments"),
+    (["heal", "1"], "heal takes no arguments"),
     (["slow", "3", "60001"], "'60001' is not a whole number of milliseconds from 0 to 60000"),
     (["flaky", "3", "101"], "'101' is not a percentage from 0 to 100"),
     (["stop", "4"], "no node '4': this cluster has nodes 1 to 3"),
     *(
-        ([name, "1", "2"], f"{name} takes the number of one node")
+        ([name, "1", "2"], f"{name} takes one node number")
         for name in (*NODE_COMMANDS, "stop", "wipe", "remove", "replace")
     ),
 ]
@@ -284,7 +284,7 @@ def test_status_names_the_nodes_with_older_code(
     now_s = time.time()
     os.utime(tmp_path / file, (now_s, now_s - age_s))
     os.utime(script.directory / "n1/pid", (now_s, now_s - 100))
-    assert ("the older code still runs on n1." in script.run("status").stderr) == warns
+    assert ("the old code is still running on n1." in script.run("status").stderr) == warns
 
 
 @pytest.mark.parametrize(

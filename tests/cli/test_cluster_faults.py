@@ -44,8 +44,8 @@ def test_groups(text: str, groups: list[str]) -> None:
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("1,2|2,3", "node 2 occurs twice"),
-        ("1,1|2", "node 1 occurs twice"),
+        ("1,2|2,3", "node 2 appears twice"),
+        ("1,1|2", "node 1 appears twice"),
         ("1,5|2", "no node '5': this cluster has nodes 1, 2, 3, 4, 7, 9"),
         ("1,2||3", "no node ''"),
         ("", "no node ''"),
@@ -134,7 +134,7 @@ def test_unreachable_nodes_are_named(place: Path, frozen: int, capsys: pytest.Ca
     assert printed.out == lines[0]
     assert printed.err.splitlines() == [
         "cluster.sh: n2 is paused, and keeps its faults",
-        "cluster.sh: n3 could not be told: it is still starting, or was started without fault injection",
+        "cluster.sh: n3 could not be updated: it is still starting, or was started without fault injection",
     ]
 
 
@@ -159,8 +159,8 @@ def test_a_node_that_does_not_answer_is_reported(
         assert main(["faults"], "./cluster.sh") == 1
         asked = capsys.readouterr().err
     silence = "no answer within 0.1 s: the member hangs or is paused"
-    assert told == f"cluster.sh: n1 could not be told: {silence}, and may still apply the change\n"
-    assert asked == f"cluster.sh: n1 could not be asked: {silence}\n", "there is nothing that it may do yet"
+    assert told == f"cluster.sh: n1 could not be updated: {silence}, and may still apply the change\n"
+    assert asked == f"cluster.sh: n1 could not be queried: {silence}\n", "there is nothing that it may do yet"
 
 
 ANSWER = {

@@ -71,7 +71,7 @@ async def test_a_history_is_checked_against_members_files_and_logs(
     directories = [str(member.data_dir) for member in cluster.members]
     command = [*QUORUMLOG, "check-history", str(path), "--log", directories[0]]
     status, _, complaint = await run(*command)
-    assert status == 2 and "a running member uses" in complaint
+    assert status == 2 and "is in use by a running member" in complaint
     for index in range(len(cluster.members)):
         await cluster.stop(index)
 

@@ -114,7 +114,7 @@ def test_without_a_majority_one_node_still_restarts(script: Script) -> None:
     script.ok("ctl", "put", "a", "b")
     for node in "123":
         script.ok("kill", node)
-    assert "1 of 3 nodes run, less than a majority" in script.ok("restart", "1")
+    assert "1 of 3 nodes are running, less than a majority" in script.ok("restart", "1")
     assert "less than a majority" not in script.ok("restart", "2")
     assert script.ok("ctl", "get", "a") == "a\nb\n"
 
@@ -134,7 +134,7 @@ def test_a_cluster_begins_again_with_its_backup(script: Script, tmp_path: Path) 
     script.ok("wipe")
     printed = script.ok("restore", backup, "--bump-revision=0")
     assert printed.startswith(f"restored {backup}: revision 3\n")
-    table, _, hint = printed.partition("Its distributed transactions wait for ")
+    table, _, hint = printed.partition("Its distributed transactions are paused until ")
     assert sorted(row["ROLE"] for row in table_of(table).values()) == ["follower", "follower", "leader"]
     assert "tx resume" in hint
     assert "unfinished transactions: 0" in script.ok("ctl", "tx", "resume", "--yes")
@@ -150,7 +150,7 @@ def test_a_node_that_dies_at_start_is_shown_with_its_log(script: Script) -> None
     json.loads(identity.read_text())
     identity.write_text("{")
     said = script.refused("start")
-    assert "n1 does not serve: " in said
+    assert "n1 is not serving: " in said
     assert "identity.json" in said and "quorumlog.serve: stopped" not in said
     assert script.column("STATE") == ["stopped"]
     assert "identity.json" in script.ok("logs", "1")
@@ -161,7 +161,7 @@ def test_a_wiped_node_is_not_taken_back(script: Script) -> None:
     """The node could vote a second time in the same term, so the others compare the id of its directory."""
     script.ok("start")
     script.ok("kill", "3")
-    assert "will not take it back" in script.ok("wipe", "3")
+    assert "will not let it rejoin" in script.ok("wipe", "3")
     assert not (script.directory / "n3").exists()
     assert "refuses this member" in script.refused("restart", "3")
     script.ok("ctl", "put", "a", "still two of three")

@@ -142,7 +142,7 @@ async def test_without_the_flag_there_is_no_fault_injection(shared: LocalCluster
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        (["partition", "1,1|2"], "node 1 occurs twice"),
+        (["partition", "1,1|2"], "node 1 appears twice"),
         (["cut", "1"], "cut takes FROM TO"),
         (["isolate", "7"], "no node '7'"),
     ],
