@@ -54,11 +54,10 @@ class Closing:
         self._steps: list[Callable[[], Awaitable[object] | None]] = []
 
     def add(self, step: Callable[[], Awaitable[object] | None]) -> None:
-        """Push a step. Steps run in reverse order."""
         self._steps.append(step)
 
     async def close(self) -> None:
-        """Run all steps, even if one of them fails. Raises the first error."""
+        """Run all steps in reverse order, even if one of them fails. Raises the first error."""
         failures: list[Exception] = []
         while self._steps:
             step = self._steps.pop()
@@ -80,7 +79,7 @@ class Parts:
     directory: DataDirectory
     machine: StateMachine
     is_state_lost: bool
-    """The state must come from another member."""
+    """Whether the state must be restored from another member."""
     log_worker: Worker
     high_water_worker: Worker
     flush_worker: Worker
@@ -212,7 +211,7 @@ async def _open_log(
     closing.add(partial(run_in, worker, log.close))
     await run_in(worker, lambda: startup.finish_install(directory, log, machine.applied_index))
     logger.info(
-        "the log holds %d entries, up to %d, the state is at %d; read in %.2f s",
+        "the log has %d entries through index %d, and the state is at %d; loaded in %.2f s",
         log.last_index - log.first_index + 1,
         log.last_index,
         machine.applied_index,

@@ -63,7 +63,7 @@ class Shutdown:
         """Stop because of a fatal error. Only the first one is kept."""
         if self.fatal is None:
             self.fatal = error
-            logger.error("this node stops: %s", error)
+            logger.error("this node is stopping: %s", error)
             if isinstance(error, MemberRemoved):
                 self._record_removal()
         self.begin()

@@ -36,7 +36,7 @@ class StartupState(NamedTuple):
     is_recovering: bool
     """Whether this member may have lost entries that it acknowledged."""
     is_state_lost: bool
-    """The state must come from another member."""
+    """Whether the state must be restored from another member."""
 
 
 def open_directory(config: NodeConfig) -> DataDirectory:
@@ -62,7 +62,7 @@ def with_ids(config: NodeConfig, directory: DataDirectory) -> NodeConfig:
         )
     if config.members and set(directory.members) != set(config.members):
         known = ", ".join(f"{i:x}" for i in sorted(directory.members))
-        problems.append(f"{directory.path} was made for a cluster of other members: {known}")
+        problems.append(f"{directory.path} was created with different initial members: {known}")
     if problems:
         raise ConfigError(problems)
     return replace(config, node_id=node_id, cluster_id=cluster_id)
@@ -74,9 +74,7 @@ def with_own_urls(config: NodeConfig, directory: DataDirectory, members: Members
     local_member = members.effective.get(config.node_id)
     peer_urls = config.own_peer_urls or (local_member.peer_urls if local_member is not None else ())
     if not peer_urls:
-        raise ConfigError(
-            [f"{directory.path} does not know yet where the others reach this member: give peer_urls"]
-        )
+        raise ConfigError([f"{directory.path} has no peer URLs stored for this member yet: set peer_urls"])
     initial = directory.members.get(config.node_id)
     return replace(
         config, peer_urls=peer_urls, name=config.own_name or (initial.name if initial is not None else "")
@@ -99,9 +97,9 @@ def refuse_known_copy(directory: DataDirectory) -> None:
     if (original := directory.original()) is not None:
         raise CopyOfMember(
             f"{directory.path} is a copy of the data directory of the member at {original}, and must not "
-            "take part in that cluster. If that member has stopped for good, and this one is to take its "
-            "place, give the member this peer URL (`quorumlog member update`, or Node.update_member), and "
-            f"start it again. If the others have no majority, delete the file {directory.path}/{COPY_NAME}"
+            "take part in that cluster. If that member has stopped for good and this copy should replace it, "
+            "set the member's peer URL to this one (`quorumlog member update`, or Node.update_member) and "
+            f"restart. If the other members have no majority, delete the file {directory.path}/{COPY_NAME}"
         )
 
 
@@ -167,8 +165,8 @@ def examine(log: LogStore, machine: StateMachine, directory: DataDirectory) -> S
     if applied_index > log.last_index and not is_ahead:
         raise StateAheadOfLog(
             f"the state machine has applied entry {applied_index}, but the log in "
-            f"{directory.log_path} holds {log.first_index} to {log.last_index}. What to do: if the "
-            "two were not mixed up, keep them aside, remove this member from the cluster and add it again"
+            f"{directory.log_path} has entries {log.first_index} to {log.last_index}. What to do: if the "
+            "two were not mixed up, move them aside, remove this member from the cluster and add it again"
         )
     is_short = applied_index < log.first_index - 1
     is_state_lost = getattr(machine, "is_lost", False) or is_short or is_ahead
@@ -181,7 +179,7 @@ def examine(log: LogStore, machine: StateMachine, directory: DataDirectory) -> S
         if not can_snapshot(machine) or not membership.members - {node_id}:
             raise StorageError(
                 f"{problem}. What to do: put back what is missing or damaged. If you cannot: in a cluster of "
-                "one, restore from a backup; otherwise keep this directory aside, remove this member and add "
+                "one, restore from a backup; otherwise move this directory aside, remove this member and add "
                 "it again"
             )
         if is_short:
@@ -206,7 +204,7 @@ def _has_lost_data(log: LogStore, membership: Membership, node_id: NodeId, path:
     if not log.lost_batch:
         return False
     report = log.report
-    loss = report.loss or f"at an earlier start; batch {log.lost_batch} was durable once"
+    loss = report.loss or f"found at an earlier start; batch {log.lost_batch} had been synced"
     if membership.voters == {node_id}:
         raise StorageError(
             f"the log in {path} has lost durable data ({loss}), and this member is the only voter: nobody "
@@ -214,8 +212,8 @@ def _has_lost_data(log: LogStore, membership: Membership, node_id: NodeId, path:
             "a backup"
         )
     logger.warning(
-        "the log in %s has lost durable data (%s): it ends with entry %d now. This member may have "
-        "acknowledged what it no longer has. It cannot vote, and counts toward no quorum, until it has "
+        "the log in %s has lost durable data (%s): it now ends at entry %d. This member may have "
+        "acknowledged entries that it no longer has. It cannot vote or count toward a quorum until it has "
         "caught up with a leader. Check its disk.%s",
         path,
         loss,

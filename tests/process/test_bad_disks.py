@@ -91,7 +91,9 @@ async def test_a_leader_whose_disk_hangs_is_replaced_and_ends(make_cluster: Make
         await load.wait_acknowledged(LOAD)
         text = await hanging
         # It must transfer its role long before it ends, while others would still hear its heartbeats.
-        in_order = r"disk is hung\. This member will transfer.*: this member is follower.*this node stops: "
+        in_order = (
+            r"disk is hung\. This member will transfer.*: this member is follower.*this node is stopping: "
+        )
         assert re.search(in_order, text, re.DOTALL), text
         await load.wait_acknowledged(LOAD)
         cluster.start(index)

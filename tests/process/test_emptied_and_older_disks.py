@@ -183,6 +183,6 @@ async def test_the_leader_recognizes_a_disk_copied_from_a_running_member(
     restore(member, copy)
     said = Output(member)
     cluster.start(victim)
-    await said.wait("less than this member acknowledged")
+    await said.wait("lacks entries that this member acknowledged")
     await said.wait(WELL)
     await verify_equal_members(cluster, await put(member, "f"))

@@ -106,7 +106,7 @@ async def test_the_receiver_is_killed_on_the_way(make_cluster: MakeCluster) -> N
     await said.wait(INSTALLED)
     await verify_all(cluster, filler)
     # A killed receiver starts again, because it cannot continue a partial state.
-    assert said.count(SENDS) == said.count("from its beginning") == len(STAGES) + 1
+    assert said.count(SENDS) == said.count("from the beginning") == len(STAGES) + 1
 
 
 @on_virtual_time
@@ -156,7 +156,7 @@ async def receiver_stands_still(make_cluster: MakeCluster) -> None:
         cluster.resume(victim)
     await said.wait(INSTALLED)
     await verify_all(cluster, filler)
-    begins = said.numbers(SENDS + r" \d+, from piece (\d+) on")
+    begins = said.numbers(SENDS + r" \d+, from piece (\d+) onward")
     # At the last stage, all remaining pieces had been sent before and arrived when it continued.
     assert len(begins) >= len(STAGES) - 1 and begins == sorted(set(begins)), begins
 
@@ -214,7 +214,10 @@ async def test_a_diverged_log_is_replaced_by_a_snapshot(make_cluster: MakeCluste
     said = Output(member)
     cluster.start(leader)
     await said.wait(INSTALLED)
-    (own_end,), (sent_end,) = said.numbers(r"up to (\d+), the state"), said.numbers(SENDS + r" (\d+)")
+    (own_end,), (sent_end,) = (
+        said.numbers(r"through index (\d+), and the state"),
+        said.numbers(SENDS + r" (\d+)"),
+    )
     assert own_end > sent_end, "the tail was to be longer than what took its place"
     await verify_all(cluster, filler)
     for endpoint in cluster.endpoints:

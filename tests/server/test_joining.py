@@ -152,7 +152,7 @@ async def test_machines_are_replaced_in_turn(pods: Pods) -> None:
         await client.put("kept", "always")
         await pods.stop("n3")
         await pods.serve("n4")
-        await pods.logs("is removed: its machine can return")
+        await pods.logs("was removed: its machine can rejoin")
         assert pods.has_identity("n3")
 
         await pods.lose("n2")
@@ -193,7 +193,7 @@ async def test_machines_return_after_any_number_of_reboots_beside_a_spare(pods: 
         await until(lambda: not any(pods.path.glob("*/set-aside-*")), "the old data is deleted", 40)
         pods.events.clear()
         pods.start(rebooted)
-        await pods.logs("returns once that needs a voter")
+        await pods.logs("can rejoin when a voter is needed")
         assert pods.has_identity(rebooted)
 
 
@@ -216,7 +216,7 @@ async def test_a_rebooted_voter_gets_its_vote_and_its_labels_back(pods: Pods, le
                 await _transfer_leadership(client, members, await find_member(client, leader))
             pods.events.clear()
             pods.start(rebooted)
-            await pods.logs("n4 was removed from the cluster, and returns once")
+            await pods.logs("n4 was removed from the cluster, and can rejoin when")
         await wait_for_voters(pods, *THREE)
         [status] = (await client.ack_status_all()).values()
         assert all(each.labels == (("zone", zones[each.name]),) for each in status.members)
@@ -233,7 +233,7 @@ async def test_an_evicted_machine_is_retired(pods: Pods, leader: str) -> None:
     await pods.stop("n3")
     await wait_for_voters(pods, "n1", "n2", "n4")
     pods.start("n3")
-    await pods.logs("returns once that needs a voter")
+    await pods.logs("can rejoin when a voter is needed")
     async with pods.client("n1") as client:
         await _transfer_leadership(
             client, (await client.member_list()).members, await find_member(client, leader)
@@ -264,7 +264,7 @@ async def test_a_member_with_another_token_is_not_admitted(pods: Pods) -> None:
     await pods.serve("n1", "n2")
     pods.flags = ["--auto-join", "--initial-cluster-token=staging-7"]
     pods.start("n3")
-    await pods.logs("has another cluster token")
+    await pods.logs("has a different cluster token")
     pods.flags = ["--auto-join"]
     await pods.serve("n4")
     assert not pods.has_identity("n3")
@@ -484,7 +484,7 @@ async def test_a_damaged_directory_is_kept_from_a_cluster_that_was_founded_again
 
     await pods.lose("n1", "n2")
     pods.start("n1", "n2")
-    await pods.logs("is not the founder that is listed there")
+    await pods.logs("is not the initial member listed at that address")
     assert not set_aside.directories(str(pods.path / "n3"))
 
 

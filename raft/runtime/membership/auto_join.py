@@ -131,7 +131,7 @@ class Discovery:
         if refusals := [str(failure) for failure in failures if isinstance(failure, JoinRefused)]:
             return Decision(Step.ASK_LEADER, refusals[0])
         reasons = "; ".join(map(str, failures))
-        return Decision(Step.WAIT, f"no leader of cluster {cluster_id:x} answers ({reasons})")
+        return Decision(Step.WAIT, f"no leader of cluster {cluster_id:x} is responding ({reasons})")
 
     def _others(self) -> set[str]:
         return self._addresses - addresses_of(self._own.peer_urls)
@@ -145,7 +145,7 @@ class Discovery:
             except DescribeFailed as error:
                 return error
             if self._expected_cluster_ids.get(address, cluster.cluster_id) != cluster.cluster_id:
-                return DescribeFailed(f"{address} is in the member list, but leads to another cluster")
+                return DescribeFailed(f"{address} is in the member list, but belongs to another cluster")
             return cluster
 
         addresses = sorted(self._others().difference(skipped))
@@ -215,7 +215,7 @@ class JoinRequests:
         self._driver.wake()
         role = " and ".join(f"in place of {old:x}" for old in sorted(change.removes)) or "as a learner"
         new_id, _ = change.details[0]
-        logger.info("adding the empty member %r under the id %x, %s", request.name, new_id, role)
+        logger.info("adding the empty member %r with id %x, %s", request.name, new_id, role)
 
 
 async def finish_joining(node: Node, name: str) -> None:

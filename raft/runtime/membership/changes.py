@@ -126,7 +126,6 @@ class MembershipChanges:
         self._resolve_completed()
 
     def membership_changed(self, view: MembershipView) -> None:
-        """Handle a new effective or committed configuration."""
         self._view = view
         self._resolve_completed()
 
@@ -145,14 +144,14 @@ class MembershipChanges:
             if 0 < waiter.index <= index and not waiter.is_committed:
                 self._fail(
                     waiter,
-                    OutcomeUnknown("this node installed a snapshot; see the list of members"),
+                    OutcomeUnknown("this node installed a snapshot; check the member list"),
                 )
 
     def fail_all(self, fault: BaseException | None = None) -> None:
         """Fail all pending changes, because this node is stopping. `fault` is the fatal error, if any."""
         for waiter in list(self.waiting):
             if waiter.request_id or waiter.index:
-                text = "this node stopped; see the list of members"
+                text = "this node stopped; check the member list"
                 self._fail(waiter, OutcomeUnknown(text).because_of(fault))
             else:
                 self._fail(waiter, Stopping.after(fault))
@@ -188,7 +187,7 @@ class MembershipChanges:
 
     def _deadline_error(self, waiter: _Waiter) -> RaftError:
         if waiter.request_id or waiter.index:
-            return OutcomeUnknown("timed out waiting for the membership change; see the list of members")
+            return OutcomeUnknown("timed out waiting for the membership change; check the member list")
         return waiter.refused or NotLeader()
 
     def _fail(self, waiter: _Waiter, error: RaftError) -> None:

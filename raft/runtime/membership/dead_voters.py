@@ -113,9 +113,7 @@ class DeadVoters:
     def _count_committed(self) -> None:
         view = self._core.view.membership
         for node_id in sorted(self._uncommitted - view.committed.members):
-            logger.warning(
-                "the dead member %x is removed: its machine can return only under a new id", node_id
-            )
+            logger.warning("dead member %x was removed: its machine can rejoin only with a new id", node_id)
             self.removals = Removals(self.removals.total + 1, time.time())
         # If a member is a voter or learner again, its removal was rolled back.
         self._uncommitted = (self._uncommitted & view.committed.members) - (

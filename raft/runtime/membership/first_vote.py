@@ -49,9 +49,9 @@ class FirstVote(StartIdStore):
         if is_copy:
             self._left_ticks = round(WAIT_AFTER_COPY_S / config.tick_interval_s)
             logger.warning(
-                "%s was copied since the last start, and this member knows of no other voter. If the "
-                "cluster has grown since the copy was made, its members can say so for %g s; then this one "
-                "serves alone",
+                "%s was copied since the last start, and this member knows of no other voter. In case "
+                "the cluster has grown since the copy was made, waiting %g s for other members to connect "
+                "before serving alone",
                 directory.path,
                 WAIT_AFTER_COPY_S,
             )
@@ -101,19 +101,19 @@ class FirstVote(StartIdStore):
 
     def check_reported_start(self, start: int) -> None:
         if start and self._directory.check_reported_start(start):
-            self._warn("another member remembers a start of this member that it has no record of")
+            self._warn("a peer has seen a start of this member that is not recorded there")
             self._core.report(DiskRolledBack())
 
     def disk_rolled_back(self) -> None:
         """Record that the data directory was rolled back to an older copy, as the core learned from the
         leader."""
         self._directory.record_rollback()
-        self._warn("it has less than this member acknowledged to its leader")
+        self._warn("it lacks entries that this member acknowledged to the leader")
 
     def _warn(self, reason: str) -> None:
         logger.warning(
-            "%s is an older copy: %s. What was acknowledged since may be missing. This member cannot vote, "
-            "and counts toward no quorum, until it has caught up with a leader",
+            "%s is an older copy: %s. Acknowledged writes may be missing. This member cannot vote or count "
+            "toward a quorum until it has caught up with a leader",
             self._directory.path,
             reason,
         )

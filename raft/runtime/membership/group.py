@@ -31,8 +31,8 @@ from raft.transport.interface import ClusterDescription, Transport
 logger = logging.getLogger(__name__)
 
 REMOVED_TEXT: Final = (
-    "this member was removed from the cluster permanently: its id cannot be reused. What to do: to have it "
-    "back, keep its data directory aside, and add it as a new member"
+    "this member was removed from the cluster permanently: its id cannot be reused. What to do: to bring "
+    "it back, move its data directory aside and add it as a new member"
 )
 
 
@@ -80,8 +80,8 @@ class TransferWaiters:
 def _failure(waiter: _Waiter, state: SoftState, transfer_target: NodeId, own_id: NodeId) -> RaftError | None:
     """Return why a transfer failed; None if it is still in progress."""
     if state.term > waiter.term and state.leader != NO_NODE:
-        outcome = "this member leads again" if state.leader == own_id else f"{state.leader:x} leads now"
-        return TransferFailed(f"leadership went elsewhere: {outcome}")
+        outcome = "this member was re-elected" if state.leader == own_id else f"{state.leader:x} was elected"
+        return TransferFailed(f"the target did not become leader: {outcome}")
     # Another transfer may have begun in the very turn that ended this one.
     if state.term == waiter.term and transfer_target != waiter.target:
         return TransferFailed(f"{waiter.target:x} did not take over within an election timeout")
@@ -163,14 +163,12 @@ class Group:
         )
 
     def record_incarnation(self, node_id: NodeId, incarnation: int) -> None:
-        """Record the incarnation that a member reported in its handshake."""
         if node_id in self.members.effective:
             self._handshake_incarnations[node_id] = incarnation
 
     # Events from the core
 
     def membership_changed(self, view: MembershipView) -> None:
-        """Handle a new effective or committed configuration."""
         self.members.update(view)
         members = ", ".join(
             f"{info.node_id:x}{' (learner)' if info.is_learner else ''}"
@@ -183,7 +181,7 @@ class Group:
             self._logged_members = members
             logger.info("the members are %s", members)
         if parse_priority(dict(view.effective.labels).get(self._core.view.node_id, ())) is None:
-            logger.warning("the label %s of this member is ignored: it is not a whole number", PRIORITY_LABEL)
+            logger.warning("ignoring this member's %s label: it is not a whole number", PRIORITY_LABEL)
         self._connect()
         self.changes.membership_changed(view)
         self._stop_if_removed()
@@ -224,7 +222,7 @@ class Group:
         speed = self._core.view.speed
         if speed.is_slow and not self._was_slow:
             logger.warning(
-                "this member is slow, and avoids leading: its log writes take %d ms, a majority's %d ms",
+                "this member is slow, and avoids leading: its log writes take %d ms (majority: %d ms)",
                 speed.delay_ms,
                 speed.quorum_delay_ms,
             )
@@ -248,8 +246,8 @@ class Group:
     def _commit_incarnations(self) -> None:
         """On the leader, record each member's incarnation in the configuration."""
         view = self.members.view
-        is_quiet = view.effective_index == view.committed_index and not view.effective.is_joint
-        if self._core.view.role is not Role.LEADER or not is_quiet:
+        is_stable = view.effective_index == view.committed_index and not view.effective.is_joint
+        if self._core.view.role is not Role.LEADER or not is_stable:
             return
         seen = {**self._incarnations(), **self._handshake_incarnations}
         details = tuple(

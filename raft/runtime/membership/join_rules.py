@@ -120,11 +120,11 @@ def decide(own: EmptyMember, answers: Answers) -> Place | Decision:
     clusters = described_clusters(answers)
     if own.auto_join and (reason := _reason_to_wait(own, answers)):
         return Decision(Step.WAIT, reason)
-    if place := _find_added_place(own, clusters):
-        if (own.auto_join or own.may_found) and not _is_confirmed(place, answers):
-            reason = f"too few voters confirm that member {place.node_id:x} has never started"
+    if added := _find_added_member(own, clusters):
+        if (own.auto_join or own.may_found) and not _is_confirmed(added, answers):
+            reason = f"too few voters confirm that member {added.node_id:x} has never started"
             return Decision(Step.WAIT, f"{reason}: {_describe_failures(answers)}")
-        return place
+        return added
     if not own.auto_join:
         return _decide_by_settings(own, answers)
     if any(not cluster.is_founding for cluster in clusters):
@@ -132,7 +132,7 @@ def decide(own: EmptyMember, answers: Answers) -> Place | Decision:
     if not own.may_found:
         return Decision(
             Step.WAIT,
-            f"it is no founder, and no cluster has begun: {_describe_failures(answers)}".rstrip(": "),
+            f"it cannot bootstrap, and no cluster is running: {_describe_failures(answers)}".rstrip(": "),
         )
     if obstacles := _bootstrap_obstacles(own, answers):
         return Decision(Step.WAIT, f"a new cluster needs all members to be empty: {'; '.join(obstacles)}")
@@ -151,7 +151,7 @@ def is_obsolete(identity: Identity, own: EmptyMember, answers: Answers) -> bool:
         or not known <= {0, identity.incarnation}
         or (
             all(cluster.is_founding for cluster in same)
-            and bool(others if own.auto_join else _find_added_place(own, others))
+            and bool(others if own.auto_join else _find_added_member(own, others))
         )
     )
 
@@ -187,11 +187,11 @@ def _reason_to_wait(own: EmptyMember, answers: Answers) -> str | None:
     if ids - {own.cluster_id} and not any(
         addresses_of(member.peer_urls) & running_clusters.keys() for member in members
     ):
-        return f"{min(running_clusters)} leads to a cluster that has no member with this address"  # stale DNS
+        return f"{min(running_clusters)} reaches a cluster that has no member at that address"  # stale DNS
     return None
 
 
-def _find_added_place(own: EmptyMember, clusters: Sequence[ClusterDescription]) -> Place | None:
+def _find_added_member(own: EmptyMember, clusters: Sequence[ClusterDescription]) -> Place | None:
     for cluster_id in sorted({cluster.cluster_id for cluster in clusters}):
         try:
             return find_unstarted_member(
@@ -202,19 +202,19 @@ def _find_added_place(own: EmptyMember, clusters: Sequence[ClusterDescription]) 
     return None
 
 
-def _is_confirmed(place: Place, answers: Answers) -> bool:
+def _is_confirmed(added: Place, answers: Answers) -> bool:
     """Whether a majority of the other voters lists the added member. A single voter may have missed that the
     member has already run."""
     others = [
         member
-        for member in place.cluster.members
-        if not member.is_learner and member.node_id != place.node_id
+        for member in added.cluster.members
+        if not member.is_learner and member.node_id != added.node_id
     ]
     answered = {
         address
         for address, answer in answers.items()
         if isinstance(answer, ClusterDescription)
-        and any(member.node_id == place.node_id for member in answer.members)
+        and any(member.node_id == added.node_id for member in answer.members)
     }
     return 2 * sum(bool(addresses_of(member.peer_urls) & answered) for member in others) > len(others)
 
@@ -245,7 +245,7 @@ def _decide_by_settings(own: EmptyMember, answers: Answers) -> Place | Decision:
     if own.may_found and not is_removed:
         return Decision(Step.FOUND)
     if clusters:
-        reason = f"no member of cluster {clusters[0].cluster_id:x} has the peer URLs of this one"
+        reason = f"no member of cluster {clusters[0].cluster_id:x} has this member's peer URLs"
         return Decision(Step.REFUSE_NOT_ADDED, reason)
     return Decision(Step.WAIT, _describe_failures(answers))
 
@@ -257,14 +257,14 @@ def _bootstrap_obstacles(own: EmptyMember, answers: Answers) -> list[str]:
         if not isinstance(answer, ClusterDescription | MemberEmpty) or address not in ids:
             continue
         if answer.cluster_id != own.cluster_id:
-            obstacles.append(f"{address} has another list of members, cluster token or backup")
+            obstacles.append(f"{address} has a different member list, cluster token or backup")
         elif isinstance(answer, ClusterDescription) and own.node_id in started_ids([answer]):
             obstacles.append(
-                f"{address} has met this member with another data directory, and has no data itself. If no "
-                "member has any, empty all data directories"
+                f"{address} knows this member by another data directory, and has no data itself. If no "
+                "member has any data, clear all data directories"
             )
         elif isinstance(answer, MemberEmpty) and answer.node_id != ids[address]:
-            obstacles.append(f"{address} is not the founder that is listed there")
+            obstacles.append(f"{address} is not the initial member listed at that address")
         agreed.add(ids[address])
     # A member may have several addresses, and one response is enough.
     return obstacles + [
@@ -293,13 +293,13 @@ def admission(
     old = next((member for member in members if overlap(member.peer_urls, request.peer_urls)), None)
     if old is None:
         if any(has_name(member.node_id, name, names) for member in members):
-            raise NotYet(f"the cluster has a member called {name} at other peer URLs")
+            raise NotYet(f"the cluster has a member named {name} with different peer URLs")
         if any(has_name(node_id, name, names) for node_id in current.removed):
-            raise NotYet(f"{name} was removed from the cluster, and returns only after `member add`")
+            raise NotYet(f"{name} was removed from the cluster, and can rejoin only after `member add`")
     elif not has_name(old.node_id, name, names):
-        raise NotYet(f"its peer URL belongs to member {old.node_id:x}, which is not called {name}")
+        raise NotYet(f"its peer URL belongs to member {old.node_id:x}, which is not named {name}")
     elif addresses_of(old.peer_urls) != addresses_of(request.peer_urls):
-        raise NotYet(f"the cluster has a member called {name} at other peer URLs")
+        raise NotYet(f"the cluster has a member named {name} with different peer URLs")
     elif old.node_id not in silent:
         raise NotYet(
             f"member {old.node_id:x} is replaced once it has been silent for {SILENCE_ELECTION_TIMEOUTS} "
@@ -328,7 +328,7 @@ def admission_with_target(
             return _with_status(admission(request, current, names, silent), status)
         if node_id not in dead:
             shared = "name" if named else "peer URL"
-            raise NotYet(f"member {node_id:x} has the same {shared}, and is replaced only once it is dead")
+            raise NotYet(f"member {node_id:x} has the same {shared}, and cannot be replaced until it is dead")
         # The replacement may be in another zone, so inherited labels could mislead the ack policy.
         inherited = old.labels if named else ()
         labels = inherited if request.labels is None else request.labels
@@ -343,11 +343,11 @@ def admission_with_target(
     if (former_ids and is_needed) or is_in_other_zone or _displaces(change, current, former_ids, liveness):
         return _with_status(change, spares.SpareStatus(is_provisional=True))
     if former_ids:
-        raise NotYet(f"{request.name} was removed from the cluster, and returns once that needs a voter")
+        raise NotYet(f"{request.name} was removed from the cluster, and can rejoin when a voter is needed")
     if not is_needed and (suspected := liveness.suspected & _started_members(current) & current.voters):
         # If the new member became ready while a voter is about to be removed, the next replacement could
         # start too early.
-        raise NotYet(f"member {min(suspected):x} does not answer: waiting until it returns, or is dead")
+        raise NotYet(f"member {min(suspected):x} is unresponsive: waiting until it recovers or is dead")
     return change
 
 
@@ -379,7 +379,7 @@ def removal(current: Membership, target_voters: int, liveness: Liveness) -> Memb
         return None
     if dead := [node_id for node_id in _dead_members(current, liveness) if node_id in current.voters]:
         if not current.has_quorum(liveness.answering):
-            raise NotYet(f"the dead voter {dead[0]:x} stays, since no majority answers")
+            raise NotYet(f"cannot remove dead voter {dead[0]:x}: no majority is responding")
         return _dead_voter_removal(current, dead, provisional if len(confirmed) == target_voters else ())
     if not provisional or not confirmed.union(provisional) <= liveness.answering:
         return None
@@ -405,7 +405,7 @@ def _dead_voter_removal(
         with suppress(ChangeRefused):
             apply_change(current, change, len(current.learners))
             return change
-    raise NotYet(f"the dead voter {dead[0]:x} stays, since the others could never meet the ack policy")
+    raise NotYet(f"cannot remove dead voter {dead[0]:x}: the others could never meet the ack policy")
 
 
 def _confirmation_change(
@@ -483,9 +483,9 @@ def check_token(request: JoinRequest, cluster: ClusterDescription, own_token: st
     accepted = {0, token_digest(own_token, cluster), *(member.node_id for member in cluster.initial)}
     if request.token_digest not in accepted and (own_token or not cluster.application):
         raise NotYet(
-            f"cluster {cluster.cluster_id:x} has another cluster token, and has not added this member. What "
-            "to do: to join it, start with its --initial-cluster-token. If this member belongs to another "
-            "cluster, correct --initial-cluster"
+            f"cluster {cluster.cluster_id:x} has a different cluster token, and has not added this member. "
+            "What to do: to join it, start with its --initial-cluster-token. If this member belongs to "
+            "another cluster, correct --initial-cluster"
         )
 
 

@@ -71,7 +71,7 @@ class NotYet(RaftError):
 
 
 class Place(NamedTuple):
-    """A member that was added to a cluster, and has never run."""
+    """The cluster and id assigned to a member that has been added but has never run."""
 
     cluster: ClusterDescription
     node_id: NodeId
@@ -123,8 +123,8 @@ async def _add_learner(node: Node, node_id: NodeId, urls: Sequence[str], timeout
         # Waiting helps if a learner is about to be promoted.
         learners = ", ".join(f"{member.node_id:#x}" for member in node.members.values() if member.is_learner)
         raise NotYet(
-            f"it was not added, because a new member begins as a learner, and the cluster has as many as the "
-            f"leader's `learners_max` allows ({learners}). Raise `learners_max` in the NodeConfig of every "
+            f"it was not added, because a new member starts as a learner, and the cluster has reached the "
+            f"leader's `learners_max` limit ({learners}). Raise `learners_max` in the NodeConfig of every "
             f"voter, or promote or remove a learner"
         ) from error
 
@@ -132,11 +132,11 @@ async def _add_learner(node: Node, node_id: NodeId, urls: Sequence[str], timeout
 async def create_directory(config: NodeConfig, seeds: Sequence[str], due_s: float) -> None:
     """Wait until the cluster at the addresses `seeds` has admitted this member, and store its identity."""
     if not config.peer_urls or not seeds:
-        raise ConfigError(["a new member needs peer_urls of its own, and the address of a running member"])
+        raise ConfigError(["a new member needs its own peer_urls and the address of a running member"])
     if config.members:
-        raise ConfigError(["a new member learns the members from the cluster: do not give `members`"])
+        raise ConfigError(["a new member gets the member list from the cluster: do not set `members`"])
     cluster, node_id = await _retry(
-        lambda timeout_s: _find_place(config, seeds, timeout_s), due_s, "this member has not joined"
+        lambda timeout_s: _find_own_member(config, seeds, timeout_s), due_s, "this member has not joined"
     )
     initial = {member.node_id: InitialMember("", member.peer_urls) for member in cluster.initial}
     DataDirectory.open(
@@ -144,7 +144,7 @@ async def create_directory(config: NodeConfig, seeds: Sequence[str], due_s: floa
     ).close()
 
 
-async def _find_place(config: NodeConfig, seeds: Sequence[str], timeout_s: float) -> Place:
+async def _find_own_member(config: NodeConfig, seeds: Sequence[str], timeout_s: float) -> Place:
     answers = (await ask_seeds(config, seeds, timeout_s)).values()
     clusters = [answer for answer in answers if isinstance(answer, ClusterDescription)]
     if not clusters:
@@ -152,11 +152,11 @@ async def _find_place(config: NodeConfig, seeds: Sequence[str], timeout_s: float
         raise max(errors, key=lambda error: error.retryable)
     ids = {cluster.cluster_id for cluster in clusters}
     if len(ids) > 1 or config.cluster_id not in (0, *ids):
-        raise ConfigError([f"not all of {', '.join(seeds)} belong to the cluster that is to be joined"])
-    place = find_unstarted_member(config.peer_urls, clusters)
-    if config.node_id not in (0, place.node_id):
-        raise ConfigError([f"this member was added as {place.node_id:#x}, not as node_id {config.node_id}"])
-    return place
+        raise ConfigError([f"not all of {', '.join(seeds)} belong to the cluster being joined"])
+    added = find_unstarted_member(config.peer_urls, clusters)
+    if config.node_id not in (0, added.node_id):
+        raise ConfigError([f"this member was added as {added.node_id:#x}, not as node_id {config.node_id}"])
+    return added
 
 
 async def ask_seeds(config: NodeConfig, seeds: Sequence[str], timeout_s: float) -> Answers:
@@ -192,7 +192,7 @@ async def check_cluster(
     others = answers.keys() - other_clusters.keys()
     if any(seed in peers or isinstance(answers[seed], ClusterDescription) for seed in others):
         for seed in other_clusters:
-            logger.warning("%s belongs to another cluster: do not give this address to Node.join", seed)
+            logger.warning("%s belongs to another cluster: do not pass this address to Node.join", seed)
         return
     is_alone = members.effective.keys() == {config.node_id} and not members.view.effective.removed
     if other_clusters:
@@ -234,10 +234,10 @@ def _wrong_cluster_error(directory: DataDirectory, is_alone: bool, conflict: str
     origin = ", which it founded and which has never had another member" if is_alone else ""
     return WrongIdentity(
         f"this member has not joined: {directory.path} holds member {own.node_id:x} of cluster "
-        f"{own.cluster_id:x}{origin}, but {conflict}. The directory or the addresses are wrong, so a retry "
-        f"does not help. What to do: to run the directory's cluster, call Node.start, or give Node.join the "
-        f"addresses of that cluster. To join the other one, give this member an empty data directory, and "
-        f"keep this one: it may hold acknowledged writes that exist nowhere else"
+        f"{own.cluster_id:x}{origin}, but {conflict}. The directory or the addresses are wrong, so retrying "
+        f"will not help. What to do: to run the directory's cluster, call Node.start, or pass that cluster's "
+        f"addresses to Node.join. To join the other cluster, use an empty data directory, and keep this "
+        f"one: it may hold acknowledged writes that exist nowhere else"
     )
 
 
@@ -246,7 +246,7 @@ def find_unstarted_member(urls: Sequence[str], clusters: Sequence[ClusterDescrip
     Raises NotYet with the reason if there is none."""
     removed = {node_id for cluster in clusters for node_id in cluster.removed}
     used = started_ids(clusters) | {member.node_id for member in clusters[0].initial}
-    reason = f"the cluster has no member at {urls[0]}. Call Node.admit at one of its members"
+    reason = f"the cluster has no member at {urls[0]}. Call Node.admit on one of its members"
     for cluster in clusters:
         for member in cluster.members:
             if overlap(member.peer_urls, urls) and member.node_id not in removed:
@@ -254,7 +254,7 @@ def find_unstarted_member(urls: Sequence[str], clusters: Sequence[ClusterDescrip
                     return Place(cluster, member.node_id)
                 reason = (
                     f"{urls[0]} belongs to a member with another data directory. If that is lost, call "
-                    f"remove_member({member.node_id:#x}) and then admit at one of the other members"
+                    f"remove_member({member.node_id:#x}) and then admit on one of the other members"
                 )
     raise NotYet(reason)
 

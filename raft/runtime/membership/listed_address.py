@@ -70,4 +70,4 @@ async def reconsider_copy(config: NodeConfig, directory: DataDirectory, members:
         answer = await first_answer(addresses, partial(prober.identify, node_id, incarnation))
     if answer is not None and answer.run_id == run_id:
         directory.record_copy(None)
-        logger.info("%s no longer counts as a copy: the member list names %s", directory.path, answer.address)
+        logger.info("%s is no longer marked as a copy: it is listed at %s", directory.path, answer.address)

@@ -60,10 +60,10 @@ def check_peer_urls(peer_urls: Iterable[str]) -> tuple[str, ...]:
 def _stored_peer_urls(peer_urls: Iterable[str]) -> tuple[str, ...]:
     urls = tuple(peer_urls)
     if not 0 < len(urls) <= PEER_URLS_MAX:
-        raise ValueError(f"{len(urls)} peer URLs; a member has 1 to {PEER_URLS_MAX}")
+        raise ValueError(f"got {len(urls)} peer URLs; a member must have 1 to {PEER_URLS_MAX}")
     for url in urls:
         if len(url) > URL_CHARS_MAX:
-            raise ValueError(f"a peer URL of more than {URL_CHARS_MAX} characters")
+            raise ValueError(f"a peer URL is longer than {URL_CHARS_MAX} characters")
         stored_address_of(url)
     return urls
 
@@ -75,7 +75,7 @@ def encode_details(peer_urls: Iterable[str], incarnation: int = 0) -> bytes:
         content["incarnation"] = f"{incarnation:x}"
     data = json.dumps(content, separators=(",", ":")).encode()
     if len(data) > DETAILS_BYTES_MAX:
-        raise ValueError(f"{len(data)} bytes for one member, at most {DETAILS_BYTES_MAX}")
+        raise ValueError(f"member details take {len(data)} bytes; the limit is {DETAILS_BYTES_MAX}")
     return data
 
 
@@ -88,9 +88,9 @@ def decode_details(data: bytes) -> tuple[tuple[str, ...], int]:
         urls = _stored_peer_urls(content["peer_urls"])
         incarnation = int(content.get("incarnation", "0"), 16)
     except (KeyError, TypeError, AttributeError, RecursionError) as error:
-        raise ValueError(f"not the details of a member ({type(error).__name__})") from None
+        raise ValueError(f"invalid member details ({type(error).__name__})") from None
     if not 0 <= incarnation <= _ID_MAX:
-        raise ValueError("an incarnation has 64 bits")
+        raise ValueError("an incarnation must fit in 64 bits")
     return urls, incarnation
 
 

@@ -58,7 +58,7 @@ class Rejoining(Discovery):
         self._is_removed = is_removed
         self._obstacle = obstacle
         self._incarnations = {**old.incarnations, old.identity.node_id: old.identity.incarnation}
-        self._has_met_cluster = False
+        self._has_reached_cluster = False
         self._is_dialled = False
         self.was_evicted = False
         """Whether discovery showed that the member was evicted and has no successor at its peer URLs."""
@@ -84,12 +84,12 @@ class Rejoining(Discovery):
             # Once the old member is replaced, only the other members identify the cluster.
             if member.incarnation:
                 self._incarnations.setdefault(member.node_id, member.incarnation)
-        self._has_met_cluster |= bool(clusters)
-        if self._is_removed and not self._has_met_cluster:
+        self._has_reached_cluster |= bool(clusters)
+        if self._is_removed and not self._has_reached_cluster:
             return Decision(Step.REFUSE_NOT_ADDED)
         if not clusters:
-            reasons = "; ".join(map(str, answers.values())) or "it knows no address"
-            return Decision(Step.WAIT, f"no member of its cluster answers ({reasons})")
+            reasons = "; ".join(map(str, answers.values())) or "no addresses are known"
+            return Decision(Step.WAIT, f"no member of its cluster is responding ({reasons})")
         if any(isinstance(answers.get(seed), ClusterDescription) for seed in self._seeds):
             self._may_be_copy = False
         if decision := _decide_if_unlisted(
@@ -151,5 +151,5 @@ def _decide_if_unlisted(
         successors = (here & started_ids(clusters)) - removed - {old_id}
         return None if successors else Decision(Step.REFUSE_NOT_ADDED)
     if old_id not in here:
-        return Decision(Step.WAIT, f"the directory is that of member {old_id:x}, which has other peer URLs")
+        return Decision(Step.WAIT, f"the directory belongs to member {old_id:x} at different peer URLs")
     return None

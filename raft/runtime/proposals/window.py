@@ -120,4 +120,4 @@ def overdue_proposals(
             ahead_bytes += len(proposal.payload)
         else:
             reason = f"the queue of proposals would take {needed_s:.1f} s at {bytes_per_s:.0f} bytes/s"
-            yield sequence, Overloaded(f"{reason}, which the timeout does not allow")
+            yield sequence, Overloaded(f"{reason}, which is too long for the timeout")

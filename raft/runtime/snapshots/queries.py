@@ -51,11 +51,11 @@ async def ask(
                 sending.cancel()
                 await asyncio.wait([sending])
     except TimeoutError:
-        raise QueryFailed(f"member {node_id:x} has not replied within {timeout_s:.3g} s") from None
+        raise QueryFailed(f"member {node_id:x} did not reply within {timeout_s:.3g} s") from None
     except PipeBroken as error:
         if _NOT_UNDERSTOOD in str(error):
-            raise QueriesUnsupported(f"member {node_id:x} answers no queries") from error
-        raise QueryFailed(f"member {node_id:x} has not replied: {error}") from error
+            raise QueriesUnsupported(f"member {node_id:x} does not support queries") from error
+        raise QueryFailed(f"member {node_id:x} did not reply: {error}") from error
     return replies
 
 

@@ -148,16 +148,16 @@ class SnapshotReceiver:
         try:
             part = await self._begin(header)
             logger.info(
-                "member %x sends a snapshot at %d, %s",
+                "member %x is sending a snapshot at %d, %s",
                 node_id,
                 meta.index,
-                f"from piece {part.number + 1} on" if part.number else "from its beginning",
+                f"from piece {part.number + 1} onward" if part.number else "from the beginning",
             )
             await self._receive_pieces(part, pipe)
             return await shield(self._finish(node_id, part))
         except _Refused as refused:
             self._discard()
-            logger.warning("the snapshot of member %x at %d: %s", node_id, meta.index, refused.text)
+            logger.warning("rejected snapshot from %x at %d: %s", node_id, meta.index, refused.text)
             return SnapshotResult(refused.outcome, refused.text)
         except TimeoutError:
             self._keep_for_resume()
@@ -231,7 +231,7 @@ class SnapshotReceiver:
             elif error is not None:
                 refused = _refusal(error)
                 self._discard()
-                logger.warning("the snapshot of member %x at %d: %s", node_id, part.meta.index, refused.text)
+                logger.warning("rejected snapshot from %x at %d: %s", node_id, part.meta.index, refused.text)
                 result.set_result(SnapshotResult(refused.outcome, refused.text))
             else:
                 self._stats.snapshots_received += 1
@@ -314,7 +314,7 @@ async def _receive(pipe: Pipe) -> object:
 
 def _decode(data: bytes | None) -> object:
     if data is None:
-        raise PipeBroken("the sender ended before the snapshot did")
+        raise PipeBroken("the sender closed the pipe before the snapshot was complete")
     return decode(data)
 
 

@@ -218,7 +218,7 @@ class SnapshotSender:
         try:
             outcome, text = await self._attempt(node_id, index)
             if outcome in _REFUSED and self._use_checkpoint(node_id):
-                logger.info("member %x gets a snapshot instead of a checkpoint: %s", node_id, text)
+                logger.info("sending member %x a snapshot instead of a checkpoint: %s", node_id, text)
                 self._checkpoint_failed.add(node_id)
                 self._release(node_id)
                 outcome, text = await self._attempt(node_id, index)
@@ -276,7 +276,7 @@ class SnapshotSender:
             async with self._transport.open_pipe(node_id) as pipe:
                 held = self._hold(node_id, index)
                 if held is None:
-                    return None, "this member has no state that it could use"
+                    return None, "this member has no suitable state to send"
                 return await self._transfer(pipe, held)
         except TimeoutError:
             return None, f"no progress for {self._config.snapshot_stall_s:g} s"

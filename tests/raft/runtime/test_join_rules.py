@@ -116,9 +116,9 @@ def request(name: str, *hosts: str, incarnation: int = 5) -> JoinRequest:
     ("asked", "reason"),
     [
         (request("n2"), "once it has been silent"),
-        (request("n1", "n4"), "at other peer URLs"),
-        (request("n1", "n1", "n2"), "at other peer URLs"),
-        (request("n4", "n1"), "is not called n4"),
+        (request("n1", "n4"), "with different peer URLs"),
+        (request("n1", "n1", "n2"), "with different peer URLs"),
+        (request("n4", "n1"), "is not named n4"),
         (request("published"), "was removed"),
         (request("unstarted"), "was removed"),
     ],
@@ -170,7 +170,7 @@ def test_which_cluster_token_is_admitted(founders, is_restored, leader, joiner, 
     asked = replace(
         request("n4"), token_digest=token_digest(joiner, replace(described, initial=initial[::-1]))
     )
-    with nullcontext() if is_admitted else pytest.raises(NotYet, match="another cluster token"):
+    with nullcontext() if is_admitted else pytest.raises(NotYet, match="a different cluster token"):
         check_token(asked, described, leader)
 
 

@@ -404,7 +404,7 @@ async def test_a_state_machine_that_raises_ends_the_node(
             await node.wait_stopped()
         assert unknown.value.__cause__ is refused.value.__cause__ is caught.value
         assert isinstance(caught.value.__cause__, ZeroDivisionError)
-        assert cluster.machines[1].closed and "this node stops" in caplog.text
+        assert cluster.machines[1].closed and "this node is stopping" in caplog.text
         assert "a bug of the state machine" not in caplog.text, "it may quote a command"
 
 
@@ -510,7 +510,7 @@ async def test_a_start_that_fails_leaves_nothing(tmp_path: Path) -> None:
         assert machine.closed
     await_config = cluster.config(1, members={**cluster.members, 2: InitialMember("n2", ("http://a:1",))})
     machine = DictMachine()
-    with pytest.raises(ConfigError, match="a cluster of other members"):
+    with pytest.raises(ConfigError, match="different initial members"):
         await Node.start(await_config, machine)
     assert machine.closed
     machine = DictMachine()

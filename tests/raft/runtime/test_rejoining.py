@@ -88,14 +88,14 @@ async def test_it_asks_its_own_cluster(answers, is_removed: bool, asked: list[st
 @pytest.mark.parametrize(
     ("answer", "options", "reason"),
     [
-        (None, {}, "no member of its cluster answers"),
+        (None, {}, "no member of its cluster is responding"),
         (FOUNDED_AGAIN, {}, "another cluster"),
         (cluster(member(1, 11), member(2, 21), member(4, 41, host=3), removed=(3,)), {}, "another cluster"),
         (cluster(member(1, 0), member(2, 0), member(3, 0)), {}, "another cluster"),
         (cluster(member(1, 10), member(2, 21), member(3, 30)), {}, "another cluster"),
         (replace(SAME, cluster_id=8), {}, "another cluster"),
         (replace(SAME, is_founding=True), {}, "another cluster"),
-        (cluster(*OTHERS, member(3, 30, host=5), member(4, 40, host=3)), {}, "other peer URLs"),
+        (cluster(*OTHERS, member(3, 30, host=5), member(4, 40, host=3)), {}, "different peer URLs"),
         (SAME, {"is_dialled": False}, "no member has reached it"),
         (SAME, {"obstacle": "no space"}, "no space"),
     ],

@@ -60,7 +60,7 @@ async def test_a_member_that_joined_restarts_too(tmp_path: Path) -> None:
         DataDirectory.open(
             str(path), cluster_id=77, node_id=2, members=cluster.members, is_joining=True
         ).close()
-        with pytest.raises(ConfigError, match="where the others reach this member: give peer_urls"):
+        with pytest.raises(ConfigError, match="no peer URLs stored for this member yet: set peer_urls"):
             await start(path)
         node = await start(path, peer_urls=(f"http://127.0.0.1:{port}",))
         assert (node.node_id, node.cluster_id) == (2, 77)
@@ -91,7 +91,10 @@ async def test_a_restart_with_what_does_not_fit(tmp_path: Path) -> None:
     for settings, text in (
         ({"node_id": 2}, "data of node 1, but node 2 was asked for"),
         ({"cluster_id": 5}, "but cluster 5 was asked for"),
-        ({"node_id": 1, "members": members_at("127.0.0.1:1")}, "made for a cluster of other members: 1, 2"),
+        (
+            {"node_id": 1, "members": members_at("127.0.0.1:1")},
+            "created with different initial members: 1, 2",
+        ),
     ):
         with pytest.raises((ConfigError, WrongIdentity), match=text):
             await start(tmp_path, **settings)

@@ -33,7 +33,7 @@ SMALL_LOG = (
 """Flags that keep two segments of a log, and flush the state after the same amount of data."""
 
 INSTALLED = "by a snapshot"
-SENDS = "sends a snapshot at"
+SENDS = "is sending a snapshot at"
 LOST = "the state here is lost"
 TXN_PUTS = 16
 PAUSE_S = 0.02

@@ -132,12 +132,12 @@ def test_a_successor_replaces_a_dead_voter(name, host, own, labels) -> None:
 @pytest.mark.parametrize(
     ("name", "host", "dead", "suspected", "reason"),
     [
-        ("n3", "elsewhere", (), (), "same name, and is replaced only once it is dead"),
-        ("n3", "elsewhere", (2,), (3,), "same name, and is replaced only once it is dead"),
+        ("n3", "elsewhere", (), (), "same name, and cannot be replaced until it is dead"),
+        ("n3", "elsewhere", (2,), (3,), "same name, and cannot be replaced until it is dead"),
         ("other", "n3", (), (3,), "same peer URL"),
         ("n2", "n3", (2, 3), (), "belong to different members"),
-        ("other", "elsewhere", (), (3,), "member 3 does not answer"),
-        ("n9", "elsewhere", (), (), "returns once that needs a voter"),
+        ("other", "elsewhere", (), (3,), "member 3 is unresponsive"),
+        ("n9", "elsewhere", (), (), "can rejoin when a voter is needed"),
     ],
 )
 def test_why_a_newcomer_waits(name, host, dead, suspected, reason) -> None:

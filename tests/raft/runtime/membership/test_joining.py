@@ -245,7 +245,7 @@ async def test_an_interrupted_join_resumes_only_in_its_own_cluster(cluster: Grow
 async def test_admit_names_the_limit_that_a_learner_has_reached(cluster: Growing) -> None:
     await cluster.nodes[1].add_member(2, [f"http://{new_address()}"], is_learner=True, timeout_s=60)
     await until(lambda: cluster.nodes[1].members[1].incarnation, "no change is pending")
-    with pytest.raises(raft.JoinTimeout, match=r"`learners_max` allows \(0x2\)"):
+    with pytest.raises(raft.JoinTimeout, match=r"`learners_max` limit \(0x2\)"):
         await cluster.nodes[1].admit(new_address(), timeout_s=0.1)
 
 

@@ -38,7 +38,7 @@ async def test_each_waits_for_its_own_target() -> None:
 
 async def test_why_a_transfer_fails() -> None:
     waiters, loop = TransferWaiters(), asyncio.get_running_loop()
-    for leader, words in ((C, "3 leads now"), (OWN, "this member leads again")):
+    for leader, words in ((C, "3 was elected"), (OWN, "this member was re-elected")):
         waiting = waiters.wait(B, TERM, loop)
         waiters.resolve_finished(leads(leader, TERM + 1), NO_NODE, OWN)
         with pytest.raises(TransferFailed, match=words):
