@@ -248,13 +248,13 @@ def as_in_flask_login(view: Any) -> Any:
     ],
 )
 def test_a_guard_below_is_refused(bank: Bank, participant: Any, decorator: Any) -> None:
-    with pytest.raises(TypeError, match="write it above the decorator of the participant"):
+    with pytest.raises(TypeError, match="move it above the participant decorator"):
         participant(bank.connect)(decorator(lambda cursor, count, request: None))
 
 
 def test_a_guard_below_in_flask_gets_a_warning_and_still_works(bank: Bank) -> None:
     app = flask.Flask("shop")
-    with pytest.warns(UserWarning, match="write it above the decorator of the participant") as warned:
+    with pytest.warns(UserWarning, match="move it above the participant decorator") as warned:
         app.post("/do")(quorumlog.flask_participant(bank.connect)(needs_token(lambda cursor, count: count)))
     assert warned[0].filename == __file__
     assert ask_flask(app, Request("POST", "/do", QUERY + "&token", b"3")) == (200, "3")

@@ -322,9 +322,9 @@ def hiding(inner: Any) -> Any:
 @pytest.mark.parametrize(
     ("work", "message"),
     [
-        (own_session, "is the handle of the barrier's transaction"),
-        (own_session_and_default, "is the handle of the barrier's transaction"),
-        (own_session_and_query, "is the handle of the barrier's transaction"),
+        (own_session, "receives the barrier's transaction handle"),
+        (own_session_and_default, "receives the barrier's transaction handle"),
+        (own_session_and_query, "receives the barrier's transaction handle"),
         (second_body, "the body is the payload"),
         (undefined, "uses a name that does not exist"),
         (hiding(last), "hides the dependencies of last"),

@@ -215,7 +215,7 @@ def test_a_decorator_without_its_database() -> None:
 )
 def test_decorators_in_the_wrong_order(bank: Bank, router: Any, participant: Any) -> None:
     """The framework would call the function itself, and fail only then."""
-    with pytest.raises(TypeError, match=r"to take itself: write @router.post\(...\) above the decorator"):
+    with pytest.raises(TypeError, match=r"undecorated take: move @router.post\(...\) above the participant"):
 
         @participant(bank.connect)
         @router.post("/take")

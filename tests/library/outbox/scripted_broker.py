@@ -78,7 +78,7 @@ def sizes(monkeypatch):
     monkeypatch.setattr(
         Batch, "run", lambda self, use: found.append(sum(map(len, self._parts))) or run(self, use)
     )
-    for module, name in [(handlers, "BATCH_S_MAX"), (handlers, "CLAIMED_S"), (handlers, "WAIT_S_MAX")]:
+    for module, name in [(handlers, "BATCH_S_MAX"), (handlers, "CLAIM_WINDOW_S"), (handlers, "WAIT_S_MAX")]:
         monkeypatch.setattr(module, name, 600.0)
     return found
 

@@ -49,7 +49,7 @@ async def test_what_waits_and_what_people_decide(
         await until(lambda: producer.status().stuck)
     assert run("list", "a_service:connect") == 0
     count, message, reason = capsys.readouterr().out.splitlines()
-    assert count.startswith("2 messages wait, the oldest for ")
+    assert count.startswith("2 messages pending, the oldest for ")
     assert message.startswith(f"{poison}: waiting, key k, ") and message.endswith(" failures, 1 behind it")
     assert reason == f"  {url}/do: HTTP 500: poison"
     assert run("list", "a_service:connect", "--json") == 0
@@ -169,7 +169,7 @@ def test_unreadable_records_hide_no_stuck_key_and_are_dropped_at_once(
     producer.store(["http://a"], key=lambda _: "ann", reason="locked")
     assert run("list", "a_service:connect") == 0
     *_, last, _, more, unreadable = capsys.readouterr().out.splitlines()
-    assert "key ann" in last and more == "more keys are stuck than these 100"
+    assert "key ann" in last and more == "only the first 100 stuck keys are shown"
     assert unreadable.startswith("150 records are unreadable")
     assert run("drop", "a_service:connect") == run("drop", "a_service:connect", "m", "--unreadable", "a") == 2
     assert run("drop", "a_service:connect", "--unreadable", "other") == 1

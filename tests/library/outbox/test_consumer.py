@@ -257,15 +257,15 @@ async def test_a_stop_does_not_wait_for_a_broker_that_hangs(
     ("source", "url", "options", "problem"),
     [
         ("topic://a", "http://a", {}, "kafka://TOPIC or rabbitmq://QUEUE"),
-        ("kafka://^a.*", "http://a", {}, "the name of a Kafka topic"),
+        ("kafka://^a.*", "http://a", {}, "a Kafka topic name"),
         ("kafka://a", "kafka://b", {}, "must be a URL like http"),
-        ("kafka://a", "http://a", {"reverse": "http://b"}, "need each other"),
-        ("kafka://a", lambda cursor, order: None, {"check_back": "http://b"}, "needs no check_back"),
+        ("kafka://a", "http://a", {"reverse": "http://b"}, "must be set together"),
+        ("kafka://a", lambda cursor, order: None, {"check_back": "http://b"}, "check_back does not apply"),
         ("kafka://a", lambda cursor, order: None, {"reverse": "kafka://b"}, "must be a URL like http"),
         ("kafka://a", lambda cursor, order: None, {"concurrency": 0}, "from 1 to 512"),
         ("kafka://a", "http://a", {"share_transactions": True}, "applies to a function"),
         ("kafka://a", "http://a", {"forget_after_s": 0, "kafka": "a"}, "at least 1"),
-        ("kafka://a", "http://a", {"name": "a@b"}, "the name of a consumer"),
+        ("kafka://a", "http://a", {"name": "a@b"}, "a consumer name"),
         ("kafka://a", "http://a", {}, "set QUORUMLOG_KAFKA"),
         ("kafka://a", "http://a", {"kafka": {"bootstrap.server": "a"}}, "No such configuration property"),
         ("rabbitmq://a/b", "http://a", {"rabbitmq": "amqp://a/"}, "not an exchange"),
@@ -281,5 +281,5 @@ def test_bad_settings_are_refused_at_once(
 
 @pytest.mark.parametrize("options", [{}, {"url": "http://a", "function": print}])
 def test_it_needs_either_a_function_or_a_url(options: dict[str, Any]) -> None:
-    with pytest.raises(TypeError, match="either a function, or the url"):
+    with pytest.raises(TypeError, match="either a function or a participant's url"):
         outbox.Consumer(lambda: None, "kafka://a", name="n", **options)

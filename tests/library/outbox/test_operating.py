@@ -183,7 +183,7 @@ async def test_it_forgets_only_the_old_ids_of_its_own_finished_messages(account,
     def rows():
         return set(account.select("SELECT gid, branch_id FROM dtm_barrier"))
 
-    monkeypatch.setattr(loop, "FORGET_PAGE_ROWS", 3)
+    monkeypatch.setattr(loop, "CLEANUP_PAGE_ROWS", 3)
     long = "x" * 125  # its id in the outbox table is a digest
     await consume(account, record(1), record(2, "refuse"), record(3), record(4), function=account.pay)
     await consume(account, record(5, id=long.encode(), key=b"bob"), function=account.pay, reverses=False)

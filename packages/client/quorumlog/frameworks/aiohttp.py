@@ -10,7 +10,7 @@ from .._protocol.signing import Secrets
 from ..databases import Source
 from ..reservations import RESERVED_S, Column
 from ..responses import Participant
-from .calls import Answer, Call, check_back, participant, reservations
+from .calls import Call, Responder, check_back, participant, reservations
 from .parameters import Function
 
 if TYPE_CHECKING:
@@ -95,7 +95,9 @@ def aiohttp_reservations(
     )
 
 
-def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function | None = None) -> AiohttpView:
+def _view(
+    responder: Responder, connect: Source, secrets: Secrets, function: Function | None = None
+) -> AiohttpView:
     from aiohttp import web
 
     def read_exception(error: Exception) -> tuple[int, str] | None:
@@ -109,7 +111,7 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
             lambda function: function.bind({**request.match_info, **named}, unnamed, request),
             read_exception,
         )
-        status, text, content_type = await call.respond_on_loop(answer, connect, secrets)
+        status, text, content_type = await call.respond_on_loop(responder, connect, secrets)
         return web.Response(status=status, text=text, content_type=content_type, headers=BARRIER_HEADERS)
 
     return view

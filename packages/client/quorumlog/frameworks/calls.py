@@ -51,7 +51,7 @@ from ..responses import (
 from ..values import result_type
 from .parameters import Function, Roles
 
-type Answer = Callable[[Call, Source], Any]
+type Responder = Callable[[Call, Source], Any]
 """Returns the `Response` to a call, or an awaitable of it."""
 
 _ROUTE_LISTERS: Final[Mapping[tuple[str, str], Callable[[Any], Iterable[Any]]]] = {
@@ -83,24 +83,24 @@ class Call:
     query: Mapping[str, Any]
     body: bytes
     head: Callable[[], tuple[str, str, str, Mapping[str, str]]]
-    """Returns the method, the decoded path, the root path and the headers, for a service with a secret."""
+    """Returns the method, the decoded path, the root path and the headers, for signature checks."""
     bind: Callable[[Function], tuple[Roles, dict[str, Any]]] = lambda function: function.bind({})
     """Returns the roles of a function's parameters, and the values that the framework supplies."""
     read_exception: Callable[[Exception], tuple[int, str] | None] = lambda error: None
     """Returns the status and text of a framework HTTP exception, or None for any other exception."""
     attempt: Callable[[], AbstractContextManager[None]] = nullcontext
-    """Wraps each run of the function. A conflict causes additional runs."""
+    """Wraps each run of the function, which is rerun after a transaction conflict."""
     is_committed: bool = field(default=False, init=False)
     """Whether this call ran the function and committed its changes."""
     _refusal: Exception | None = field(default=None, init=False)
 
-    def respond(self, answer: Answer, connect: Source, secrets: Secrets) -> Response:
+    def respond(self, responder: Responder, connect: Source, secrets: Secrets) -> Response:
         """Answer the call in this thread."""
         if rejection := self._verify(secrets):
             return rejection
-        return self._reraise_refusal(run(BlockingIo().call(lambda: answer(self, connect))))
+        return self._reraise_refusal(run(BlockingIo().call(lambda: responder(self, connect))))
 
-    async def respond_on_loop(self, answer: Answer, connect: Source, secrets: Secrets) -> Response:
+    async def respond_on_loop(self, responder: Responder, connect: Source, secrets: Secrets) -> Response:
         """Answer the call in a thread, so that the event loop does not block.
 
         An XA decision gets its own thread, since all pooled threads may be waiting for its locks.
@@ -111,7 +111,7 @@ class Call:
 
         def answer_in_thread() -> Any:
             with application_context():
-                return answer(self, connect)
+                return responder(self, connect)
 
         return self._reraise_refusal(await LoopIo().call(answer_in_thread, threads))
 
@@ -162,8 +162,8 @@ class Call:
                 raise Refused(text) from error
             if 200 <= status < 300:
                 raise RuntimeError(
-                    f"the participant has raised an exception with status {status}, which means success, but"
-                    " an exception rolls its work back. Return the result instead"
+                    f"the participant raised an exception with success status {status}, but any exception"
+                    " rolls back its work. Return the result instead"
                 ) from error
             raise
 
@@ -177,7 +177,7 @@ class Call:
 
 
 def participant[View: Callable[..., Any]](
-    connect: Source, secrets: Secrets, adapt: Callable[[Answer, Source, Secrets, Function], View]
+    connect: Source, secrets: Secrets, adapt: Callable[[Responder, Source, Secrets, Function], View]
 ) -> Callable[[Participant], View]:
     """Return a participant decorator. `adapt` builds the framework's view."""
     check_settings(connect, secrets)
@@ -203,7 +203,7 @@ def copy_names(work: Participant, view: Callable[..., Any]) -> None:
 
 
 def check_back[View: Callable[..., Any]](
-    connect: Source, secrets: Secrets, adapt: Callable[[Answer, Source, Secrets], View]
+    connect: Source, secrets: Secrets, adapt: Callable[[Responder, Source, Secrets], View]
 ) -> View:
     check_settings(connect, secrets)
     view = adapt(lambda call, connect: answer_check_back(connect, call.query), connect, secrets)
@@ -212,9 +212,8 @@ def check_back[View: Callable[..., Any]](
 
 
 def reservations[View: Callable[..., Any]](
-    connect: Source, column: Column, secrets: Secrets, adapt: Callable[[Answer, Source, Secrets], View]
+    connect: Source, column: Column, secrets: Secrets, adapt: Callable[[Responder, Source, Secrets], View]
 ) -> View:
-    """Return the view that reserves amounts from a column."""
     check_settings(connect, secrets)
     view = adapt(
         lambda call, connect: answer_reservation(connect, column, call.query, call.body), connect, secrets
@@ -263,8 +262,8 @@ def _wrappers(work: Any) -> Iterator[FunctionType]:
 def _misplaced_message(wrapper: FunctionType) -> str:
     decorator = f"{wrapper.__globals__.get('__name__')}.{wrapper.__code__.co_qualname.partition('.')[0]}"
     return (
-        f"{wrapper.__name__} has a decorator for views, from {decorator}: write it above the decorator of the"
-        " participant. Below it, it would not run for every request"
+        f"{wrapper.__name__} uses the view decorator {decorator}: move it above the participant decorator,"
+        " or it will not run for every request"
     )
 
 
@@ -280,8 +279,8 @@ def _check_no_route(work: Callable[..., Any], scope: Mapping[str, Any]) -> None:
             # Not isinstance: that reads `__class__`, which would initialize lazy proxies.
             if issubclass(type(value), kind) and any(function is work for function in functions(value)):
                 raise TypeError(
-                    f"the route leads to {work.__name__} itself: write @{name}.post(...) above the decorator "
-                    "of the participant, not below it"
+                    f"the route points to the undecorated {work.__name__}: move @{name}.post(...) above the"
+                    " participant decorator"
                 )
 
 

@@ -93,7 +93,7 @@ class Dependencies:
             elif param.name == "request":
                 named[param.name] = request
             elif not hasattr(function.work, "__wrapped__"):  # a decorator may supply it
-                raise HTTPException(422, f"the URL is missing the parameter {param.name}")
+                raise HTTPException(422, f"the URL is missing the {param.name} parameter")
         return roles, named
 
     def _roles(self, path: Mapping[str, Any]) -> Roles:
@@ -105,9 +105,9 @@ class Dependencies:
         first = function.parameters[0] if function.parameters else None
         if first is not None and _marker(first, "Depends") is not None and not _has_other_handle(roles):
             raise TypeError(
-                f"the first parameter of {function.name} is the handle of the barrier's transaction, and"
-                " cannot have a dependency of its own. Pass that dependency to fastapi_participant(...), or"
-                " write a parameter for the handle before it"
+                f"the first parameter of {function.name} receives the barrier's transaction handle, so it"
+                " cannot declare its own dependency. Pass that dependency to fastapi_participant(...), or"
+                " add a handle parameter in front of it"
             )
         return roles
 
@@ -117,15 +117,15 @@ class Dependencies:
             raise TypeError(f"{function.name} depends on its database twice, but a call has one transaction")
         for param in others:
             if _marker(param, "Body") is not None:
-                raise TypeError(f"the body is the payload of {function.name}, so {param.name} cannot have it")
+                raise TypeError(f"{param.name} cannot use Body(): the body is the payload of {function.name}")
         for param in function.parameters:
             is_lazy = isinstance(getattr(_marker(param), "dependency", None), ForwardRef)
             if is_lazy or (isinstance(param.annotation, str) and _MARKER_CALL.search(param.annotation)):
                 raise TypeError(self._undefined_message(param.name))
         if hidden := _hidden_function(function):
             raise TypeError(
-                f"a decorator hides the dependencies of {hidden}. Have it use functools.wraps, or write it"
-                " above the decorator of the participant"
+                f"a decorator hides the dependencies of {hidden}. Use functools.wraps in it, or move it"
+                " above the participant decorator"
             )
 
     def _check_solved(self, solved: Mapping[str, Any]) -> None:
@@ -134,7 +134,7 @@ class Dependencies:
         if any(param.name not in solved for param in self._injected):
             raise TypeError(
                 f"{function.name} has parameters that only FastAPI supplies. Add its route with"
-                " @app.post(...) or add_api_route(...), not as a route of Starlette"
+                " @app.post(...) or add_api_route(...), not as a Starlette route"
             )
         for param in function.parameters:
             if isinstance(param.annotation, str) and _annotated_marker(function.type_of(param)) is not None:
@@ -143,7 +143,7 @@ class Dependencies:
     def _undefined_message(self, name: str) -> str:
         return (
             f"the annotation of {name} uses a name that does not exist when {self._function.name} is"
-            " decorated. Define or import it before, and not only under TYPE_CHECKING"
+            " decorated. Define or import it earlier, and not only under TYPE_CHECKING"
         )
 
 
@@ -202,4 +202,4 @@ def _convert_path(name: str, value: Any, annotation: Any) -> Any:
     try:
         return TypeAdapter(annotation).validate_python(value)
     except ValidationError as error:
-        raise HTTPException(422, f"the path parameter {name}: {error.errors()[0]['msg']}") from None
+        raise HTTPException(422, f"invalid path parameter {name}: {error.errors()[0]['msg']}") from None

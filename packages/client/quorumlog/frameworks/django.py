@@ -10,7 +10,7 @@ from .._protocol.signing import Secrets
 from ..databases import Source
 from ..reservations import RESERVED_S, Column
 from ..responses import Participant
-from .calls import Answer, Call, check_back, participant, reservations
+from .calls import Call, Responder, check_back, participant, reservations
 from .parameters import Function
 
 if TYPE_CHECKING:
@@ -101,7 +101,9 @@ class _AllAliases(set[str]):
         return True
 
 
-def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function | None = None) -> DjangoView:
+def _view(
+    responder: Responder, connect: Source, secrets: Secrets, function: Function | None = None
+) -> DjangoView:
     from django.http import HttpRequest, HttpResponse
     from django.views.decorators.csrf import csrf_exempt
 
@@ -120,7 +122,7 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
             lambda: (str(request.method), request.path, request.META.get("SCRIPT_NAME", ""), request.headers),
             lambda function: function.bind(path, unnamed, request),
         )
-        status, text, content_type = call.respond(answer, connect, secrets)
+        status, text, content_type = call.respond(responder, connect, secrets)
         if status != 200 and not call.is_committed and request.resolver_match is not None:
             _roll_back_request(exempt)
         return HttpResponse(text, status=status, content_type=content_type, headers=BARRIER_HEADERS)

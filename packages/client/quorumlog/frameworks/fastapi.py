@@ -14,7 +14,7 @@ from ..databases.prepared import Unsupported
 from ..errors import NotVerified
 from ..reservations import RESERVED_S, Column
 from ..responses import Participant
-from .calls import Answer, Call, check_back, participant, reservations
+from .calls import Call, Responder, check_back, participant, reservations
 from .parameters import Function
 
 if TYPE_CHECKING:
@@ -102,7 +102,9 @@ def fastapi_reservations(
     )
 
 
-def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function | None = None) -> FastapiView:
+def _view(
+    responder: Responder, connect: Source, secrets: Secrets, function: Function | None = None
+) -> FastapiView:
     from starlette.background import BackgroundTasks
     from starlette.responses import Response
 
@@ -139,7 +141,7 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
         )
         source = _apply_override(connect, request)
         try:
-            status, text, content_type = await call.respond_on_loop(answer, source, secrets)
+            status, text, content_type = await call.respond_on_loop(responder, source, secrets)
         finally:
             if not call.is_committed:
                 del tasks.tasks[dependency_tasks:]
@@ -177,7 +179,6 @@ def _guard(secrets: Secrets) -> Callable[..., Awaitable[None]]:
 
 
 def _read_exception(error: Exception) -> tuple[int, str] | None:
-    """Return the status and text of an HTTPException, and None for any other exception."""
     from starlette.exceptions import HTTPException
 
     return (error.status_code, str(error.detail)) if isinstance(error, HTTPException) else None

@@ -10,7 +10,7 @@ from .._protocol.signing import Secrets
 from ..databases import Source
 from ..reservations import RESERVED_S, Column
 from ..responses import Participant
-from .calls import Answer, Call, check_back, participant, reservations, warn_about_guards
+from .calls import Call, Responder, check_back, participant, reservations, warn_about_guards
 from .parameters import Function
 
 if TYPE_CHECKING:
@@ -94,7 +94,9 @@ def flask_reservations(
     )
 
 
-def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function | None = None) -> FlaskView:
+def _view(
+    responder: Responder, connect: Source, secrets: Secrets, function: Function | None = None
+) -> FlaskView:
     import flask
     from werkzeug.exceptions import HTTPException
 
@@ -115,7 +117,7 @@ def _view(answer: Answer, connect: Source, secrets: Secrets, function: Function 
     def view(*unnamed: Any, **path: Any) -> flask.Response:
         query, body = flask.request.args, flask.request.get_data()
         call = Call(query, body, head, lambda function: function.bind(path, unnamed), read_exception)
-        status, text, content_type = call.respond(answer, connect, secrets)
+        status, text, content_type = call.respond(responder, connect, secrets)
         return flask.Response(text, status, content_type=content_type, headers=BARRIER_HEADERS)
 
     return view

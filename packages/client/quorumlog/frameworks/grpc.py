@@ -211,7 +211,7 @@ async def _run_shielded(responding: Coroutine[Any, Any, Response]) -> Response:
 
 def _log_failure(task: asyncio.Task[Response]) -> None:
     if not task.cancelled() and (error := task.exception()) and not isinstance(error, _Aborted):
-        logger.error("a gRPC method has failed after its call had ended", exc_info=error)
+        logger.error("a gRPC method failed after its call had ended", exc_info=error)
 
 
 class _Aborted(Exception):
@@ -303,14 +303,16 @@ class _Invocation:
         """Set the status that corresponds to an HTTP response, and return the message to send."""
         content = json.loads(response.body)
         if response.status != 200:
-            return self._end(_CODES.get(response.status, "UNAVAILABLE"), str(content["message"]))
+            return self._set_error(_CODES.get(response.status, "UNAVAILABLE"), str(content["message"]))
         recorded = content if self._work and content else ""
         return self._responses[recorded] if recorded in self._responses else _message(b64decode(recorded))
 
     def fail(self, error: _Aborted | NotVerified) -> Any:
-        return self._end(*error.args) if isinstance(error, _Aborted) else self.finish(unauthorized(error))
+        return (
+            self._set_error(*error.args) if isinstance(error, _Aborted) else self.finish(unauthorized(error))
+        )
 
-    def _end(self, code: str, details: str) -> Any:
+    def _set_error(self, code: str, details: str) -> Any:
         import grpc
 
         if (code, details) == ("ABORTED", "ONGOING"):  # callers would read this as still running

@@ -3,7 +3,7 @@
     outbox.create_table(connect)                              # when the service starts
     outbox.add(connection, url, payload, key="apples")        # in the transaction that changes your data
     with outbox.Relay(connect): ...                           # delivers while the block runs
-    with outbox.Consumer(connect, "kafka://orders", function=pay, name="billing"): ...  # behind a broker
+    with outbox.Consumer(connect, "kafka://orders", function=pay, name="billing"): ...  # from a broker
 
 Delivery is at least once and needs no coordinator. `find` reports a message's state, and `status`, `retry`
 and `drop` are for operators. `WorkflowClient.start_in_transaction` stores a workflow start as such a message.

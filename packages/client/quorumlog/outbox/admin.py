@@ -15,7 +15,7 @@ from .names import UNREADABLE_URL, consumer_of
 from .table import KEEP_S, display_url, insert, now_ms, run_transaction
 
 STUCK_MAX: Final = 100
-"""Stuck messages in one status report."""
+"""The maximum number of stuck messages in one status report."""
 _IS_UNREADABLE: Final = f"CASE WHEN url = '{UNREADABLE_URL}' THEN 1 ELSE 0 END"
 
 DROP_ROWS: Final = 1_000
@@ -133,7 +133,7 @@ async def _describe_stuck(database: Database, numbers: Sequence[int]) -> list[St
 
 
 async def _count_by_key(database: Database, numbers: Sequence[int]) -> dict[int, int]:
-    """Count the later messages of each row's key."""
+    """Count the later messages with the same key as each row."""
     join = "CROSS JOIN" if database.is_sqlite else "JOIN"  # stops SQLite from scanning `later` first
     counts = await database.select(
         f"SELECT stuck.number, COUNT(*) FROM quorumlog_outbox stuck {join} quorumlog_outbox later"  # noqa: S608

@@ -43,21 +43,21 @@ type Command = Callable[[argparse.Namespace, Source, Resolve], str | None]
 _LOG_FORMAT = "%(asctime)s %(levelname)s %(message)s"
 
 _EXAMPLES = f"""\
-SOURCE is MODULE:NAME, what your service passes to the library to open its database, such as shop:connect.
+SOURCE is the MODULE:NAME of the object that your service uses to open its database, such as shop:connect.
 {HELP}
-A mistake in the set-up, such as a missing table, ends a command with status 2.
+Commands exit with status 2 on a setup error, such as a missing table.
 
 examples:
   PROGRAM relay shop:connect      deliver messages until interrupted
-  PROGRAM list shop:connect       how many wait, and which keys are stuck, and why
-  PROGRAM show shop:connect ID    what became of a message
-  PROGRAM drop shop:connect ID    abandon a message, which unblocks the next one of its key
+  PROGRAM list shop:connect       show the backlog, and which keys are stuck and why
+  PROGRAM show shop:connect ID    show the state of a message
+  PROGRAM drop shop:connect ID    abandon a message, which unblocks the next one with its key
   PROGRAM drop account:connect --unreadable account
   PROGRAM consume account:connect kafka://orders account:pay --name account
 
 Relays and consumers take their settings from the environment: QUORUMLOG_COORDINATOR, QUORUMLOG_KAFKA and
-QUORUMLOG_RABBITMQ name the brokers, and QUORUMLOG_OUTBOX_HEADERS has headers: {{"URL": {{"NAME": "VALUE"}}}}.
-QUORUMLOG_SIGNING_SECRET signs their HTTP calls. Starts of workflows, and messages to them or to topics, go to
+QUORUMLOG_RABBITMQ name the brokers. QUORUMLOG_OUTBOX_HEADERS adds headers: {{"URL": {{"NAME": "VALUE"}}}}.
+QUORUMLOG_SIGNING_SECRET signs their HTTP calls. Workflow starts, workflow messages and topic messages go to
 the coordinator, with QUORUMLOG_COORDINATOR_TOKEN, QUORUMLOG_CACERT, QUORUMLOG_CERT and QUORUMLOG_KEY.
 """
 
@@ -125,17 +125,17 @@ def build_parser(program: str) -> argparse.ArgumentParser:
     command("relay", _relay, "deliver messages until interrupted")
     text = "deliver the messages of a Kafka topic or a RabbitMQ queue to a service, until interrupted"
     _add_consume_arguments(command("consume", _consume, text))
-    _add_show_arguments(command("show", _show, "show what became of messages: by id, by key, or all"))
-    listing = command("list", _list, "show how many messages wait, and which keys are stuck, and why")
-    listing.add_argument("--json", action="store_true", help="print JSON, for monitors")
+    _add_show_arguments(command("show", _show, "show the state of messages, optionally by id or key"))
+    listing = command("list", _list, "show the backlog, and which keys are stuck and why")
+    listing.add_argument("--json", action="store_true", help="print JSON for monitoring tools")
     retrying = command("retry", _retry, "retry messages now, without waiting for their backoff")
-    text = "also reopen those that were dropped, unless their reversal had begun"
+    text = "also reopen dropped messages, unless their reversal had begun"
     retrying.add_argument("--dropped", action="store_true", help=text)
-    ids = "ids of messages, as `list` and `show` print them"
+    ids = "message ids, as printed by `list` and `show`"
     retrying.add_argument("ids", metavar="ID", nargs="+", help=ids)
-    dropping = command("drop", _drop, "abandon messages, which unblocks the next ones of their keys")
+    dropping = command("drop", _drop, "abandon messages, which unblocks later messages with the same keys")
     dropping.add_argument("ids", metavar="ID", nargs="*", help=ids)
-    text = "in place of ids: all unreadable records of this consumer, also those that only lack their id"
+    text = "instead of ids, drop all of this consumer's unreadable records, even those only missing an id"
     dropping.add_argument("--unreadable", metavar="CONSUMER", help=text)
     return parser
 
@@ -143,8 +143,8 @@ def build_parser(program: str) -> argparse.ArgumentParser:
 def _add_consume_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("broker", metavar="FROM", help="kafka://TOPIC or rabbitmq://QUEUE")
-    add("url", metavar="HANDLER", help="what processes a message: a function as MODULE:NAME, or a URL")
-    add("--name", required=True, help="the consumer's permanent name, and by default its group in Kafka")
+    add("url", metavar="HANDLER", help="the message handler: a function as MODULE:NAME, or a URL")
+    add("--name", required=True, help="the consumer's permanent name, and its default Kafka group id")
     add("--reverse", default="", metavar="URL", help="the producer's compensation (default: retry forever)")
     add(
         "--check-back",
@@ -158,11 +158,11 @@ def _add_consume_arguments(parser: argparse.ArgumentParser) -> None:
         "--id-header",
         default="",
         metavar="NAME",
-        help="the header with a message's id, such as Debezium's id",
+        help="the header that holds the message id, such as Debezium's id",
     )
     text = "deliver records without a value (default: to a URL, but not to a function)"
     add("--tombstones", action=argparse.BooleanOptionalAction, help=text)
-    text = "messages that may run at once. With more than 1, only each key stays in order (default: 1)"
+    text = "messages to process concurrently. Above 1, only per-key order is preserved (default: 1)"
     add("--concurrency", type=int, metavar="N", help=text)
     text = "let messages share a database transaction, which is faster (default: each has its own)"
     add("--share-transactions", action="store_true", help=text)
@@ -172,7 +172,7 @@ def _add_consume_arguments(parser: argparse.ArgumentParser) -> None:
 
 def _add_show_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("id", metavar="ID", nargs="?", help="the id of a message")
+    add("id", metavar="ID", nargs="?", help="a message id")
     add("--key", help="show the messages with this key")
     add("--consumer", default="", metavar="NAME", help="search the messages that this consumer has received")
     add("--after", type=int, default=0, metavar="NUMBER", help="the last number of the previous page")
@@ -227,7 +227,7 @@ def _list(args: argparse.Namespace, source: Source, resolve: Resolve) -> None:
         sys.stdout.write(json.dumps(summary._asdict() | fields) + "\n")
         return
     age = f", the oldest for {summary.oldest_s:.0f} s" if summary.waiting else ""
-    waiting = "1 message waits" if summary.waiting == 1 else f"{summary.waiting} messages wait"
+    waiting = "1 message pending" if summary.waiting == 1 else f"{summary.waiting} messages pending"
     sys.stdout.write(f"{waiting}{age}\n")
     for message in summary.stuck:
         key = f"key {message.key}, " if message.key else ""
@@ -236,10 +236,10 @@ def _list(args: argparse.Namespace, source: Source, resolve: Resolve) -> None:
             f"  {message.reason}\n"
         )
     if has_more:
-        sys.stdout.write(f"more keys are stuck than these {STUCK_MAX}\n")
+        sys.stdout.write(f"only the first {STUCK_MAX} stuck keys are shown\n")
     if unreadable:
-        advice = f"`drop {args.source} --unreadable CONSUMER` abandons those of a consumer"
-        sys.stdout.write(f"{unreadable} records are unreadable. If no setting is to blame, {advice}\n")
+        advice = f"abandon them with `drop {args.source} --unreadable CONSUMER`"
+        sys.stdout.write(f"{unreadable} records are unreadable. If the settings are correct, {advice}\n")
 
 
 def _show(args: argparse.Namespace, source: Source, resolve: Resolve) -> str | None:
@@ -293,7 +293,7 @@ def _retry(args: argparse.Namespace, source: Source, resolve: Resolve) -> str | 
 
 def _drop(args: argparse.Namespace, source: Source, resolve: Resolve) -> str | None:
     if bool(args.ids) == bool(args.unreadable):
-        raise _BadSetting("give either ids or --unreadable CONSUMER")
+        raise _BadSetting("pass either ids or --unreadable CONSUMER")
     if args.ids:
         missing = [id_ for id_ in args.ids if not resolve(drop(source, id_))]
         return f"no pending message: {', '.join(missing)}" if missing else None
@@ -311,8 +311,6 @@ def _resolve(runner: asyncio.Runner, result: Any) -> Any:
 
 
 class Requirements(NamedTuple):
-    """The database requirements of a relay or consumer."""
-
     tables: list[Table]
     async_driver: bool = False
 

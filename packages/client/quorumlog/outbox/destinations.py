@@ -36,31 +36,29 @@ def check_url(url: str) -> None:
     if scheme not in BROKERS:
         _ = split_url(url).port  # raises if it is not a number
     elif not name or not name.isprintable() or " " in name:
-        raise ValueError(f"a name is needed after {scheme}://, without spaces and control characters")
+        raise ValueError(f"{scheme}:// must be followed by a name without spaces or control characters")
     elif scheme == "topic" and len(name) > _TOPIC_CHARACTERS_MAX:
-        raise ValueError(f"the name of a topic may have up to {_TOPIC_CHARACTERS_MAX} characters")
+        raise ValueError(f"a topic name is limited to {_TOPIC_CHARACTERS_MAX} characters")
     elif scheme == "kafka" and not _KAFKA_TOPIC.fullmatch(name):
         raise ValueError(
-            "the name of a Kafka topic may have up to 249 ASCII letters, digits, '.', '_' and '-',"
+            "a Kafka topic name is limited to 249 ASCII letters, digits, '.', '_' and '-',"
             " and must not be '.' or '..'"
         )
     elif scheme == "rabbitmq":
         exchange, routing_key = exchange_and_key(url)
         if not EXCHANGE.fullmatch(exchange):
-            raise ValueError(
-                "the name of an exchange may have up to 127 ASCII letters, digits, spaces and -_.:@#,/+"
-            )
+            raise ValueError("an exchange name is limited to 127 ASCII letters, digits, spaces and -_.:@#,/+")
         if len(routing_key.encode()) > _ROUTING_KEY_BYTES_MAX:
-            raise ValueError(f"a routing key or a queue's name may have up to {_ROUTING_KEY_BYTES_MAX} bytes")
+            raise ValueError(f"a routing key or queue name is limited to {_ROUTING_KEY_BYTES_MAX} bytes")
         if not exchange and not routing_key:
-            raise ValueError("a queue or an exchange is needed after rabbitmq://")
+            raise ValueError("rabbitmq:// must be followed by a queue or an exchange")
 
 
 def check_size(url: str, message_id: str, key: str, payload: str) -> None:
     """Raise ValueError if the message is too large for the outbox, or for its broker's default settings."""
     size = len(payload.encode())
     if size > PAYLOAD_BYTES_MAX:
-        raise ValueError(f"the payload has {size} bytes as JSON, over {PAYLOAD_BYTES_MAX}")
+        raise ValueError(f"the payload is {size} bytes as JSON, over the limit of {PAYLOAD_BYTES_MAX}")
     if url.startswith("kafka://"):
         size, limit = kafka_batch_bytes(message_id, key, payload), KAFKA_BATCH_BYTES_MAX
         form = "with its key and headers"
@@ -71,7 +69,7 @@ def check_size(url: str, message_id: str, key: str, payload: str) -> None:
     else:
         return
     if size > limit:
-        raise ValueError(f"the message has {size} bytes {form}, over the broker's limit of {limit}")
+        raise ValueError(f"the message is {size} bytes {form}, over the broker's limit of {limit}")
 
 
 def exchange_and_key(url: str) -> tuple[str, str]:

@@ -61,7 +61,6 @@ def parse_partition(check_back: str) -> str:
 
 
 def partition_prefix(partition: str) -> str:
-    """Return the column prefix for a partition's messages."""
     return f"{PARTITION_PREFIX}{partition}&"
 
 

@@ -110,11 +110,11 @@ def find(
         ValueError: An argument is invalid, both `message_id` and `key` are given, or `consumer` has neither.
     """
     if not 0 < limit <= PAGE_MAX or not 0 <= after < 1 << 63:
-        raise ValueError(f"limit must be from 1 to {PAGE_MAX}, and after the number of a message")
+        raise ValueError(f"limit must be from 1 to {PAGE_MAX}, and `after` must be a message number")
     if message_id is not None and key is not None:
-        raise ValueError("give an id or a key, not both")
+        raise ValueError("pass an id or a key, not both")
     if consumer and message_id is None and key is None:
-        raise ValueError("give an id or a key with the consumer")
+        raise ValueError("searching by consumer requires an id or a key")
     stored_id, stored_key = _to_stored_name("id", message_id, consumer), _to_stored_name("key", key, consumer)
 
     async def read(database: Database) -> list[_Row]:

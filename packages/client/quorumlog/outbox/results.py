@@ -28,7 +28,7 @@ class AttemptResult(NamedTuple):
     """The consumer's refusal message, if any."""
     error: BaseException | None = None
     """The exception raised by a consumer's function, for the log."""
-    place: str = ""
+    location: str = ""
     """Where the service's own code raised `error`, as FILE:LINE."""
     is_too_large: bool = False
     """Whether a broker rejected the message as too large, which shows that the broker is working."""

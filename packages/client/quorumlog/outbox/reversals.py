@@ -1,4 +1,4 @@
-"""Storage of a reversal's reason in the message's row, and its delivery to the compensation."""
+"""Records why a message was reversed (compensated), and passes that reason to the compensation handler."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FAILED: Final = "failed"
 UNKNOWN: Final = "unknown"
 
 _HEADER: Final = "x-quorumlog-reversal"
-"""A header, because handlers may reject unknown query parameters, and `webhook-id` depends on the query."""
+"""Carries the reason, since handlers may reject extra query parameters, which also change `webhook-id`."""
 _REASON_BYTES_MAX: Final = 900
 """A byte may take three characters when it is percent-encoded, and some servers limit a header to 4 KiB."""
 
@@ -45,7 +45,7 @@ class Reversal(NamedTuple):
             headers: The request's headers.
 
         Raises:
-            ValueError: The parameter `gid` is missing or invalid, or has conflicting values.
+            ValueError: The `gid` parameter is missing or invalid, or has conflicting values.
         """
         message_id = without_consumer(check_name("gid", parameter(query, "gid"), 128))
         fields = dict(

@@ -91,7 +91,6 @@ class Message(NamedTuple):
 
     @property
     def branch(self) -> tuple[str, str]:
-        """The branch id and the operation of its delivery."""
         return REVERSIBLE_BRANCH if self.is_reversible else PLAIN_BRANCH
 
     @property
@@ -198,7 +197,7 @@ def store(
     check_back: str = "",
     failures_max: int = FAILURES_MAX,
 ) -> str | Awaitable[str]:
-    """Add a message whose URLs are known to be valid, and whose payload is JSON already."""
+    """Add a message whose URLs are known to be valid, and whose payload is already JSON."""
     gid = new_gid()
     message_key = gid if key in ("", None) else check_name("key", str(key), 128)
     check_size(url, gid, message_key, content)
@@ -255,7 +254,6 @@ def oldest_of_key(database: Database) -> str:
 
 
 def payload_bytes(database: Database) -> str:
-    """Return the SQL expression for the size of a row's payload."""
     return "LENGTH(CAST(payload AS BLOB))" if database.is_sqlite else "OCTET_LENGTH(payload)"
 
 
@@ -265,14 +263,14 @@ def check_options(url: str, reverse: str, check_back: str, failures_max: int) ->
     check_url(url)
     if reverse and (scheme := url.partition("://")[0]) in BROKERS:
         if scheme == "topic":
-            raise ValueError("a consumer of topic:// cannot refuse it: leave reverse out")
+            raise ValueError("subscribers cannot refuse a topic:// message: omit reverse")
         raise ValueError(
-            f"a message to {scheme}:// carries no URL to call: leave reverse out, and pass it to the"
-            " outbox.Consumer of the service that receives the message"
+            f"a message to {scheme}:// cannot carry a compensation URL: omit reverse here, and pass it to"
+            " the receiving service's outbox.Consumer"
         )
     if bool(reverse) != bool(check_back):
         raise ValueError(
-            "reverse and check_back need each other, so that no processed message is compensated"
+            "reverse and check_back must be set together, so that a processed message is never compensated"
         )
 
 
@@ -305,7 +303,6 @@ def to_ascii(reason: str) -> str:
 
 
 def now_ms() -> int:
-    """Return the Unix time in milliseconds."""
     return time.time_ns() // 1_000_000
 
 

@@ -378,7 +378,7 @@ async def test_two_processes_whose_transactions_need_the_same_rows(account, shar
     "account", ["psycopg", "postgres async session", "mysql pymysql", "mariadb django"], indirect=True
 )
 async def test_a_dropped_message_is_reopened_and_old_ids_are_forgotten(account, monkeypatch):
-    monkeypatch.setattr(loop, "FORGET_PAGE_ROWS", 25)
+    monkeypatch.setattr(loop, "CLEANUP_PAGE_ROWS", 25)
     options = {"function": paying(), "connect": account.source, "reverses": False}
     await consume(account, *orders(60, 20), **options)
     account.execute("UPDATE quorumlog_outbox SET state = 'dropped' WHERE id = 'm7@account'")

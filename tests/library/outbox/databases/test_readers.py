@@ -83,7 +83,7 @@ async def test_a_recreated_topic_is_read_from_its_start(
         topic.server.create_topic(topic.name, partitions=1)
         topic.write(range(10, 16))
         assert await numbers_up_to(15, reader) == list(range(10, 16))
-    assert "was deleted and created again" in caplog.text
+    assert "was deleted and recreated" in caplog.text
     topic.write([16])
     async with reader.subscribe():
         assert await numbers_up_to(16, reader) == [16]

@@ -83,7 +83,6 @@ class Kafka(Transport):
         return producer.result(message, error)
 
     async def deliver_in_order(self, first: Message) -> list[AttemptResult]:
-        """Send a message and its successors, and return the results up to the first failure."""
         from confluent_kafka import KafkaError
 
         if not first.successors or not self._can_pipeline(first.url):
@@ -257,7 +256,7 @@ def client_settings(
     custom = dict(_parse(settings))
     custom |= custom.pop("default.topic.config", None) or {}  # confluent-kafka would apply these last
     if "@" in str(custom.get("bootstrap.servers")):  # librdkafka would log it
-        raise ValueError("Kafka's addresses must have no password: use the setting sasl.password")
+        raise ValueError("Kafka addresses must not contain a password: use the sasl.password setting")
     # Some settings have two names, and the one that comes last wins.
     return {**{name: value for name, value in {**defaults, **custom}.items() if name not in fixed}, **fixed}
 

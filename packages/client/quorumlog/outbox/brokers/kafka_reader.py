@@ -157,7 +157,7 @@ class KafkaReader:
     def _check_commit(self, error: Any, offsets: object) -> None:
         """Warn if the broker forbids commits. Other failures, such as during a rebalance, are transient."""
         if error is not None and error.name().endswith("AUTHORIZATION_FAILED"):
-            text = "the consumer of %s cannot commit offsets. Allow it Read on its topic and its group: %s"
+            text = "the consumer of %s cannot commit offsets. Grant it Read on its topic and group: %s"
             self._warnings.warn("commit", text, self._topic, error.str())
 
     def _rewind(self) -> None:
@@ -177,8 +177,8 @@ class KafkaReader:
         self._client.commit(offsets=starts)
         self._log.is_topic_recreated = False
         logger.warning(
-            "the topic %s was deleted and created again, so the consumer reads it from its start. Records of"
-            " the old topic that it had not read are lost: have their producer send them again",
+            "the topic %s was deleted and recreated, so the consumer reads it from the beginning. Unread"
+            " records in the old topic are lost and must be resent by their producer",
             self._topic,
         )
 
@@ -193,8 +193,8 @@ class KafkaReader:
             if self._id_header and not problem:
                 self._warnings.warn(
                     "id",
-                    "the record %s has no header %r, so its position is its id, and a copy that its producer"
-                    " sends again would be processed twice. Set id_header to the header that has the id",
+                    "the record %s has no header %r, so its position is used as its id, and it will be"
+                    " processed twice if it is resent. Set id_header to the header that holds the id",
                     *(message_id.decode(), self._id_header),
                 )
         texts = {name: (value or b"").decode(errors="surrogateescape") for name, value in headers.items()}
@@ -229,9 +229,9 @@ class ConsumerLog:
         if facility == "OFFSET" and level >= logging.WARNING and "offset reset" in line:
             logger.warning(
                 "Kafka no longer has the next record of a partition, so records may be lost: neither"
-                " processed nor reversed. Retention has deleted them, or a broker has lost them. Have their"
-                " producer send them again, and set retention.ms and retention.bytes for longer than a"
-                " consumer can be down. librdkafka says: %s",
+                " processed nor reversed. Either retention deleted them or a broker lost them. Resend them"
+                " from the producer, and set retention.ms and retention.bytes to cover the longest consumer"
+                " outage. librdkafka says: %s",
                 line,
             )
         elif level >= self._level:

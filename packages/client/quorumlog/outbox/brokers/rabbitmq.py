@@ -232,5 +232,5 @@ def broker_url(configured: str | None) -> str:
         ):
             return url
     raise ValueError(
-        "the broker's URL must be like amqp://USER:PASSWORD@HOST/, with a percent-encoded password"
+        "the broker's URL must look like amqp://USER:PASSWORD@HOST/, with a percent-encoded password"
     )

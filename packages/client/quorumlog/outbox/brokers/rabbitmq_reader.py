@@ -127,8 +127,8 @@ class RabbitMqReader:
             if _PRIORITY not in str(error):
                 raise
             raise ValueError(
-                f"{self._queue} is a stream, of which a consumer would miss what arrives while it is not"
-                " connected. Nothing was read. Replace it with a quorum queue or a classic one"
+                f"{self._queue} is a stream, so a consumer would miss messages that arrive while it is"
+                " disconnected. Nothing was read. Replace it with a quorum or classic queue"
             ) from None
 
     async def _next(self) -> PrefetchedMessage:

@@ -78,13 +78,13 @@ class Function:
     def failure(self, error: BaseException, kind: ResultKind) -> AttemptResult:
         """Return the result for an exception. Its reason names the innermost frame of the service's code."""
         if isinstance(error, PayloadMismatch):
-            return AttemptResult(kind, str(error), error=error, place=str(error))
+            return AttemptResult(kind, str(error), error=error, location=str(error))
         frames = list(traceback.walk_tb(error.__traceback__))
         frame, line = next((entry for entry in reversed(frames) if self._is_user_code(entry[0])), frames[-1])
         path = frame.f_code.co_filename
         text = redact(str(error).partition("\n")[0])  # drivers quote values in the other lines
         reason = f"{type(error).__name__}: {text[:_TEXT_CHARACTERS_MAX]} ({PurePath(path).name}:{line})"
-        return AttemptResult(kind, reason, error=error, place=f"{path}:{line}")
+        return AttemptResult(kind, reason, error=error, location=f"{path}:{line}")
 
     def _is_user_code(self, frame: FrameType) -> bool:
         """Return whether a frame is in the function's package, or outside the stdlib and site-packages."""

@@ -50,7 +50,7 @@ from ..results import SUCCESS, AttemptResult, ResultKind, deferred, failed
 from ..table import Message, use_in_request_scope
 from .attempts import Function, Outcome, Series, Use, refusal_result
 
-CLAIMED_S: Final = 1.0
+CLAIM_WINDOW_S: Final = 1.0
 """A process claims about as many messages as it can attempt in this time, and leaves the rest to others."""
 WAIT_S_MAX: Final = 10.0
 """A claimed message is released after waiting this long, since its lease must outlast the attempt."""
@@ -88,14 +88,14 @@ class Handler:
         function: Callable[..., Any],
         timeout_s: float,
         concurrency: int,
-        shares: bool,
+        share_transactions: bool,
     ) -> None:
         """Wrap `function`. Raises TypeError if it has the wrong parameters."""
         self._concurrency = concurrency
         self._connect = connect
         self._function = Function(function)
         self._timeout_s = timeout_s
-        self._is_sharing = shares
+        self._is_sharing = share_transactions
         self._is_asynchronous = False
         self._waiting: deque[_Job] = deque()
         self._running: set[asyncio.Task[None]] = set()
@@ -117,7 +117,7 @@ class Handler:
     def cost(self) -> int:
         """Return a message's cost in the relay's slot shares (`fairness.py`). Slower functions cost more."""
         per_thread = URL_SHARES // self._concurrency
-        return min(ceil(per_thread * (self._duration_s or CLAIMED_S) / CLAIMED_S), per_thread)
+        return min(ceil(per_thread * (self._duration_s or CLAIM_WINDOW_S) / CLAIM_WINDOW_S), per_thread)
 
     def problem(self) -> str | None:
         """Return an error message if every thread is held by a timed-out call."""
@@ -199,7 +199,7 @@ class Handler:
                 await asyncio.wait([running], timeout=wait_s)
             if not running.done():
                 self._overdue.add(message_id := work.current.id)
-                running.add_done_callback(lambda _: self._end_overdue(message_id, work))
+                running.add_done_callback(lambda _: self._on_overdue_done(message_id, work))
             self._settle(jobs, work, self._interruption(running), time.monotonic() - started_at)
             if not running.done():
                 if self._is_asynchronous:
@@ -209,7 +209,7 @@ class Handler:
         finally:
             running.cancel()
 
-    def _end_overdue(self, message_id: str, work: Series | Batch) -> None:
+    def _on_overdue_done(self, message_id: str, work: Series | Batch) -> None:
         self._overdue.discard(message_id)
         last = work.results[-1] if isinstance(work, Series) and work.results else SUCCESS
         if last.kind is ResultKind.FAILED and not self._is_asynchronous:
@@ -260,7 +260,7 @@ class Handler:
             remaining = job.messages[len(results) :]
             job.messages = list(takewhile(lambda message: message.id not in self._overdue, remaining))
             job.solo_count = max(job.solo_count - len(results), solo_count)
-            is_late = time.monotonic() - job.claimed_at >= (CLAIMED_S if job.results else WAIT_S_MAX)
+            is_late = time.monotonic() - job.claimed_at >= (CLAIM_WINDOW_S if job.results else WAIT_S_MAX)
             if is_late or not job.messages or (results and results[-1] != SUCCESS):
                 job.finished.set()
             elif not job.finished.is_set():  # already set if the relay stopped

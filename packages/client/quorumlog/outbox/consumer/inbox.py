@@ -138,7 +138,7 @@ class Inbox(NamedTuple):
             return Entry(encode_name(message_id), _unreadable_rows(row, record.body, text), text)
 
     async def find_unreadable(self, database: Database) -> list[int]:
-        """Return the numbers of the pending unreadable rows, for all consumers."""
+        """Return the numbers of all consumers' pending unreadable rows."""
         query = "SELECT number FROM quorumlog_outbox WHERE is_open = 1 AND url = ?"
         return sorted(number for (number,) in await database.select(query, UNREADABLE_URL))
 

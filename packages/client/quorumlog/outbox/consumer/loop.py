@@ -48,7 +48,7 @@ from ..table import (
     use_database,
 )
 from ..throttled_log import ThrottledLog, first_line
-from .handlers import CLAIMED_S, Handler
+from .handlers import CLAIM_WINDOW_S, Handler
 from .inbox import Inbox
 
 RETRY_S_MAX: Final = 10.0
@@ -60,11 +60,11 @@ LINGER_DELIVERIES_MIN: Final = 4
 """With this many deliveries in flight, the next poll waits up to LINGER_S for them, to record their results
 in one commit. A poll costs as much as a delivery, and competes with the participant for the same database."""
 
-FORGET_PAGE_ROWS: Final = 500
+CLEANUP_PAGE_ROWS: Final = 500
 """Rows to read and delete per transaction, so that locks are held only briefly."""
-ROUND_PAUSE_S_MAX: Final = 3600.0
+CLEANUP_PAUSE_S_MAX: Final = 3600.0
 """The maximum pause between passes. The pause is otherwise a tenth of the retention."""
-FORGET_RETRY_S: Final = 10.0
+CLEANUP_RETRY_S: Final = 10.0
 
 logger = logging.getLogger("quorumlog.outbox")
 
@@ -152,7 +152,7 @@ class Consumer(Relay):
             function, url = url, None
         if function is not None and url is None:
             if check_back:
-                raise ValueError("a function needs no check_back: leave it out")
+                raise ValueError("check_back does not apply to a function: omit it")
             check_reversal(failures_max, reverse)
             handler = Handler(connect, function, self._timeout_s, concurrency, share_transactions)
             self._receiver = receiver._replace(cost=handler.cost, is_free=lambda: not handler.problem())
@@ -161,11 +161,11 @@ class Consumer(Relay):
             split_url(url)
             check_options(url, reverse, check_back, failures_max)
             if share_transactions:
-                raise ValueError("share_transactions applies to a function, and not to a URL")
+                raise ValueError("share_transactions applies to a function, not to a URL")
             cost = max(ceil(URL_SHARES / concurrency), SLOT)
             self._receiver = receiver._replace(cost=lambda: cost)
         else:
-            raise TypeError("a consumer needs either a function, or the url of a participant")
+            raise TypeError("a consumer needs either a function or a participant's url")
         self._takes_tombstones = bool(url) if tombstones is None else tombstones
         self._reader = self._brokers.reader(source, name, id_header, self._timeout_s)
         self._inbox = Inbox(
@@ -183,7 +183,6 @@ class Consumer(Relay):
         self._has_active_run = False
         """Whether the messages of a partition are being attempted, as of the last poll."""
         self._store_error: str | None = None
-        """The error from storing the last records, or None."""
         self._last_warning = ""
         self._cleaner = None if forget_after_s is None else BarrierCleaner(name, forget_after_s)
 
@@ -246,11 +245,11 @@ class Consumer(Relay):
 
     async def _deliver(self, delivery: Delivery, message: Message) -> Attempted:
         if message.reason == INTERRUPTED:
-            self._log.warn(INTERRUPTED, "message %s is attempted again: %s", message.id, INTERRUPTED)
+            self._log.warn(INTERRUPTED, "message %s is being retried: %s", message.id, INTERRUPTED)
         if not self._is_received(message):
             return await super()._deliver(delivery, message)
         messages = [message, *message.successors]
-        until, results = time.monotonic() + CLAIMED_S, list[AttemptResult]()
+        until, results = time.monotonic() + CLAIM_WINDOW_S, list[AttemptResult]()
         while remaining := messages[len(results) :]:
             results += await self._attempt(delivery, remaining[0]._replace(successors=tuple(remaining[1:])))
             last = messages[len(results) - 1]
@@ -378,12 +377,12 @@ class BarrierCleaner:
             except Exception as error:
                 text = "the consumer %s cannot delete old ids, and will retry: %s"
                 self._log.warn("failure", text, self._consumer, first_line(error))
-                await asyncio.sleep(FORGET_RETRY_S)
+                await asyncio.sleep(CLEANUP_RETRY_S)
                 continue
             if self._cursor:
                 await asyncio.sleep((time.monotonic() - started_at) * (4 if has_deleted else 19))
             else:
-                await asyncio.sleep(min(self._after_s / 10, ROUND_PAUSE_S_MAX))
+                await asyncio.sleep(min(self._after_s / 10, CLEANUP_PAUSE_S_MAX))
 
     async def _step(self, database: Database) -> bool:
         """Clean the next page, and return whether it had anything to delete."""
@@ -391,7 +390,7 @@ class BarrierCleaner:
         async def clean(database: Database) -> tuple[bool, str]:
             async with without_scans(database):
                 old, cursor = await barrier_batches.find_old(
-                    database, self._cursor, self._after_s, FORGET_PAGE_ROWS
+                    database, self._cursor, self._after_s, CLEANUP_PAGE_ROWS
                 )
                 ids = {call: message_id for call in old if (message_id := self._message_id(call))}
                 needed = await _find_unfinished(database, set(ids.values())) if ids else set()

@@ -52,7 +52,6 @@ class Delivery:
         self._credentials = credentials
         self._transports: dict[str, Transport] = {}
         self.has_workflow_transport = asyncio.Event()
-        """Set once the `workflow://` transport has been created."""
 
     def workflow_requests(self) -> WorkflowRequests:
         transport = self._transport("workflow")

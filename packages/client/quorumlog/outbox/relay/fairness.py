@@ -111,7 +111,7 @@ class FairQueue:
         branch.candidates.append(candidate)
 
     def take(self) -> list[Candidate]:
-        """Return the candidates for which there are slots."""
+        """Dequeue the candidates that fit in the free slots."""
         taken = list(iter(lambda: self._take(self._root, ()), None))
         self._held |= {candidate.number: candidate.cost for candidate in taken}
         return taken
@@ -168,7 +168,7 @@ class FairQueue:
         return None
 
     def _route(self, candidate: Candidate) -> Route:
-        """Return the host, the endpoint and the URL of a candidate."""
+        """Return the candidate's host, endpoint and URL."""
         scheme, _, path = candidate.url.partition("://")
         host = scheme
         if scheme not in BROKERS:

@@ -276,7 +276,7 @@ class Relay:
             return
         origin: tuple[Any, ...] = tuple(message.url.split("/")[:3])
         if result.error:
-            origin = type(result.error), result.place
+            origin = type(result.error), result.location
         elif result.kind is ResultKind.DEFERRED:
             origin = origin, result.reason[:20]  # enough to distinguish a consumer's few reasons
         subject, text = (
