@@ -49,7 +49,7 @@ async def test_what_waits_and_what_people_decide(
         await until(lambda: producer.status().stuck)
     assert run("list", "a_service:connect") == 0
     count, message, reason = capsys.readouterr().out.splitlines()
-    assert count.startswith("2 messages pending, the oldest for ")
+    assert count.startswith("2 messages wait, the oldest for ")
     assert message.startswith(f"{poison}: waiting, key k, ") and message.endswith(" failures, 1 behind it")
     assert reason == f"  {url}/do: HTTP 500: poison"
     assert run("list", "a_service:connect", "--json") == 0

@@ -125,7 +125,7 @@ def run(variables, *words):
 @pytest.mark.parametrize("name", ["django", "flask-factory"])
 def test_the_framework_is_prepared(producer, name):
     source, variables = PROJECTS[name]
-    assert run(variables, "list", source) == (0, "0 messages pending\n")
+    assert run(variables, "list", source) == (0, "0 messages wait\n")
 
 
 @pytest.mark.slow
@@ -154,7 +154,7 @@ async def test_every_command(producer, name, broker, servers):
         assert (consumer.wait(), "Traceback" in log()) == (0, False)
     assert run(variables, "show", source, "--payload")[1].count("\n  7") == 2
     assert run(variables, "retry", source, *stuck) == run(variables, "drop", source, *stuck) == (0, "")
-    assert run(variables, "list", source) == (0, "0 messages pending\n")
+    assert run(variables, "list", source) == (0, "0 messages wait\n")
 
 
 @pytest.mark.slow

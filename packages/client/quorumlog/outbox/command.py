@@ -227,8 +227,7 @@ def _list(args: argparse.Namespace, source: Source, resolve: Resolve) -> None:
         sys.stdout.write(json.dumps(summary._asdict() | fields) + "\n")
         return
     age = f", the oldest for {summary.oldest_s:.0f} s" if summary.waiting else ""
-    waiting = "1 message pending" if summary.waiting == 1 else f"{summary.waiting} messages pending"
-    sys.stdout.write(f"{waiting}{age}\n")
+    sys.stdout.write(f"{summary.waiting} messages wait{age}\n")
     for message in summary.stuck:
         key = f"key {message.key}, " if message.key else ""
         sys.stdout.write(
