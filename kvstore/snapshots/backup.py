@@ -22,7 +22,7 @@
 
 Numbers are big endian, and CRC-32 is zlib's. There is one trailer. Only a backup from etcd's Snapshot RPC has
 the footer, which etcd's clients check. Keys and values are those of kvstore/mvcc/keys.py, without the records
-that belong to one cluster or member (`is_cluster_specific`). Version 2 has each large value once
+that belong to one cluster or member (`is_cluster_specific`). Version 2 stores each large value once
 (shared_values.py).
 
 Writing is a generator: each chunk is produced on demand, so a slow reader costs no memory, and each step is
@@ -111,7 +111,7 @@ class SnapshotHeader(NamedTuple):
         known = (FORMAT, FORMAT_WITH_LEASES, FORMAT_WITH_AUTH, FORMAT_WITH_VALUE_FILES)
         if self.state_format not in known:
             raise SnapshotVersionUnknown(
-                f"its records have format {self.state_format}, and this program knows {max(known)}"
+                f"its records have format {self.state_format}, but the newest supported is {max(known)}"
             )
 
 
@@ -132,7 +132,7 @@ class SnapshotVersionUnknown(SnapshotUnusable):
 
 
 class SnapshotSummary(NamedTuple):
-    """A summary of a backup that was read and verified completely."""
+    """A summary of a fully verified backup."""
 
     header: SnapshotHeader
     records: int
@@ -246,11 +246,11 @@ class SnapshotReader:
         if crc != crc32(fields):
             raise SnapshotDamaged(0, "the header's checksum is wrong")
         if version not in (OLD_VERSION, VERSION):
-            raise SnapshotVersionUnknown(f"it has version {version}, and this program knows {VERSION}")
+            raise SnapshotVersionUnknown(f"it has version {version}, but the newest supported is {VERSION}")
         self.header = SnapshotHeader(*values)
         if version != self.header.version:
             self.header.check_state_format()
-            raise SnapshotDamaged(0, "the format of its records does not fit its version")
+            raise SnapshotDamaged(0, "its record format does not match its version")
 
     @property
     def fraction_read(self) -> float:
@@ -293,7 +293,7 @@ class SnapshotReader:
         ack_policy = None
         while True:
             chunk_offset = self._piece_offset = self._offset
-            length, crc = _CHUNK.unpack(self._read(_CHUNK.size, "the head of a chunk"))
+            length, crc = _CHUNK.unpack(self._read(_CHUNK.size, "a chunk header"))
             if not length:
                 break
             if length > CHUNK_BYTES_MAX:
@@ -313,7 +313,7 @@ class SnapshotReader:
             last = keys[-1]
             for key, value in between(records, META, META_END):
                 if is_cluster_specific(key):
-                    raise SnapshotDamaged(chunk_offset, "it holds a record that no snapshot has")
+                    raise SnapshotDamaged(chunk_offset, "it contains a cluster-specific record")
                 if key == META_ACK_POLICY:
                     records.remove((key, value))
                     cluster, _, text = value.decode(errors="replace").partition(" ")
@@ -321,7 +321,7 @@ class SnapshotReader:
             state_count += len(records) + len(shared)
             yield shared, records
         if crc:
-            raise SnapshotDamaged(chunk_offset, "the trailer is wrong")
+            raise SnapshotDamaged(chunk_offset, "the trailer is invalid")
         digest = self._read_trailer(chunk_offset, count)
         self._summary = SnapshotSummary(
             self.header, state_count, self._size_bytes, digest, ack_policy=ack_policy

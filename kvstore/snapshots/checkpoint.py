@@ -7,7 +7,7 @@ the tables and value files from being deleted, and a descriptor keeps each WAL r
 Startup never trusts the WAL, because a power cut may have damaged it (kvstore.storage.leveldb). A
 checkpoint's WAL is safe to replay, since it was read from a running member.
 
-    chunk     MARKER (1 byte), the bytes of all files that are still to come, with those of this chunk (8),
+    chunk     MARKER (1 byte), total file bytes remaining, including this chunk (8),
               length of the file's name (1), name, the next bytes of that file
 
 All numbers are big endian. The receiver is `CheckpointBuilder`. It may refuse a checkpoint, and the sender
@@ -140,12 +140,12 @@ class CheckpointBuilder:
         name = data[CHUNK_HEADER.size : CHUNK_HEADER.size + name_bytes]
         content = memoryview(data)[CHUNK_HEADER.size + name_bytes :]
         if marker != MARKER or not _NAME.fullmatch(name):
-            raise ValueError("a chunk that is no part of a state's file")
+            raise ValueError("a chunk does not belong to a state file")
         if self._left_bytes is None and left_bytes > self._spare_bytes():
             # A record transfer may still fit, since it excludes garbage.
             raise StateFailed(self._slot, f"the disk has no space for files of {left_bytes} bytes")
         if self._left_bytes not in (None, left_bytes):
-            raise ValueError("a chunk that does not follow the one before")
+            raise ValueError("a chunk is out of sequence")
         self._left_bytes = left_bytes - len(content)
         self._append(os.path.join(self._slot, name.decode()), content)
 

@@ -11,8 +11,8 @@ All numbers are big endian. `position` identifies the last record of the previou
 first chunk. This lets the receiver detect a gap, a duplicate, or a chunk of another snapshot. The transport
 protects each chunk with a CRC (see proto/raft/pb/peer.proto).
 
-The records are those of `kvstore.mvcc.keys`, in strictly ascending order. Format 2 has all of them. Format 5
-has each large value once (shared_values.py).
+The records are those of `kvstore.mvcc.keys`, in strictly ascending order. Format 2 sends all of them.
+Format 5 sends each large value once (shared_values.py).
 """
 
 from __future__ import annotations
@@ -111,12 +111,12 @@ class ChunkDecoder:
         """
         size = len(data)
         if not _HEAD.size < size <= SNAPSHOT_CHUNK_BYTES_MAX:
-            raise ValueError(f"a chunk of {size} bytes")
+            raise ValueError(f"invalid chunk size: {size} bytes")
         format_byte, position_bytes = _HEAD.unpack_from(data)
         self._check_format(format_byte & ~_PART)
         records_offset = _HEAD.size + position_bytes
         if records_offset >= size:
-            raise ValueError("a chunk without a record")
+            raise ValueError("a chunk contains no records")
         position = data[_HEAD.size : records_offset]
         if format_byte & _PART:
             return position, self._add_part(data, records_offset)
@@ -127,7 +127,9 @@ class ChunkDecoder:
     def _check_format(self, chunk_format: int) -> None:
         known = (FORMAT, FORMAT_WITH_VALUE_FILES)
         if chunk_format not in known:
-            raise ValueError(f"its records have format {chunk_format}, and this program knows {max(known)}")
+            raise ValueError(
+                f"its records have format {chunk_format}, but the newest supported is {max(known)}"
+            )
         if self.state_format not in (0, chunk_format):
             raise ValueError("its chunks have different formats")
         self.state_format = chunk_format
@@ -135,13 +137,13 @@ class ChunkDecoder:
     def _add_part(self, data: bytes, records_offset: int) -> list[tuple[bytes, bytes]]:
         part = data[records_offset + _OFFSET.size :]
         if not part or _OFFSET.unpack_from(data, records_offset) != (len(self._record),):
-            raise ValueError("a part of a record that does not follow the one before")
+            raise ValueError("a part of a record is out of sequence")
         self._record += part
         if len(self._record) < LENGTHS.size:
             return []
         record_bytes = LENGTHS.size + sum(LENGTHS.unpack_from(self._record))
         if record_bytes > RECORD_BYTES_MAX:
-            raise ValueError(f"a record of {record_bytes} bytes")
+            raise ValueError(f"a record of {record_bytes} bytes exceeds the limit")
         if len(self._record) < record_bytes:
             return []
         record, self._record = bytes(self._record), bytearray()

@@ -1,7 +1,4 @@
-"""Selects the records of a state that go into a backup, and hashes the backup as it is sent.
-
-backup.py has the format of the file.
-"""
+"""Selects the records of a state that go into a backup, and hashes the backup as it is sent."""
 
 from __future__ import annotations
 

@@ -4,9 +4,9 @@
     VALUE | length | CRC-32 | header   YES | header and value
           | key                        COMPACTED: a compaction has removed that version here
                                        NO: it is not applied here yet, or is damaged too
-    IS_INTACT | index                  YES if the state here has reached that log index, and has no known
+    IS_INTACT | index                  YES if this member has applied that log index, and has no known
                                        damage. Otherwise NO
-    HAS_APPLIED | index                YES if the state here has reached that log index, and BEHIND if not.
+    HAS_APPLIED | index                YES if this member has applied that log index, and BEHIND if not.
                                        NO if the state is unusable
     FITS_NEWEST_FORMAT                 YES if the state here has storage format 5, or is known to fit this
                                        member's quota and disk in that format. Otherwise NO

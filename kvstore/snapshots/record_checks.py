@@ -124,7 +124,7 @@ class RecordChecks:
     def _meta_revision(self, key: bytes, value: bytes) -> int:
         if key == META_FORMAT:
             if value not in map(META_NUMBER.pack, (FORMAT, FORMAT_WITH_VALUE_FILES)):
-                raise ValueError("its records have another format")
+                raise ValueError("its record format is unsupported")
             self._has_format = True
         elif key == META_POSITION:
             if len(value) != POSITION.size:
@@ -132,7 +132,7 @@ class RecordChecks:
             self._position = POSITION.unpack(value)
         elif key == META_SWEPT:
             if len(value) != REVISION_BYTES:
-                raise ValueError("the revision up to which it is swept is invalid")
+                raise ValueError("its sweep cursor is invalid")
             self._swept = value
         elif key.startswith(META_RANGE_TOMBSTONE):
             tombstone = _checked_range_tombstone(key, value)
@@ -151,7 +151,7 @@ class RecordChecks:
         elif key == META_AUTH:
             _check_auth(value)
         elif key != META_BASE:
-            raise ValueError("a record of an unknown kind")
+            raise ValueError("a record has an unknown type")
         return 0
 
     @property
@@ -174,16 +174,16 @@ class RecordChecks:
         if not self._has_format:
             raise ValueError("its format is missing")
         if self._events != self._index:
-            raise ValueError(f"{self._events} events and {self._index} records of their index")
+            raise ValueError(f"it has {self._events} events but {self._index} index entries")
         _, _, revision, compact_revision = self._position or (0, 0, 1, -1)
         if not -1 <= compact_revision <= revision or revision < 1:
-            raise ValueError(f"it is at revision {revision}, compacted at {compact_revision}")
+            raise ValueError(f"revision {revision} with compact revision {compact_revision} is invalid")
         if self._revision_max > revision:
-            raise ValueError(f"it is at revision {revision}, and has records of {self._revision_max}")
+            raise ValueError(f"a record has revision {self._revision_max}, but the state is at {revision}")
         if self._swept > swept_end_intact(compact_revision):
-            raise ValueError("it is swept further than it is compacted")
+            raise ValueError("its sweep cursor is past its compact revision")
         if self._written_through and self._swept > self._written_through:
-            raise ValueError("it is swept past tombstones that are not written")
+            raise ValueError("its sweep cursor is past unwritten tombstones")
 
 
 def _latest_revision(key: bytes, value: bytes) -> int:
@@ -203,7 +203,7 @@ def _index_revision(key: bytes, value: bytes) -> int:
         and value in (INDEX_PUT, INDEX_TOMBSTONE)
     ):
         return int(unpack_revision(key, len(key) - REVISION_BYTES)[0])
-    raise ValueError("a record of the index is invalid")
+    raise ValueError("an index entry is invalid")
 
 
 def _event_revision(key: bytes, value: bytes) -> int:
@@ -228,16 +228,16 @@ def _checked_range_tombstone(key: bytes, value: bytes) -> RangeTombstone:
                 if not tombstone.is_unwritten or tombstone.start <= tombstone.unwritten_from < tombstone.stop:
                     if not (tombstone.is_deferred and tombstone.sub):
                         return tombstone
-    raise ValueError("a range of deleted keys is invalid")
+    raise ValueError("a range tombstone is invalid")
 
 
 def _check_member(key: bytes, value: bytes) -> None:
     try:
         PublishRequest.FromString(value)
     except DecodeError:
-        raise ValueError("what a member has published cannot be parsed") from None
+        raise ValueError("a member's published attributes cannot be parsed") from None
     if len(key) != len(META_MEMBER) + META_NUMBER.size:
-        raise ValueError("what a member has published lacks its id")
+        raise ValueError("a member's published attributes have no member id")
 
 
 def _check_auth(value: bytes) -> None:

@@ -85,7 +85,7 @@ def restore_state(
     skip_hash_check: bool = False,
     on_progress: OnProgress = no_progress,
 ) -> SnapshotSummary:
-    """Restore a backup, or a snapshot of etcd, durably into `path`, which must not hold a state. Return the
+    """Restore a backup or an etcd snapshot durably into `path`, which must not hold a state. Return the
     file's summary.
 
     `mark_compacted`: compact the history at the new revision. The member sweeps it when it starts.

@@ -104,7 +104,7 @@ def share_values(view: SnapshotView, scan: Scan, *, is_complete: bool = True) ->
 
         raise ApiError(
             Code.DATA_LOSS,
-            "etcdserver: this member's keys and their history disagree, so a retry here fails again. Use "
+            "etcdserver: this member's keys and their history disagree, so retrying here will fail. Use "
             "another member, or save the keys with `quorumlog export`",
         )
 

@@ -69,7 +69,7 @@ class RecordBuilder:
         checks = self._checks
         position, records = self._chunks.unpack(data)
         if position != (position_after(checks.last) if checks.count else b""):
-            raise ValueError("a chunk that does not follow the one before")
+            raise ValueError("a chunk is out of sequence")
         state_format = self._chunks.state_format
         shared = unshare_values(records) if state_format == FORMAT_WITH_VALUE_FILES else []
         checks.check(records)

@@ -85,7 +85,7 @@ class StateSource:
         self._index = 0
         if position is not None:
             self._index, _, revision, _ = POSITION.unpack(position)
-            assert revision == view.revision, "the store's memory is not its state"
+            assert revision == view.revision, "the revisions in memory and on disk differ"
 
     @property
     def index(self) -> int:

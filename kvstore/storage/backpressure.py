@@ -22,7 +22,7 @@ HEADROOM_FLUSHES = 2
 HEADROOM_BYTES_MAX = 128 * 1024 * 1024
 """Limit on bytes applied beyond the flush threshold: `HEADROOM_FLUSHES` times the threshold, up to this."""
 
-LEVEL0_TABLES_USUAL = 4
+LEVEL0_COMPACTION_TRIGGER = 4
 """LevelDB starts a compaction at this many level-0 tables."""
 
 HALF_PRESSURE_BYTES_PER_S = 32 * 1024 * 1024
@@ -54,8 +54,8 @@ def flush_pressure(unflushed_bytes: int, flush_bytes: int) -> float:
 def merge_pressure(level0_tables: int) -> float:
     """Return the pressure from level-0 tables. It stays below 1, since only a further write reveals that
     compactions have failed."""
-    excess = min(level0_tables, LEVEL0_TABLES_MAX) - LEVEL0_TABLES_USUAL
-    return excess / (LEVEL0_TABLES_MAX + 1 - LEVEL0_TABLES_USUAL)
+    excess = min(level0_tables, LEVEL0_TABLES_MAX) - LEVEL0_COMPACTION_TRIGGER
+    return excess / (LEVEL0_TABLES_MAX + 1 - LEVEL0_COMPACTION_TRIGGER)
 
 
 def merge_progress(path: str) -> int:

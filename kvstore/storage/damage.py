@@ -95,7 +95,7 @@ class Damage:
         self.values: OrderedDict[ValueId, bool] = OrderedDict()
         """Corrupt values, most urgent first, mapped to whether a repair attempt has failed."""
         self.awaited: ValueId | None = None
-        """The value that the next command needs. Nothing is applied meanwhile."""
+        """The value that the next command needs. Applying is paused until it is repaired."""
         self.requested: ValueId | None = None
         """The corrupt value that a request needed most recently."""
         self.table_corruption: str | None = None
@@ -161,11 +161,11 @@ class Damage:
         """Yield status messages for operators. They name no keys, since anyone may request the status."""
         if self.awaited is not None and self.values.get(self.awaited):
             revision = self.awaited.revision
-            yield f"damaged state: it applies no writes, for lack of the value of revision {revision}"
+            yield f"damaged state: it applies no writes until the value at revision {revision} is repaired"
         if self.values:
-            yield f"damaged state: values that cannot be read, and are not repaired yet: {len(self.values)}"
+            yield f"damaged state: unreadable values not repaired yet: {len(self.values)}"
         if self.table_corruption:
-            yield "damaged state: a table is corrupt, and the member exits when a request needs it"
+            yield "damaged state: a table is corrupt, and the member will exit if a request reads it"
 
     async def wait_repaired(self, value: ValueId, end_s: float) -> bool:
         """Wait for the first attempt to repair `value`, at most until the loop's time is `end_s`. Return

@@ -54,7 +54,7 @@ class HistoriesDiverged(StateError):
     def __init__(self, path: str, revision: int) -> None:
         super().__init__(
             f"a snapshot from another member lacks writes that this one has applied: revision {revision} "
-            "differs there. A member came back with an older copy of its data directory, or without "
+            "differs. A member came back with an older copy of its data directory, or without "
             "one, and the cluster continued without writes that had been acknowledged. This member still has "
             f"them; it stops, and keeps its state in {path}. What to do: keep a copy of its data directory, "
             "see what the cluster lacks, then remove this member and add it again with an empty one"
@@ -81,9 +81,9 @@ def state_failed(path: str, error: Exception) -> StateFailed:
 
 def wrong_base(path: str, base: bytes) -> StateFailed:
     """Return the exception to raise for a state that was not restored from the backup `base`."""
-    what = "is not what this member was restored to" if base else "is from a backup, but this member is not"
+    what = "is not from this member's backup" if base else "is from a backup, but this member is not"
     return StateFailed(
-        path, f"it {what} (according to its file restored.json), and the log cannot rebuild the right state"
+        path, f"it {what} (according to restored.json), and the log cannot rebuild the right state"
     )
 
 
@@ -102,6 +102,6 @@ class StateFormatUnknown(StateError):
 
     def __init__(self, path: str, found: int, known: int) -> None:
         super().__init__(
-            f"the state in {path} has format {found}, and this version knows format {known}: "
+            f"the state in {path} has format {found}, but this version supports format {known}: "
             f"start the version that wrote it"
         )

@@ -1,7 +1,5 @@
 """Opens, flushes and compacts the LevelDB that holds a state.
 
-kvstore.storage.slots selects its directory.
-
 LevelDB's own write-ahead log (WAL) is never trusted. Writes to it are not synced, and after a power cut an
 unsynced WAL may keep newer records and lose older ones: replaying it would produce a state that never
 existed. So `*.log` is deleted at every startup. What remains is the synced tables, which always hold a prefix
@@ -227,7 +225,7 @@ def mark_corrupt(slot: str, reason: str) -> None:
             os.close(descriptor)
         sync_path(slot)
     except OSError:
-        logger.exception("cannot leave the marker %s in %s", CORRUPT_MARKER, slot)
+        logger.exception("cannot write the %s marker in %s", CORRUPT_MARKER, slot)
 
 
 def wipe(path: str, *, keeps_retained: bool = False) -> None:

@@ -22,7 +22,7 @@ logger = logging.getLogger("kvstore.store")  # programs configure their logging 
 
 
 class OldStates:
-    """The replaced and the retained states in the directory `path`."""
+    """The replaced and retained states in the directory `path`."""
 
     def __init__(self, path: str, retained: set[str]) -> None:
         self.replaced: dict[Database, Sweeper] = {}

@@ -25,8 +25,6 @@ _LEVEL_DB_CORRUPTION: Final = "Corruption: "
 
 
 class Opened(NamedTuple):
-    """The result of `open_state`."""
-
     database: Database
     retained: set[str]
     """The other slots that may have data."""
@@ -107,7 +105,7 @@ def _open_slot(slot: str, manifest: Path, should_stop: Callable[[], bool]) -> Da
                 os.unlink(os.path.join(slot, leveldb.CORRUPT_MARKER))
             database = Database(engine, slot)
             if not is_repaired:
-                logger.info("checking the state in %s, as after an interrupted start or an upgrade", slot)
+                logger.info("checking the state in %s (normal after an upgrade or interrupted start)", slot)
                 database.repair_state(should_stop)
             engine.files.record_newest()
             make_room_for_replay(engine, should_stop)

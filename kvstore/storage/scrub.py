@@ -31,7 +31,7 @@ BYTES_PER_S = 2 * 1024 * 1024
 FIRST_PAUSE_S_MAX = 30.0
 """Maximum delay of the first pass after startup, so that frequently restarted members are scrubbed too."""
 
-PAUSE_PASSES = 9
+PAUSE_RATIO_MIN = 9
 """Minimum ratio of a pause to the preceding pass, so that a large state is not read continuously."""
 
 
@@ -63,7 +63,7 @@ class Scrub:
             self._is_requested.clear()
             start_s = time.monotonic()
             await self.scrub()
-            pause_s = max(pause_s_min, PAUSE_PASSES * (time.monotonic() - start_s))
+            pause_s = max(pause_s_min, PAUSE_RATIO_MIN * (time.monotonic() - start_s))
 
     async def scrub(self) -> None:
         for family in (EVENT, LATEST, INDEX, META):

@@ -82,7 +82,7 @@ def active_slot(path: str) -> str | None:
         raise StateCorrupt(path, f"{pointer} names {slot}, which is incomplete")
     if LEVEL_DB_CURRENT not in _list_directory(slot):
         raise StateCorrupt(
-            path, f"{pointer} names {name}, and no state is there: {slot}/{LEVEL_DB_CURRENT} is missing"
+            path, f"{pointer} names {name}, which holds no state: {slot}/{LEVEL_DB_CURRENT} is missing"
         )
     return slot
 

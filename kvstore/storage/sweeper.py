@@ -64,10 +64,10 @@ FLUSH_BYTES_MIN = 4096
 """Unflushed writes are uncompressed, so they are flushed early if they exceed both this size and the
 remaining capacity."""
 
-DISCARD_PAUSE_S = 5.0
+FORCED_FLUSH_INTERVAL_S = 5.0
 """LevelDB deletes tables that a closed iterator had pinned only after it writes another table. On a full disk
 that may never happen, so a flush is forced at this interval."""
-DISCARD_FREE_BYTES = 16 * 1024 * 1024
+FORCED_FLUSH_FREE_BYTES = 16 * 1024 * 1024
 """With less free space no flush is forced: the store would fail if the new table did not fit."""
 
 UNSYNCED_BYTES_MAX = 16 * 1024 * 1024
@@ -146,7 +146,7 @@ class Sweeper:
         self._pace = SweepPace(activity)
         self._backlog = DeletionBacklog(db)
         self._pieces: deque[_Range] = deque()
-        """Key ranges waiting for compaction."""
+        """Key ranges awaiting compaction."""
         self._has_swept_deletes = False
         """Whether deletes were swept since space was last reclaimed."""
         self._has_index_markers = False
@@ -292,7 +292,7 @@ class Sweeper:
         now_s = self._loop.time()
         if is_flush_due or (is_short and now_s >= self._next_forced_flush_s):
             if self._flush_future is None or self._flush_future.done():
-                self._next_forced_flush_s = now_s + DISCARD_PAUSE_S
+                self._next_forced_flush_s = now_s + FORCED_FLUSH_INTERVAL_S
                 self._flush_future = self._loop.run_in_executor(self._threads, self._flush_obsolete_files)
                 self._flush_future.add_done_callback(self._check_result)
 
@@ -510,7 +510,7 @@ class Sweeper:
 
     def _flush_obsolete_files(self) -> None:
         """Flush, so that LevelDB deletes its WAL, and the tables that are no longer pinned."""
-        if disk_usage(self._db.name).free >= DISCARD_FREE_BYTES:
+        if disk_usage(self._db.name).free >= FORCED_FLUSH_FREE_BYTES:
             self._sync()
 
     def _compact_backlog(self, full: list[RemovedRange]) -> int:
@@ -550,7 +550,7 @@ class Sweeper:
 
 def _stopped() -> ApiError:
     return applied_fault(
-        "the history is compacted. This member stops, and removes it from the disk when it starts again"
+        "the history is compacted. This member is stopping, and will remove it from disk after it restarts"
     )
 
 

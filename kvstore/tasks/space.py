@@ -38,7 +38,7 @@ from kvstore.errors import ApiError
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.server.requests.context import ApiContext
 from kvstore.server.requests.disk_admission import DISK_BYTES_PER_BYTE, DiskLimit, Shortage, describe_shortage
-from kvstore.server.services.published import change_published
+from kvstore.server.services.published import update_published
 from kvstore.storage.errors import StateError
 from kvstore.storage.usage import Usage
 
@@ -353,7 +353,7 @@ class SpaceMonitor:
                 await asyncio.sleep(PUBLISH_BACKOFF_S)
 
     async def _publish(self) -> bool:
-        return await change_published(
+        return await update_published(
             self._context,
             shortage=self._blocking_shortage,
             room_bytes=self._limiting_room_bytes,

@@ -24,7 +24,7 @@ from kvstore.mvcc.hashing import FORM
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.server.requests.context import ApiContext
 from kvstore.server.services.differences import UNFINISHED, Differences, differences, is_unfinished
-from kvstore.server.services.published import change_published
+from kvstore.server.services.published import update_published
 from kvstore.storage.errors import StateError
 
 logger = logging.getLogger(__name__)
@@ -55,7 +55,7 @@ class StateComparison:
         """Participate until cancelled. This member must have published its name, which also clears the hash
         that it published before the restart."""
         # Publishing the hash version without a comparison number signals a new participant (see `_is_due`).
-        await change_published(self._context, hash_form=FORM)
+        await update_published(self._context, hash_form=FORM)
         self._store.on_comparison = self._begin
         self._ended_s = self._now_s()
         try:
@@ -69,7 +69,7 @@ class StateComparison:
                 self._evaluate_hashes()
                 if self._replica.leader == self._replica.node_id and self._is_due():
                     self._ended_s = self._now_s()
-                    await change_published(self._context, comparison=random.getrandbits(63) or 1)
+                    await update_published(self._context, comparison=random.getrandbits(63) or 1)
         finally:
             self._store.on_comparison = None
             if self._hash_task is not None:
@@ -115,7 +115,7 @@ class StateComparison:
 
     async def _publish_hash(self, number: int, hashing: asyncio.Task[int]) -> None:
         try:
-            await change_published(self._context, compared=number, state_hash=0, hash_form=UNFINISHED)
+            await update_published(self._context, compared=number, state_hash=0, hash_form=UNFINISHED)
             fields = {"compared": number, "state_hash": await hashing, "hash_form": FORM}
         except (ApiError, StateError) as error:
             logger.info("this member takes no part in a comparison of states: %s", error)
@@ -123,7 +123,7 @@ class StateComparison:
         finally:
             hashing.cancel()
         while True:  # the next comparison waits for this
-            if await change_published(self._context, **fields):
+            if await update_published(self._context, **fields):
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
 

@@ -26,7 +26,7 @@ from kvstore.server.requests.ack_metadata import refuse_ack_options
 from kvstore.server.requests.calls import Call, Method
 from kvstore.server.requests.context import ApiContext
 from kvstore.server.services import ack_status
-from kvstore.server.services.published import change_published
+from kvstore.server.services.published import update_published
 from raft import (
     AckPolicy,
     AckRequirement,
@@ -143,7 +143,7 @@ class AckService:
             return
         if context.replica.node_id not in context.store.published_members():
             raise TIMEOUT.error(applied="no")  # this member has only just started
-        if not await change_published(context, has_dismissed_recovery=True):
+        if not await update_published(context, has_dismissed_recovery=True):
             raise TIMEOUT.error(applied="unknown")
 
     async def set_labels(self, request: pb.AckSetLabelsRequest, call: Call) -> pb.AckSetLabelsResponse:

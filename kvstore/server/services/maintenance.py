@@ -136,11 +136,11 @@ class MaintenanceService:
             caller = context.access.describe_caller(call)
             action = "activated" if request.action == AlarmRequest.ACTIVATE else "disarmed"
             name, data = AlarmType.Name(request.alarm), change.SerializeToString()
-            with logged_if_applied(lambda: logger.warning("the alarm %s was %s by %s", name, action, caller)):
+            with logged_if_applied(lambda: logger.warning("the %s alarm was %s by %s", name, action, caller)):
                 changed = await context.propose(CommandKind.ALARM, call, change, data=data)
             assert isinstance(changed, AlarmResponse)
             if request.action == AlarmRequest.ACTIVATE:
-                await wait_propagated(context, call, f"the alarm {name} is active")
+                await wait_propagated(context, call, f"the {name} alarm is active")
             return context.with_header(changed)
         response = AlarmResponse()
         if request.action == AlarmRequest.GET:
@@ -229,11 +229,11 @@ def _delay_warnings(status: NodeStatus, names: Mapping[int, str]) -> Iterator[st
     A slow member whose own disk is fast has a slow network to the leader, or is overloaded.
     """
     if status.log_sync_s >= SLOW_S:
-        yield f"slow disk: a sync of the log takes {status.log_sync_s:.2g} s"
+        yield f"slow disk: syncing the log takes {status.log_sync_s:.2g} s"
     for member, delay_s in status.member_delays_s.items():
         if delay_s >= SLOW_S:
             name = names.get(member) or f"{member:x}"
-            yield f"slow member {name}: it has a write on its disk after {delay_s:.2g} s"
+            yield f"slow member {name}: writes reach its disk after {delay_s:.2g} s"
     for member in sorted(status.outpaced):
         yield f"{names.get(member) or f'{member:x}'}: {OUTPACED}"
 

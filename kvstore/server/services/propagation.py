@@ -51,12 +51,12 @@ async def wait_propagated(context: ApiContext, call: Call, change: str) -> None:
             await asyncio.wait(reachable, timeout=min(limit_s, settings.election_timeout_s))
         while not has_applied(replica.leader):  # the leader may change meanwhile
             if now_s() >= started_s + limit_s:
-                raise applied_fault(f"{change}, but the leader has not confirmed yet that it enforces that")
+                raise applied_fault(f"{change}, but the leader has not confirmed that it enforces this yet")
             await asyncio.sleep(POLL_S)
     finally:
         for member, poll in polls.items():
             if poll.cancel():
-                logger.warning("%s, but member %x has not confirmed that it enforces that", change, member)
+                logger.warning("%s, but member %x has not confirmed that it enforces this", change, member)
 
 
 async def _poll(query: Callable[[], Awaitable[list[bytes]]]) -> bool:

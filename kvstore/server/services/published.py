@@ -14,7 +14,7 @@ from raft import RaftError, Stopping
 logger = logging.getLogger(__name__)
 
 
-async def change_published(context: ApiContext, **changed: int) -> bool:
+async def update_published(context: ApiContext, **changed: int) -> bool:
     """Update fields of this member's existing PublishRequest. Return False if that failed or its outcome is
     unknown."""
     async with context.publishing:  # serializes the read-modify-write

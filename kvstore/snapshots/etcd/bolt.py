@@ -233,7 +233,7 @@ class BoltReader:
     def _elements(self, node: _Node) -> bytes:
         start, size_bytes = node.start + PAGE_HEADER.size, node.elements * ELEMENT_BYTES
         if start + size_bytes > node.end:
-            raise SnapshotDamaged(node.start, "the elements of a page do not fit it")
+            raise SnapshotDamaged(node.start, "a page's elements overflow the page")
         return self.read(start, size_bytes)
 
 

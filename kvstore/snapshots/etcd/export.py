@@ -36,8 +36,6 @@ ETCD_REQUEST_BYTES: Final = 1536 * 1024
 
 
 class Exported(NamedTuple):
-    """A summary of an exported snapshot."""
-
     revision: int
     compact_revision: int
     size_bytes: int
@@ -150,11 +148,11 @@ def _warnings(events: _Events, compact_revision: int, size_bytes: int) -> Iterat
         )
     if events.largest_bytes > ETCD_REQUEST_BYTES:
         yield (
-            f"a key and its value have {events.largest_bytes} bytes. etcd serves them, but needs a larger "
+            f"a key-value pair is {events.largest_bytes} bytes. etcd serves it, but needs a larger "
             "--max-request-bytes than its default to accept such writes"
         )
     if size_bytes > 0.8 * ETCD_QUOTA_BYTES:
         yield (
-            f"the database has {size_bytes} bytes, and by default etcd refuses writes at {ETCD_QUOTA_BYTES}. "
-            "Give it a larger --quota-backend-bytes"
+            f"the database is {size_bytes} bytes, and by default etcd refuses writes at {ETCD_QUOTA_BYTES}. "
+            "Start it with a larger --quota-backend-bytes"
         )

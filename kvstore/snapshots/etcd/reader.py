@@ -1,4 +1,4 @@
-"""Presents a snapshot of etcd as the records of a backup, so that it is verified and restored like one.
+"""Presents an etcd snapshot as the records of a backup, so that it is verified and restored like one.
 
 The records depend only on the file. This is required because members of a restored cluster compare only the
 file's hash.
@@ -42,17 +42,17 @@ SETTINGS_MAX: Final = 64
 """Maximum entries read from a settings or alarm bucket. etcd has fewer than ten."""
 
 _NO_HASH: Final = (
-    "it is a database of etcd without the SHA-256 of a snapshot. If it is the file member/snap/db of a "
-    "stopped member, give --skip-hash-check to `quorumlog snapshot restore` or `status`"
+    "it is an etcd database without the SHA-256 of a snapshot. If it is the member/snap/db file of a "
+    "stopped member, pass --skip-hash-check to `quorumlog snapshot restore` or `status`"
 )
-_MAY_LAG: Final = (
+_NO_HASH_WARNING: Final = (
     "the file has no hash, so damage to its values goes unnoticed. A member's database can also lag behind "
     "its cluster, and after a crash behind its own log: acknowledged writes may be missing"
 )
 
 
 class EtcdReader:
-    """Reads a snapshot of etcd, with the interface of `SnapshotReader`. Raises SnapshotUnusable, OSError and
+    """Reads an etcd snapshot, with the interface of `SnapshotReader`. Raises SnapshotUnusable, OSError and
     sqlite3.Error."""
 
     def __init__(
@@ -75,7 +75,7 @@ class EtcdReader:
         self._bolt = BoltReader(file, size_bytes)
         self._digest = self._verified_digest(file, skip_hash_check)
         if self._bolt.bucket(schema.KEY) is None or self._bolt.bucket(schema.META) is None:
-            raise SnapshotUnusable("it is a bbolt database, but not one of etcd")
+            raise SnapshotUnusable("it is a bbolt database, but not an etcd database")
         meta = self._settings(schema.META)
         self._check_version(meta.get(schema.STORAGE_VERSION))
         self._check_names()
@@ -141,7 +141,7 @@ class EtcdReader:
         if not hash_bytes:
             if not skip_hash_check:
                 raise SnapshotUnusable(_NO_HASH)
-            self._warnings.append(_MAY_LAG)
+            self._warnings.append(_NO_HASH_WARNING)
         digest = schema.sha256_of(file, end, self._on_progress)
         if hash_bytes and file.read(DIGEST_BYTES) != digest:
             raise SnapshotDamaged(end, "the SHA-256 of the file is wrong")
@@ -158,7 +158,7 @@ class EtcdReader:
         if int(match[1]) > schema.NEWEST_MINOR:
             self._warnings.append(
                 f"{what} is newer than etcd 3.{schema.NEWEST_MINOR}, the last release that was tested. The "
-                "file holds nothing unknown, but compare the keys after the move"
+                "file contains no unknown data, but compare the keys after migrating"
             )
 
     def _check_names(self) -> None:
@@ -183,7 +183,7 @@ class EtcdReader:
             schema.parse(AlarmMember, alarm.key, alarm.offset).alarm == AlarmType.CORRUPT for alarm in alarms
         ):
             self._warnings.append(
-                "etcd had raised the alarm CORRUPT: its members differed, and this one may be wrong"
+                "etcd had raised a CORRUPT alarm: its members diverged, and this one's data may be wrong"
             )
 
     def _changes(self) -> Iterator[Change]:

@@ -2,7 +2,7 @@
 
     bucket       key                                        value
     -----------  -----------------------------------------  ------------------------------------------------
-    key          main revision, `_`, sub-revision, and `t`  mvccpb.KeyValue; of a delete only with the key
+    key          main revision, `_`, sub-revision, and `t`  mvccpb.KeyValue; only the key for a delete
                  for a delete
     meta         scheduledCompactRev, finishedCompactRev    a revision, in the same form
                  consistent_index, term                     the last applied entry of the log
@@ -19,7 +19,7 @@ Numbers have 8 bytes, big endian. The other buckets describe the members, which 
 This is the complete schema of etcd 3.4 to 3.7. A snapshot that holds anything else is rejected, since the
 conversion would drop that data.
 
-The current revision is not stored. It is the largest of 1, that of the last change, and the compact revision.
+The current revision is not stored. It is max(1, the last change's revision, the compact revision).
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ def check_fields(message: Message, offset: int) -> None:
 def unknown(what: str) -> SnapshotVersionUnknown:
     """Return the error for a snapshot with contents outside this schema."""
     return SnapshotVersionUnknown(
-        f"it cannot be read whole: {what} is unknown to this program, which reads snapshots of etcd 3.4 to "
+        f"it cannot be fully read: {what} is unknown to this program, which reads snapshots of etcd 3.4 to "
         f"3.{NEWEST_MINOR}. Use a newer quorumlog, or save the snapshot with one of these releases"
     )
 

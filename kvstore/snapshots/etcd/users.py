@@ -31,7 +31,7 @@ def from_etcd(
     """Build the auth state from etcd's three auth buckets. Raises SnapshotUnusable."""
     enabled = settings.get(schema.AUTH_ENABLED)
     if enabled and enabled.value not in (b"\x00", b"\x01"):
-        raise SnapshotDamaged(enabled.offset, "it does not say whether authentication is enabled")
+        raise SnapshotDamaged(enabled.offset, "the authEnabled setting is invalid")
     state = AuthState(
         enabled=enabled is not None and enabled.value == b"\x01",
         revision=max(schema.parse_number(settings.get(schema.AUTH_REVISION)), FIRST_REVISION),
@@ -79,7 +79,7 @@ def _convert_user(entry: Entry, known_roles: Container[str], revision: int, warn
     password_hash = b"" if user.options.no_password else user.password
     if password_hash and not is_valid_hash(password_hash):
         raise SnapshotUnusable(
-            f"the password of the user {name!r} is not a bcrypt hash with a cost of 4 to 14. Lower etcd's "
+            f"the password of user {name!r} is not a bcrypt hash with a cost of 4 to 14. Lower etcd's "
             "--bcrypt-cost, set the password again, and save a new snapshot"
         )
     roles = sorted({role for role in user.roles if role in known_roles})

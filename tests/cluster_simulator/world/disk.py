@@ -7,7 +7,7 @@ import random
 import time
 from collections import defaultdict, deque
 
-from kvstore.storage.backpressure import LEVEL0_TABLES_USUAL
+from kvstore.storage.backpressure import LEVEL0_COMPACTION_TRIGGER
 from raft.runtime.worker import run_in
 from tests.cluster_simulator.world.loop import PROCESS
 
@@ -53,7 +53,7 @@ class Disk:
         self.databases = [each for each in self.databases if not each.closed]
         for database in self.databases:
             for _ in range(10_000):  # a damaged table stops compactions for good
-                if int(database.get_property(b"leveldb.num-files-at-level0")) < LEVEL0_TABLES_USUAL:
+                if int(database.get_property(b"leveldb.num-files-at-level0")) < LEVEL0_COMPACTION_TRIGGER:
                     break
                 time.sleep(0.001)
 

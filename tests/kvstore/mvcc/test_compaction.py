@@ -286,10 +286,10 @@ async def test_waiting_callers_get_an_error_when_the_store_closes(store: Store) 
     waiting = asyncio.ensure_future(store.wait_swept(3))
     await asyncio.sleep(0)
     store.close()
-    with pytest.raises(ApiError, match="This member stops") as caught:
+    with pytest.raises(ApiError, match="This member is stopping") as caught:
         await waiting
     assert caught.value.applied == "yes"
-    with pytest.raises(ApiError, match="This member stops"):
+    with pytest.raises(ApiError, match="This member is stopping"):
         await store.wait_swept(3)
 
 

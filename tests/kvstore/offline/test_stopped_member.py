@@ -124,7 +124,7 @@ def test_a_lost_restored_state_is_refused(directory: DataDirectory, tmp_path: Pa
 
 
 def test_a_state_of_another_cluster_is_refused(directory: DataDirectory, tmp_path: Path) -> None:
-    with pytest.raises(StateFailed, match="not what this member was restored to"):
+    with pytest.raises(StateFailed, match="not from this member's backup"):
         stopped(directory, tmp_path / "work", base=bytes(40))
 
 

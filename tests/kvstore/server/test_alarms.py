@@ -124,7 +124,7 @@ async def test_changes_of_alarms_are_logged(context: ApiContext, caplog) -> None
     for request in activate(NOSPACE), disarm(NOSPACE), disarm(NOSPACE):
         await ask(context, ALARM, request)
     assert [line for line in caplog.messages if "alarm" in line] == [
-        f"the alarm NOSPACE was {action} by a client" for action in ("activated", "disarmed")
+        f"the NOSPACE alarm was {action} by a client" for action in ("activated", "disarmed")
     ]
 
 

@@ -11,7 +11,7 @@ from kvstore.pb.rpc_pb2 import CompactionRequest, DefragmentRequest, PutRequest
 from kvstore.server import ApiContext
 from kvstore.server.requests.disk_admission import Shortage
 from kvstore.server.services import maintenance
-from kvstore.server.services.published import change_published
+from kvstore.server.services.published import update_published
 from kvstore.store import Store
 from kvstore.tasks.publication import publish_member
 from tests.support.kvstore.helpers import fill, until
@@ -75,7 +75,7 @@ async def test_it_succeeds_before_work_that_takes_too_long_which_goes_on(
 async def test_it_waits_for_the_end_of_a_shortage(context: ApiContext, monkeypatch, is_own: bool) -> None:
     async def set_shortage(shortage: Shortage) -> None:
         if is_own:
-            await change_published(context, shortage=shortage)
+            await update_published(context, shortage=shortage)
         else:
             context.shortages = {5: shortage} if shortage else {}
 

@@ -158,9 +158,9 @@ def test_the_status_names_what_makes_writes_slow(server: LocalServer, client: Cl
     assert list(client.call("Maintenance/Status", StatusRequest()).errors) == []
     server.replica.log_sync_s, server.replica.member_delays_s = 0.75, {own: 2.0, 0xB: 0.512}
     assert list(client.call("Maintenance/Status", StatusRequest()).errors) == [
-        "slow disk: a sync of the log takes 0.75 s",
-        "slow member n1: it has a write on its disk after 2 s",
-        "slow member b: it has a write on its disk after 0.51 s",
+        "slow disk: syncing the log takes 0.75 s",
+        "slow member n1: writes reach its disk after 2 s",
+        "slow member b: writes reach its disk after 0.51 s",
     ]
 
 

@@ -238,7 +238,7 @@ async def test_a_cut_or_flipped_backup_is_not_restored(store: Store, tmp_path: P
 def test_foreign_records_and_formats_are_refused(tmp_path: Path) -> None:
     header = SnapshotHeader(2, 1, 1, 1, 1, 1, -1, 0)
     forged = encode_backup(header, [(META_BASE, b"forged")])
-    with pytest.raises(SnapshotDamaged, match="no snapshot has"):
+    with pytest.raises(SnapshotDamaged, match="cluster-specific record"):
         restored(forged, tmp_path / "a")
     newer = encode_backup(header._replace(state_format=99), [])
     with pytest.raises(SnapshotVersionUnknown, match="format 99"):
@@ -252,13 +252,13 @@ async def test_a_member_insists_on_its_restored_state(store: Store, tmp_path: Pa
     base = restored(await taken(store), path)
     with pytest.raises(StateFailed, match="is from a backup, but this member is not"):
         open_or_rebuild(str(path))
-    with pytest.raises(StateFailed, match="not what this member was restored to"):
+    with pytest.raises(StateFailed, match="not from this member's backup"):
         open_or_rebuild(str(path), base=Base(b"other".ljust(32), 0).packed())
     (path / "slot-000001" / "CORRUPT").touch()
     for lost in (tmp_path / "empty", path, path):  # and it stays so, start after start
         copy = open_or_rebuild(str(lost), base=base)
         assert copy.is_lost
-        with pytest.raises(StateFailed, match="not what this member was restored to"):
+        with pytest.raises(StateFailed, match="not from this member's backup"):
             copy.apply([], 1)
         with pytest.raises(ApiError, match="has lost its state") as caught:
             copy.get_nowait(b"k001")

@@ -275,15 +275,15 @@ def test_a_manifest_that_has_lost_a_flush_is_refused(sender, other):
 
 @pytest.mark.parametrize("name", ["../000001.ldb", "/000001.ldb", "DISPOSABLE", "000001.ldb\n", ""])
 def test_other_names_are_refused(other, name):
-    assert_refused(other, chunks_of({name: b"x"}), "no part of a state's file")
+    assert_refused(other, chunks_of({name: b"x"}), "does not belong to a state file")
 
 
 def test_gaps_and_repetitions_are_refused(sender, other):
     chunks = taken(sender)
-    assert_refused(other, chunks[:3] + chunks[4:], "does not follow")
-    assert_refused(other, chunks[:4] + chunks[3:], "does not follow")
+    assert_refused(other, chunks[:3] + chunks[4:], "out of sequence")
+    assert_refused(other, chunks[:4] + chunks[3:], "out of sequence")
     assert_refused(other, chunks[:-1], "incomplete")
-    assert_refused(other, [SnapshotChunk(MARKER, b"")], "no part")
+    assert_refused(other, [SnapshotChunk(MARKER, b"")], "does not belong")
 
 
 def test_a_truncated_file_is_not_sent(sender):

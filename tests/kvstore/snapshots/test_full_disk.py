@@ -61,7 +61,7 @@ async def test_on_a_full_disk_the_tables_of_a_reader_go_when_it_leaves(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nothing else is written then, and LevelDB would keep them."""
-    monkeypatch.setattr(sweeper, "DISCARD_PAUSE_S", 0.0)
+    monkeypatch.setattr(sweeper, "FORCED_FLUSH_INTERVAL_S", 0.0)
     fill(store, *(PutRequest(key=b"%d" % i, value=os.urandom(100_000)) for i in range(30)))
     store.flush()
     store.start()

@@ -186,7 +186,7 @@ def test_a_slot_without_its_own_pointer_is_no_empty_state(tmp_path: Path) -> Non
     """Without its file CURRENT, LevelDB makes a new database, whatever else is there."""
     path = state_with_one_put(tmp_path)
     os.unlink(os.path.join(active_slot(path), "CURRENT"))
-    with pytest.raises(StateCorrupt, match="no state is there"):
+    with pytest.raises(StateCorrupt, match="which holds no state"):
         Store(path)
 
 

@@ -517,7 +517,7 @@ def test_chunks_out_of_order_are_refused(store: Store, other: Store, small_chunk
         [*chunks[:3], *chunks[4:]],
         [*chunks[:3], chunks[4], chunks[3]],
     ):
-        with pytest.raises(ValueError, match="does not follow"):
+        with pytest.raises(ValueError, match="out of sequence"):
             written(other, wrong)
     for count in range(1, len(chunks)):
         with pytest.raises(ValueError):
@@ -578,7 +578,7 @@ def test_a_state_without_what_was_applied_here_is_refused_and_ends_this_member(
     sink = other.begin_restore()
     for chunk in taken(store):
         sink.write(chunk.data)
-    with pytest.raises(HistoriesDiverged, match="revision 102 differs there"):
+    with pytest.raises(HistoriesDiverged, match="revision 102 differs"):
         sink.finish()
     assert [type(failure) for failure in failures] == [HistoriesDiverged]
 

@@ -29,7 +29,7 @@ from kvstore.server import ApiContext, answer, build_methods
 from kvstore.server.requests import alarms
 from kvstore.server.requests import disk_admission as room
 from kvstore.server.requests.disk_admission import DiskLimit, Shortage
-from kvstore.server.services.published import change_published
+from kvstore.server.services.published import update_published
 from kvstore.storage.leveldb import compact_range
 from kvstore.storage.usage import Usage
 from kvstore.store import Store
@@ -199,7 +199,7 @@ async def test_any_member_counts_while_it_is_there(member: Member, monkeypatch: 
     replica.node_id = OTHER
     other = ApiContext(member.store, replica)
     await publish_member(other, "n5", ())
-    assert await change_published(other, shortage=Shortage.QUOTA)
+    assert await update_published(other, shortage=Shortage.QUOTA)
     replica.node_id = own
     connected = {OTHER}
     monkeypatch.setattr(replica, "status", lambda: LocalStatus(connected=frozenset(connected)))
@@ -239,7 +239,7 @@ async def test_the_others_know_how_much_room_a_small_disk_has(
     await publish_member(small._context, "n5", ())
     await small.check()
     assert small._needs_publishing()
-    assert await change_published(small._context, room_bytes=5000)
+    assert await update_published(small._context, room_bytes=5000)
     assert not small._needs_publishing()
 
     replica.node_id = own
@@ -339,9 +339,9 @@ async def test_a_disk_that_cannot_be_measured_changes_nothing(
 
 async def test_what_cannot_be_published_is_tried_again(member: Member) -> None:
     member.replica.failure = NoQuorum()
-    assert not await change_published(member.context, shortage=Shortage.DISK)
+    assert not await update_published(member.context, shortage=Shortage.DISK)
     member.replica.failure = None
-    assert await change_published(member.context, shortage=Shortage.DISK)
+    assert await update_published(member.context, shortage=Shortage.DISK)
 
 
 class Trio:
@@ -600,7 +600,7 @@ async def test_a_restart_keeps_the_verdict_on_the_quota_until_the_garbage_is_kno
         fill(store, PutRequest(key=b"large", value=bytes(20_000)))
         context = Member(store).context
         await publish_member(context, "n1", ())
-        await change_published(context, shortage=before)
+        await update_published(context, shortage=before)
         store.flush()
     with closing(Store(str(tmp_path))) as store:
         member = Member(store)

@@ -165,7 +165,7 @@ def test_warnings() -> None:
         ({"key": put(2**62, b"a")}, "a revision is invalid"),
         ({"key": {revision(2): b"\xff"}}, "KeyValue cannot be parsed"),
         ({"lease": lease(7, 0)}, "a lease is invalid"),
-        ({"auth": {b"authEnabled": b"\x03"}}, "whether authentication is enabled"),
+        ({"auth": {b"authEnabled": b"\x03"}}, "authEnabled setting is invalid"),
         ({"authUsers": user(b"slow", password=HASH.replace(b"04", b"15"))}, "'slow' .* cost of 4 to 14"),
         ({"authUsers": user(b"\xff")}, "not UTF-8"),
         ({"authUsers": user(b"x" * 513)}, "at most 512 bytes"),
@@ -199,7 +199,7 @@ def with_field_15(bucket: Bucket) -> Bucket:
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_a_snapshot_that_cannot_be_read_whole_is_refused(buckets: dict[str, Bucket], what: str) -> None:
-    with pytest.raises(SnapshotUnusable, match=f"cannot be read whole: {what}.* etcd 3.4 to 3.7"):
+    with pytest.raises(SnapshotUnusable, match=f"cannot be fully read: {what}.* etcd 3.4 to 3.7"):
         read(snapshot(**buckets))
 
 
@@ -214,7 +214,7 @@ def test_a_snapshot_with_nothing_unknown_is_read(version: bytes, is_newer: bool)
 
 
 def test_a_database_of_another_program_is_refused() -> None:
-    with pytest.raises(SnapshotUnusable, match="not one of etcd"):
+    with pytest.raises(SnapshotUnusable, match="not an etcd database"):
         read(database({b"data": {}}), skip_hash_check=True)
 
 
