@@ -68,7 +68,7 @@ def add_arguments(subparsers: Any) -> None:
     leases.add_argument(
         "--skip-missing-leases",
         action="store_true",
-        help="grant and renew no lease, and skip the keys whose lease the cluster does not have",
+        help="do not grant or renew leases; skip keys whose lease is missing from the cluster",
     )
     leases.add_argument(
         "--drop-leases", action="store_true", help="write all keys without a lease, so that none expires"
@@ -196,12 +196,13 @@ def _report_failure(args: argparse.Namespace, importer: Importer, spool: Spool, 
     is_partial = importer.written > 0 and not args.dry_run
     if not is_partial and not isinstance(error, RequestRefused):
         raise error
-    place = f"{input_name(args.file)}: line {importer.line}"
+    location = f"{input_name(args.file)}: line {importer.line}"
     if not is_partial:
-        complain(_COMMAND, f"nothing was written: {place}: {error}{login_hint(error)}")
+        complain(_COMMAND, f"nothing was written: {location}: {error}{login_hint(error)}")
         return Exit.REFUSED
     complain(
-        _COMMAND, f"{_progress_text(importer, spool)}. The next write ({place}): {error}{login_hint(error)}"
+        _COMMAND,
+        f"{_progress_text(importer, spool)}. The next write ({location}): {error}{login_hint(error)}",
     )
     return Exit.UNKNOWN
 

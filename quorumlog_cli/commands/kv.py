@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 _PUT_HELP = """\
 Set KEY to VALUE and print OK once a majority has it on disk.
 
-The value is the argument or, if that is absent or "-", standard input to its end, byte for byte.
+If VALUE is omitted or is "-", the value is read from standard input, byte for byte.
 """
 
 _PUT_EXAMPLES = """\
@@ -99,7 +99,7 @@ def add_arguments(subparsers: Any) -> None:
         type=word,
         choices=("l", "s"),
         default="l",
-        help="l: linearizable, sees every write that was acknowledged before (default); s: serializable, "
+        help="l: linearizable, sees every previously acknowledged write (default); s: serializable, "
         "reads the state of one member, which may be stale",
     )
     get.add_argument(
@@ -116,7 +116,7 @@ def add_arguments(subparsers: Any) -> None:
         subparsers, "del", run_delete, "delete a key or a range", _DELETE_HELP, _DELETE_EXAMPLES
     )
     define_delete(delete)
-    delete.add_argument("--dry-run", action="store_true", help="print the same, but delete nothing")
+    delete.add_argument("--dry-run", action="store_true", help="show the result without deleting anything")
     add_repair_option(delete)
     add_ack_options(delete)
     for parser in (put, get, delete):
@@ -204,13 +204,13 @@ def put_operation(args: argparse.Namespace, value: bytes, *, is_hex: bool) -> Pu
     if not key:
         raise UsageError("KEY must not be empty")
     if value and args.ignore_value:
-        raise UsageError("--ignore-value and a value exclude each other")
+        raise UsageError("--ignore-value cannot be used with a value")
     if args.lease and args.ignore_lease:
-        raise UsageError("--ignore-lease and --lease exclude each other")
+        raise UsageError("--ignore-lease and --lease are mutually exclusive")
     if args.ttl == 0:
         raise UsageError("--ttl must be at least 1 s")
     if args.ttl and (args.lease or args.ignore_lease):
-        raise UsageError("--ttl excludes --lease and --ignore-lease")
+        raise UsageError("--ttl cannot be used with --lease or --ignore-lease")
     return Put(key, value, args.lease, args.prev_kv, args.ignore_value, args.ignore_lease, args.ttl)
 
 
@@ -239,7 +239,7 @@ def delete_operation(args: argparse.Namespace, *, is_hex: bool) -> Delete:
 
     if args.range_end is not None and not (args.range or args.prefix or args.from_key):
         raise UsageError(
-            "two keys are given, so nothing was deleted. Use one `del` for each key, or add --range to "
+            "two keys were given, so nothing was deleted. Use one `del` for each key, or add --range to "
             "delete all keys from the first up to the second"
         )
     selected = bounds(args, is_hex=is_hex)
@@ -256,9 +256,9 @@ def bounds(args: argparse.Namespace, *, is_hex: bool) -> tuple[bytes, bytes]:
     """Return the key and the range end that the arguments specify."""
     key = to_bytes(args.key, is_hex=is_hex)
     if args.prefix and args.from_key:
-        raise UsageError("--prefix and --from-key exclude each other")
+        raise UsageError("--prefix and --from-key are mutually exclusive")
     if args.range_end is not None and (args.prefix or args.from_key):
-        raise UsageError("RANGE_END excludes --prefix and --from-key")
+        raise UsageError("RANGE_END cannot be used with --prefix or --from-key")
     if args.prefix:
         return prefix_range(key)
     if args.from_key:
@@ -271,9 +271,6 @@ def bounds(args: argparse.Namespace, *, is_hex: bool) -> tuple[bytes, bytes]:
     if range_end <= key:
         raise UsageError("RANGE_END must be greater than KEY (in byte order)")
     return key, range_end
-
-
-# The commands.
 
 
 def run_put(args: argparse.Namespace) -> Exit:
@@ -324,11 +321,11 @@ def _put_leader_acked(args: argparse.Namespace, operation: Put) -> Exit:
 def _read_value(args: argparse.Namespace) -> bytes:
     if args.ignore_value:
         if args.value is not None or args.from_file is not None:
-            raise UsageError("--ignore-value and a value exclude each other")
+            raise UsageError("--ignore-value cannot be used with a value")
         return b""
     if args.from_file is not None:
         if args.value is not None:
-            raise UsageError("give the value or --from-file, not both")
+            raise UsageError("pass either a value or --from-file, not both")
         return read_input(args.from_file)
     if args.value is None or args.value == "-":
         return read_input(None)
@@ -337,9 +334,9 @@ def _read_value(args: argparse.Namespace) -> bytes:
 
 def run_get(args: argparse.Namespace) -> Exit:
     if args.keys_only and args.print_value_only:
-        raise UsageError("--keys-only and --print-value-only exclude each other")
+        raise UsageError("--keys-only and --print-value-only are mutually exclusive")
     if args.count_only and (args.keys_only or args.print_value_only):
-        raise UsageError("--count-only excludes --keys-only and --print-value-only")
+        raise UsageError("--count-only cannot be used with --keys-only or --print-value-only")
     key, range_end = bounds(args, is_hex=args.hex)
     quick = quick_get(args, key, range_end)
     if quick is not None:

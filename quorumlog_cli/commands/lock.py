@@ -26,22 +26,21 @@ _LOCK_HELP = """\
 Wait until nobody else has the lock NAME, take it, print its key and its fencing token, and hold it until
 interrupted. `etcdctl lock` uses the same locks.
 
-With "-- PROGRAM", run PROGRAM without a shell instead, and release the lock when it ends. It finds the token
-in its environment, as QUORUMLOG_LOCK_TOKEN. If this command is interrupted or loses the lock, or a signal
-ends PROGRAM, it first ends PROGRAM and all its descendants. If PROGRAM fails, the exit status is 6.
+With "-- PROGRAM", run PROGRAM without a shell instead, and release the lock when it ends. The token is passed
+in the QUORUMLOG_LOCK_TOKEN environment variable. If this command is interrupted or loses the lock, or a
+signal kills PROGRAM, it first terminates PROGRAM and its descendants. If PROGRAM fails, the exit status is 6.
 
 --wait limits the wait for the lock, and --timeout only each request. If others keep the lock, the exit status
 is 5. If the cluster is unavailable, it is 3 or 4. PROGRAM is not run in either case.
 
-The token of each holder is larger than those of all holders before. Send it with every write to other
-systems, and let them reject smaller ones: a holder may be paused, and resume after somebody else has taken
-the lock.
+Each holder gets a larger token than all previous holders. Send it with every write to other systems, and have
+them reject smaller ones: a holder may be paused, and resume after someone else has taken the lock.
 """
 
 _LOCK_EXAMPLES = """\
 examples:
   quorumlog lock backup -- ./backup.sh           never two at a time
-  quorumlog lock backup --wait 0 -- ./backup.sh  skip it if it still runs
+  quorumlog lock backup --wait 0 -- ./backup.sh  skip it if it is still running
   quorumlog lock backup --ttl 60                 if this holder dies, others wait for up to a minute
 """
 
@@ -50,12 +49,11 @@ Campaign in the leader election NAME, and wait until elected. Then print the key
 and lead until interrupted. VALUE tells others who leads, such as an address. `etcdctl elect` takes part in
 the same elections.
 
-With "-- PROGRAM", run PROGRAM without a shell instead, and resign when it ends. It finds the token in its
-environment, as QUORUMLOG_ELECT_TOKEN. If this command is interrupted or loses the leadership, it first ends
+With "-- PROGRAM", run PROGRAM without a shell instead, and resign when it ends. The token is passed in the
+QUORUMLOG_ELECT_TOKEN environment variable. If this command is interrupted or loses leadership, it first stops
 PROGRAM and all its descendants. If PROGRAM fails, the exit status is 6.
 
-The token of each leader is larger than those of all leaders before. `quorumlog lock --help` says what it is
-for.
+Each leader gets a larger token than all previous leaders. See `quorumlog lock --help` for how to use it.
 """
 
 _ELECT_EXAMPLES = """\
@@ -117,7 +115,7 @@ def run_elect(args: argparse.Namespace) -> Exit:
     if args.value is not None or args.program:
         raise UsageError("--listen takes neither VALUE nor a program: it does not campaign")
     if args.wait is not None:
-        raise UsageError("--listen and --wait exclude each other")
+        raise UsageError("--listen and --wait are mutually exclusive")
 
     async def action(client: Client, output: Output) -> None:
         async with aclosing(client.watch_leader(os.fsencode(args.name))) as leaders:
@@ -145,7 +143,7 @@ def _hold(args: argparse.Namespace, value: bytes | None) -> Exit:
     async def hold(client: Client, output: Output) -> Exit:
         lock = client.elect(os.fsencode(args.name), value or b"", ttl_s=args.ttl, timeout_s=args.wait)
         notice = _notify_later(
-            f"quorumlog {args.command}", "waiting: others were first, or no leader answers"
+            f"quorumlog {args.command}", "waiting: others are ahead, or the cluster is not responding"
         )
         with Interrupts() as interrupts:
             async with lock as held:

@@ -16,9 +16,8 @@ if TYPE_CHECKING:
     from kvstore.client import Client
 
 _HELP = """\
-List the keys that begin with PREFIX, each up to the next "/". Keys that are the same up to there share one
-line, which ends with "/", like a directory. The time that this takes depends on the number of lines, not on
-the number of keys below them.
+List the keys that begin with PREFIX, each up to the next "/". Keys that match up to that point share one
+line, which ends with "/", like a directory. The running time depends on the number of lines, not of keys.
 
 As JSON, each line is {"key":...} or {"prefix":...}.
 """
@@ -33,8 +32,8 @@ examples:
 
 def add_arguments(subparsers: Any) -> None:
     parser = add_command(subparsers, "ls", run_ls, "list one level of keys", _HELP, _EXAMPLES)
-    parser.add_argument("prefix", metavar="PREFIX", nargs="?", default="", help="what the keys begin with")
-    parser.add_argument("--separator", metavar="TEXT", help="what ends a level (default: /)")
+    parser.add_argument("prefix", metavar="PREFIX", nargs="?", default="", help="the key prefix to list")
+    parser.add_argument("--separator", metavar="TEXT", help="the level separator (default: /)")
     add_scan_options(parser)
     parser.add_argument("--hex", action="store_true", help="keys and the separator are hexadecimal")
 

@@ -55,24 +55,23 @@ example:
 """
 
 _REMOVE_HELP = """\
-Remove a member permanently. Its process exits as soon as it learns of that, and its data directory is useless
-then. The cluster refuses if the remaining members that are reachable would not form a majority.
+Remove a member permanently. Its process exits as soon as it finds out, and its data directory cannot be
+reused. The cluster refuses if the remaining reachable members would not form a majority.
 
 This also works for a member that --target-voters has evicted already: its machine then no longer rejoins.
 """
 
 _UPDATE_HELP = """\
-Tell the other members a new address of MEMBER. It must listen there: restart it with other
---listen-peer-urls, or let it listen at both addresses beforehand.
+Change the address at which the other members reach MEMBER. It must listen there: restart it with the new
+--listen-peer-urls, or have it listen on both addresses beforehand.
 """
 
 _PROMOTE_HELP = """\
-Turn a learner into a voter. The cluster refuses while the learner is still far behind the leader: retry
-later.
+Turn a learner into a voter. This fails while the learner is far behind the leader: retry later.
 """
 
 _REPLACE_HELP = """\
-Replace MEMBER by a new member in one step, for example after its disk was lost. Print the settings with
+Replace MEMBER with a new member in one step, for example after its disk was lost. Print the settings with
 which to start the new one, as `add` does. It may have the same peer URLs, but always gets a new id. etcd
 does not support this: there, remove the old member and add the new one.
 """
@@ -120,7 +119,7 @@ def add_arguments(subparsers: Any) -> None:
     promote.add_argument("member", metavar="MEMBER", help=_MEMBER_ARGUMENT_HELP)
 
     replace = add_command(
-        commands, "member replace", run_replace, "replace a member by a new one", _REPLACE_HELP
+        commands, "member replace", run_replace, "replace a member with a new one", _REPLACE_HELP
     )
     replace.add_argument("member", metavar="MEMBER", help=_MEMBER_ARGUMENT_HELP)
     replace.add_argument("name", metavar="NAME", help="name of the new member")
@@ -227,7 +226,7 @@ async def run_update(args: argparse.Namespace, client: Client, output: Output) -
 async def run_promote(args: argparse.Namespace, client: Client, output: Output) -> None:
     member_id = await find_member(client, args.member)
     result = await client.member_promote(member_id)
-    _print_changed(output, result, f"member {member_id:x} is a voter now in")
+    _print_changed(output, result, f"member {member_id:x} is now a voter in")
 
 
 @with_client(is_write=False)
@@ -277,7 +276,7 @@ def _resolve_member(members: Sequence[Member], text: str) -> int:
         return named[0]
     if named:
         ids = ", ".join(f"{member_id:x}" for member_id in named)
-        raise UsageError(f"several members are called {text}: {ids}; give the id")
+        raise UsageError(f"several members are called {text}: {ids}; specify the id")
     if not member_id:
         raise _unknown_member_error(members, text)
     return member_id
@@ -295,7 +294,7 @@ def _parse_id(text: str) -> int:
 def _unknown_member_error(members: Sequence[Member], text: str) -> UsageError:
     nameless = [f"{m.member_id:x} ({', '.join(m.peer_urls)})" for m in members if not m.name]
     hint = f". A member may have no name until it has started: {'; '.join(nameless)}" if nameless else ""
-    return UsageError(f"no member is called {text}, and it is not an id in hexadecimal{hint}")
+    return UsageError(f"no member is called {text}, and it is not a hexadecimal id{hint}")
 
 
 def _check_name(name: str) -> None:

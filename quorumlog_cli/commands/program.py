@@ -84,6 +84,6 @@ class Interrupts:
                 if status is None or status < 0 or terminated.is_set():
                     await descendants.terminate_all()
         if status:
-            complain(f"quorumlog {command}", f"{program[0]} ended with status {status}")
+            complain(f"quorumlog {command}", f"{program[0]} exited with status {status}")
             return Exit.AFTERWARDS
         return Exit.OK

@@ -34,11 +34,11 @@ EXIT_CONFIG: Final = 2
 
 _VIOLATION_HELP: Final = (
     "This is a bug in this program. Writes that were not answered may or may not have been applied. "
-    "What to do: report it with the log of this member, and start it again"
+    "What to do: report it with this member's log, and restart the member"
 )
 
 _EPILOG: Final = f"""\
-You can also give every flag as an environment variable (QUORUMLOG_DATA_DIR for --data-dir), or without its
+You can also set every flag as an environment variable (QUORUMLOG_DATA_DIR for --data-dir), or without its
 dashes in the TOML file of --config-file. A flag overrides a variable, and a variable overrides the file. An
 empty variable counts as not set.
 
@@ -56,7 +56,7 @@ example, the first of three members on one machine:
     --listen-client-urls http://127.0.0.1:2379 --listen-peer-urls http://127.0.0.1:2380 \\
     --initial-cluster n1=http://127.0.0.1:2380,n2=http://127.0.0.1:2390,n3=http://127.0.0.1:2400
 
-a fourth member for the running cluster (`quorumlog member add` prints its particular settings):
+a fourth member for the running cluster (`quorumlog member add` prints its settings):
   quorumlog member add n4 --peer-urls http://127.0.0.1:2410
   quorumlog serve --name n4 ... --initial-cluster-state existing --initial-cluster n1=...,n2=...,n3=...,n4=...
 
@@ -83,8 +83,8 @@ def run(args: argparse.Namespace) -> int:
     try:
         config = load(args, os.environ)
     except ConfigError as error:
-        for fault in error.faults:
-            _complain(fault)
+        for problem in error.faults:
+            _complain(problem)
         return EXIT_CONFIG
     log_to_standard_error(logging.getLevelNamesMapping()[config.log_level.upper()])
     for warning in config.warnings:
@@ -94,8 +94,8 @@ def run(args: argparse.Namespace) -> int:
     try:
         run_to_end(MemberProcess(config, _complain).run())
     except ConfigError as error:
-        for fault in error.faults:
-            _complain(fault)
+        for problem in error.faults:
+            _complain(problem)
         return EXIT_CONFIG
     except MemberRemoved as error:
         _complain(f"{error}. {_removed_help(config)}")
@@ -156,7 +156,7 @@ def _removed_help(config: ServeConfig) -> str:
     if config.auto_join and config.target_voters:
         return (
             "A member that the leader has removed as dead rejoins by itself, if it reaches its cluster "
-            "(`quorumlog manual membership` has the exceptions). One that an operator has removed stays out: "
+            "(`quorumlog manual membership` has the exceptions). One that an operator has removed does not: "
             f"retire this machine, or start it again once {config.data_dir} is moved away"
         )
     return (
@@ -173,7 +173,7 @@ def _rejoin_instructions(change: str, config: ServeConfig) -> str:
     name = shlex.quote(config.name)
     names = name if change == "add" else f"{name} {name}"
     return (
-        f"`quorumlog member {change} {names} --peer-urls {','.join(urls)}`, and then a start with the "
+        f"`quorumlog member {change} {names} --peer-urls {','.join(urls)}`, followed by a restart with the "
         f"settings that it prints, once {config.data_dir} is renamed. Keep that directory until you have "
         "checked that the cluster has your data"
     )

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from raft import ReplayedLog
 
 _SAVE_HELP = """\
-Save the whole store of the cluster, with its history, to FILE. Writes continue meanwhile. The backup shows
-the store at one moment, and has every write that was acknowledged before the command began. FILE appears only
+Save the whole store of the cluster, with its history, to FILE. Writes continue meanwhile. The backup is a
+point-in-time copy, and includes every write that was acknowledged before the command began. FILE appears only
 once it is complete, verified and on disk; until then it is FILE.part. --timeout applies to each chunk, not
 the whole transfer.
 
@@ -39,7 +39,7 @@ not modified.
 If its state is damaged and no other member is left, add --salvage. That saves the current version of every
 key that is intact, with the leases, users and roles but without the history, and lists what is lost.
 
-With --from, save a moment of the archive that `quorumlog snapshot follow` keeps, without asking the cluster.
+With --from, save a point in time from the archive of `quorumlog snapshot follow`, without asking the cluster.
 That needs space next to FILE for a temporary copy of the state, and for about as much garbage.
 """
 _STATUS_HELP = """\
@@ -51,15 +51,15 @@ Exit status 2: FILE is not a complete snapshot, or the archive is damaged or can
 """
 _RESTORE_HELP = """\
 Create the data directory of a member of a new cluster that begins with the content of FILE. This needs no
-running cluster. Repeat it for each member, with the same FILE and with the flags that you will give to
+running cluster. Repeat it for each member, with the same FILE and with the flags that you will pass to
 `quorumlog serve`. Members refuse to talk to any that were restored from another file or not restored, and
 to the old cluster. The directory must not exist yet, or must be empty.
 
-FILE is a backup, or a snapshot of etcd with its keys, revisions, history, leases, users and roles.
+FILE is a backup, or an etcd snapshot with its keys, revisions, history, leases, users and roles.
 
 The revision is raised beyond any that clients may have seen, so that fencing tokens keep growing and old
 watches end as compacted. All members need the same amount. So if there are several, the command writes
-nothing until you give --bump-revision, and prints the number to use. The new cluster has no ack policy.
+nothing until you pass --bump-revision, and prints the number to use. The new cluster has no ack policy.
 
 For a cluster on this machine, `quorumlog cluster restore FILE` does all of it.
 """
@@ -77,11 +77,11 @@ Convert BACKUP, a file from `quorumlog snapshot save`, into a snapshot that `etc
 accepts, with its keys, revisions, history, leases, users and roles. This needs no cluster. FILE appears only
 once it is complete and on disk; until then it is FILE.part.
 
-`quorumlog snapshot restore` is the way back: it reads etcd's snapshots.
+For the opposite direction, use `quorumlog snapshot restore`, which reads etcd snapshots.
 """
 _SKIP_HASH_CHECK_HELP = (
-    "accept a database of etcd that has no hash: the file member/snap/db of a stopped member. It may lack "
-    "acknowledged writes. A hash that is there is always checked"
+    "accept an etcd database that has no hash: the file member/snap/db of a stopped member. It may lack "
+    "acknowledged writes. A hash is always checked if present"
 )
 
 _MB: Final = 1_000_000
@@ -113,7 +113,7 @@ def add_arguments(subparsers: Any) -> None:
     status = add_command(
         commands, "snapshot status", run_status, "verify a backup and show what it holds", _STATUS_HELP
     )
-    status.add_argument("file", metavar="FILE", help="a backup, a snapshot of etcd, or an archive")
+    status.add_argument("file", metavar="FILE", help="a backup, an etcd snapshot, or an archive")
     status.add_argument("--skip-hash-check", action="store_true", help=_SKIP_HASH_CHECK_HELP)
 
     snapshot_archive.add_arguments(commands, save, status)
@@ -121,21 +121,21 @@ def add_arguments(subparsers: Any) -> None:
     _add_restore(commands)
 
     export = add_command(
-        commands, "snapshot export", run_export, "convert a backup into a snapshot for etcd", _EXPORT_HELP
+        commands, "snapshot export", run_export, "convert a backup into an etcd snapshot", _EXPORT_HELP
     )
     export.add_argument("backup", metavar="BACKUP", help="the backup to read")
-    export.add_argument("file", metavar="FILE", help="the snapshot for etcd to write")
+    export.add_argument("file", metavar="FILE", help="the etcd snapshot to write")
     export.add_argument("--force", action="store_true", help="replace FILE if it exists")
 
 
 def _add_restore(commands: Any) -> None:
     restore = commands.add_parser(
         "restore",
-        help="create a data directory from a backup, or from a snapshot of etcd",
+        help="create a data directory from a backup, or from an etcd snapshot",
         description=_RESTORE_HELP,
         epilog=_RESTORE_EXAMPLES,
     )
-    restore.add_argument("file", metavar="FILE", help="a backup, or a snapshot of etcd")
+    restore.add_argument("file", metavar="FILE", help="a backup, or an etcd snapshot")
     for flag, metavar, text in (
         ("--name", "TEXT", "name of this member in --initial-cluster"),
         ("--data-dir", "PATH", "directory to create (default: NAME.quorumlog)"),
@@ -161,8 +161,7 @@ def _add_restore(commands: Any) -> None:
     restore.add_argument(
         "--mark-compacted",
         action="store_true",
-        help="discard the history before the new revision, as etcdutl does. Give it to "
-        "all members or to none",
+        help="discard the history before the new revision, as etcdutl does. Use for all members or none",
     )
     restore.add_argument("--skip-hash-check", action="store_true", help=_SKIP_HASH_CHECK_HELP)
     restore.set_defaults(run=run_restore, command="snapshot restore")
@@ -176,9 +175,9 @@ def _check_target(path: str, *, replaces: bool) -> None:
     if path == "-":
         raise UsageError("a backup cannot go to standard output. For a file with the name -, write ./-")
     if not replaces and os.path.lexists(path):
-        raise UsageError(f"{path} exists already (--force replaces it)")
+        raise UsageError(f"{path} already exists (--force replaces it)")
     if os.path.exists(path) and not os.path.isfile(path):
-        raise UsageError(f"{path} is not a plain file, and would be replaced by one")
+        raise UsageError(f"{path} is not a regular file, and would be replaced by one")
 
 
 def run_save(args: argparse.Namespace) -> Exit:
@@ -187,7 +186,7 @@ def run_save(args: argparse.Namespace) -> Exit:
     if args.archive is None and (args.time is not None or args.revision is not None):
         raise UsageError(f"{'--revision' if args.time is None else '--time'} needs --from")
     if args.archive is not None and args.data_dir:
-        raise UsageError("give either --from or --data-dir")
+        raise UsageError("pass either --from or --data-dir")
     if args.data_dir:
         return _save_from_data_dir(args)
     if args.without_log or args.salvage:
@@ -237,7 +236,6 @@ def _part_file(args: argparse.Namespace) -> Iterator[PartFile]:
 
 
 def _save_from_data_dir(args: argparse.Namespace) -> Exit:
-    """Save the store of the stopped member in --data-dir."""
     from kvstore.storage.errors import StateError
     from quorumlog_server.backup.stopped_member import stopped_member
     from raft import StorageError
@@ -274,7 +272,6 @@ def _save_from_data_dir(args: argparse.Namespace) -> Exit:
 
 
 def _save_from_archive(args: argparse.Namespace) -> Exit:
-    """Save a point-in-time backup from the archive in --from."""
     from quorumlog_server.archive.files import ArchiveRefused
 
     path: str = args.file
@@ -328,7 +325,7 @@ def _losses_text(losses: Losses) -> Iterator[str]:
     for start, end in losses.ranges:
         yield f"lost: any keys from {quoted(start)} {f'up to {quoted(end)}' if end else 'on'}"
     if losses.first_entry:
-        yield f"lost: the writes from entry {losses.first_entry} on, since applying it has met the damage"
+        yield f"lost: the writes from entry {losses.first_entry} on, because it depends on damaged data"
     is_complete = not (losses.keys or losses.ranges)
     yield f"all {'' if is_complete else 'other '}keys are saved, without their history"
 
@@ -344,7 +341,7 @@ def _losses_json(losses: Losses) -> dict[str, object]:
 def replayed_text(replayed: ReplayedLog) -> str:
     """Describe how much of the log a state includes, and what is uncertain about it."""
     last = replayed.last_index
-    text = f"the log is in it up to entry {last}"
+    text = f"it includes the log up to entry {last}"
     if replayed.last_term:
         text += f" of term {replayed.last_term}"
     if replayed.uncommitted == 1:
@@ -352,7 +349,7 @@ def replayed_text(replayed: ReplayedLog) -> str:
     elif replayed.uncommitted:
         text += f", of which entries {replayed.committed_index + 1} to {last} were not known to be committed"
     if replayed.has_lost_data:
-        text += "; what came after that is lost: acknowledged writes may be missing"
+        text += "; later entries are lost: acknowledged writes may be missing"
     return text
 
 
@@ -368,7 +365,7 @@ def replayed_json(replayed: ReplayedLog) -> dict[str, int | bool]:
 
 _SAVE_ATTEMPTS: Final = 3
 """Enough attempts to survive the failure of two out of five members."""
-_ETCD: Final = "only quorumlog offers this; for etcd use `etcdctl snapshot save`"
+_ETCD: Final = "only quorumlog supports this; for etcd use `etcdctl snapshot save`"
 
 
 def _print_saved(output: Output, path: str, summary: SnapshotSummary) -> None:
@@ -622,7 +619,7 @@ def run_export(args: argparse.Namespace) -> Exit:
     with open_backup(args.backup) as backup, _part_file(args) as part:
         try:
             if is_from_etcd(backup):
-                raise UsageError(f"{args.backup} is a snapshot of etcd already")
+                raise UsageError(f"{args.backup} is already an etcd snapshot")
             reader = SnapshotReader(backup, os.fstat(backup.fileno()).st_size)
             reader.check_end()
             with Progress() as progress:

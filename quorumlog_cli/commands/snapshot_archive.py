@@ -29,15 +29,15 @@ if TYPE_CHECKING:
     from quorumlog_server.files.part_file import PartFile
 
 _FOLLOW_HELP = """\
-Keep a continuous backup of the cluster in the directory DIR, until this command is stopped. This archive has
-a copy of the state, its base, and every later write. `quorumlog snapshot save FILE --from DIR` turns any
-moment of it into an ordinary backup, and `quorumlog snapshot status DIR` verifies it.
+Keep a continuous backup of the cluster in the directory DIR, until this command is stopped. The archive holds
+a full copy of the state (a base) and every later write. `quorumlog snapshot save FILE --from DIR` turns any
+point in time into an ordinary backup, and `quorumlog snapshot status DIR` verifies it.
 
-Give the endpoints of all members. The command outlasts their failures, and a full disk, and continues where
-it has stopped. It reports to standard error. With authentication, it needs the role root.
+Pass the endpoints of all members. The command survives member failures and a full disk, and resumes where it
+left off. It logs to standard error. With authentication, it needs the root role.
 
-After a restore it begins a new archive in DIR, and keeps the old one until its retention ends. It archives no
-other cluster there, such as an empty one at the same addresses.
+After a restore it begins a new archive in DIR, and keeps the old one until its retention ends. It refuses to
+archive any other cluster there, such as an empty one at the same addresses.
 """
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -45,7 +45,7 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 def add_arguments(commands: Any, save: argparse.ArgumentParser, status: argparse.ArgumentParser) -> None:
     """Register snapshot follow, and the archive options of `save` and `status`."""
     save.add_argument(
-        "--from", dest="archive", metavar="DIR", help="save a moment of the archive of `snapshot follow`"
+        "--from", dest="archive", metavar="DIR", help="save a point in time from a `snapshot follow` archive"
     )
     moment = save.add_mutually_exclusive_group()
     moment.add_argument(
@@ -75,8 +75,8 @@ def add_arguments(commands: Any, save: argparse.ArgumentParser, status: argparse
     follow = add_command(commands, "snapshot follow", run_follow, "keep a continuous backup", _FOLLOW_HELP)
     follow.add_argument("directory", metavar="DIR", help="the archive, which is created if necessary")
     for flag, default, text in (
-        ("--base-interval", "1d", "how often to take a new base. A restore replays the writes since one"),
-        ("--retention", "7d", "how long each moment can be restored. Older files are deleted"),
+        ("--base-interval", "1d", "how often to take a new base. A restore replays the later writes"),
+        ("--retention", "7d", "how far back in time you can restore. Older files are deleted"),
     ):
         text += " (default: %(default)s)"
         follow.add_argument(flag, metavar="DURATION", type=_period_s, default=default, help=text)
@@ -95,7 +95,7 @@ def _time_ms(text: str) -> int:
         return (datetime.fromisoformat(text).astimezone(UTC) - _EPOCH) // timedelta(milliseconds=1)
     except ValueError, OverflowError:
         raise argparse.ArgumentTypeError(
-            f"{text!r} is not a date and time: write e.g. 2027-01-04T09:30:00Z, or '2027-01-04 10:30'"
+            f"{text!r} is not a date and time: use e.g. 2027-01-04T09:30:00Z, or '2027-01-04 10:30'"
         ) from None
 
 
@@ -165,7 +165,7 @@ def _load_archives(directory: str, number: int | None) -> list[Archive]:
     from quorumlog_server.archive.catalog import archives_in
 
     if not (archives := archives_in(directory)):
-        raise UsageError(f"{directory} is not an archive: it has no file of `quorumlog snapshot follow`")
+        raise UsageError(f"{directory} is not an archive: it has no files from `quorumlog snapshot follow`")
     if not (chosen := [each for each in archives if number in (None, each.number)]):
         raise UsageError(f"{directory} has no archive {number}. {_describe_choices(archives)}")
     return chosen
@@ -183,7 +183,7 @@ def _archive_cells(archive: Archive) -> tuple[str, str, str, str]:
     return str(archive.number), cluster, time_text(archive.began_ms), time_text(archive.end.time_ms)
 
 
-_AMBIGUOUS_NEWEST: Final = "the directory has several archives, and nothing shows which of them is the newest"
+_AMBIGUOUS_NEWEST: Final = "the directory has several archives, and it is unclear which is the newest"
 
 
 class SaveResult(NamedTuple):
@@ -259,7 +259,7 @@ def _explain_unrestorable(survey: Survey, target: Target, reasons: Sequence[str]
     before = [moments[key] for key in sorted(moments) if key < wanted][-1:]
     after = [moments[key] for key in sorted(moments) if key > wanted][:1]
     nearest = [f"--time {time_text(each.time_ms)} (revision {each.revision})" for each in before + after]
-    advice = f"The nearest that it can: {' and '.join(nearest)}" if nearest else "It has no intact base"
+    advice = f"Nearest restorable points: {' and '.join(nearest)}" if nearest else "It has no intact base"
     return ". ".join([f"the archive cannot restore {label}", *reasons, advice])
 
 
@@ -307,7 +307,7 @@ def run_status(args: argparse.Namespace) -> Exit:
     for damage in survey.damage:
         complain(command, damage)
     if survey.begins_in_gap:
-        complain(command, "warning: the oldest segments restore nothing, since no intact base precedes them")
+        complain(command, "warning: the oldest segments are unusable, since no intact base precedes them")
     if survey.plan is None:
         complain(command, _explain_unrestorable(survey, NEWEST))
     if survey.damage or survey.plan is None:

@@ -36,7 +36,7 @@ examples:
 """
 _SESSIONS_HELP = """\
 With sessions, the commands and the Python client retry a put, del or txn until their timeout, and it takes
-effect exactly once. Sessions switch on by themselves, as soon as all members support them.
+effect exactly once. Sessions are enabled automatically as soon as all members support them.
 """
 
 _SESSIONS_EXAMPLES = """\

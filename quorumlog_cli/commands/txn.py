@@ -21,7 +21,7 @@ Compare keys, then execute one of two lists of operations, all in one atomic ste
 comparison holds, the second if not. Print SUCCESS or FAILURE, and the output of each operation after an empty
 line.
 
-Describe the transaction by options, each as often as needed:
+Specify the transaction with options, each of which may be repeated:
 
   --compare 'mod(k) = 0' --then 'put k v' --else 'get k'
 
@@ -97,14 +97,14 @@ def add_arguments(subparsers: Any) -> None:
 def run_txn(args: argparse.Namespace) -> Exit:
     if args.compare or args.then or args.otherwise:
         if args.file is not None:
-            raise UsageError("give the transaction by options or by --file, not both")
+            raise UsageError("specify the transaction with options or with --file, not both")
         txn = parse_blocks(args.compare, args.then, args.otherwise, is_hex=args.hex)
     else:
         txn = parse_text(read_input(args.file), is_hex=args.hex)
         if txn.compare and txn.failure and not txn.success:
             complain(
                 "quorumlog txn",
-                "note: two empty lines in a row mean that nothing is to be done if the comparisons hold",
+                "note: two empty lines in a row mean that no operation runs if the comparisons hold",
             )
     if not (txn.compare or txn.success or txn.failure):
         raise UsageError("the transaction is empty")

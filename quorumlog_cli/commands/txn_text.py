@@ -85,7 +85,7 @@ def parse_compare(line: str, *, is_hex: bool = False) -> Compare:
     from kvstore.client import Compare
 
     def fail(reason: str) -> UsageError:
-        return UsageError(f'comparison {line!r}: {reason}; write e.g. mod("key") = "0"')
+        return UsageError(f'comparison {line!r}: {reason}; use e.g. mod("key") = "0"')
 
     target_match = _TARGET.match(line)
     if target_match is None:
@@ -96,10 +96,10 @@ def parse_compare(line: str, *, is_hex: bool = False) -> Compare:
     key_text, end = _scan_word(line, target_match.end(), stop=_BLANKS + ")")
     operator_match = _OPERATOR.match(line, end)
     if operator_match is None:
-        raise fail("after the key, a closing parenthesis and one of = != < > are expected")
+        raise fail("expected a closing parenthesis and one of = != < > after the key")
     operand_text, end = _scan_word(line, operator_match.end())
     if end == operator_match.end() or line[end:].strip():
-        raise fail("after the operator, one value is expected")
+        raise fail("expected one value after the operator")
     key = to_bytes(key_text, is_hex=is_hex)
     if not key:
         raise fail("the key is empty")
@@ -162,7 +162,7 @@ def _scan_word(line: str, start: int, stop: str = _BLANKS) -> tuple[str, int]:
         typed = line[start]
         raise UsageError(
             f"{line!r}: {typed} is a typographic quote: did you mean {suggestion}? If {typed} belongs to the "
-            "text, put that between straight quotes"
+            "text, enclose the text in straight quotes"
         )
     parts: list[str] = []
     position = start
@@ -196,7 +196,7 @@ def _closing_quote(line: str, start: int) -> int:
 
 def _not_closed(line: str) -> UsageError:
     suggestion = intended_quoting(line[-1])
-    hint = f": {line[-1]} is a typographic quote, and closes none" if suggestion else ""
+    hint = f": {line[-1]} is a typographic quote, which cannot close it" if suggestion else ""
     return UsageError(f"{line!r}: a quote is not closed{hint}")
 
 

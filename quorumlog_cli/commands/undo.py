@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from kvstore.client import Client, UndoKeys, UndoResult
 
 _HELP = """\
-Reverse the put, delete or txn of REVISION by a new write. `quorumlog history` shows the revisions.
+Reverse the put, delete or txn of REVISION with a new write. `quorumlog history` shows the revisions.
 
 With --to, return KEY or a prefix to how it was at REVISION. That reverses all later writes, whoever made
 them, and deletes the keys that were created since. It lists and skips expired keys, and the leased keys of
@@ -93,16 +93,16 @@ def _parse_target(args: argparse.Namespace) -> _Target:
     prefix = args.prefix
     if prefix is True:
         if len(words) < (2 if args.to is None else 1):
-            raise UsageError("give a revision and a prefix, as in `undo 42 users/ --prefix`")
+            raise UsageError("specify a revision and a prefix, as in `undo 42 users/ --prefix`")
         prefix = words.pop()
     if len(words) > 1:
-        raise UsageError("too many arguments: give REVISION, REVISION KEY --prefix, or --to REVISION KEY")
+        raise UsageError("too many arguments: use REVISION, REVISION KEY --prefix, or --to REVISION KEY")
     revision, key = args.to, words[0] if words else None
     if revision is None:
         try:
             revision, key = count(key or ""), None
         except argparse.ArgumentTypeError, ValueError:
-            raise UsageError("give REVISION as a number, or --to REVISION with KEY or --prefix") from None
+            raise UsageError("pass REVISION as a number, or --to REVISION with KEY or --prefix") from None
     elif key == "" or (key is None) == (prefix is None):
         raise UsageError("--to needs either KEY or --prefix PREFIX; --prefix '' selects all keys")
     if not revision:
@@ -142,7 +142,7 @@ def run_undo(args: argparse.Namespace) -> Exit:
             complain(_COMMAND, describe_unmet(result.ack))
         if result.txns > 1:
             revert_command = f"undo --to {result.first_revision - 1} --prefix PREFIX"
-            complain(_COMMAND, f"note: to take all these txns back, use `{revert_command}`")
+            complain(_COMMAND, f"note: to revert all these txns, use `{revert_command}`")
         return Exit.OK
 
     status = run(args, action, is_write=not args.dry_run)

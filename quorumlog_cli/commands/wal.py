@@ -38,7 +38,7 @@ _EPILOG = """\
 exit status:
   0  sound. This includes a torn write at the tail, left by a power cut or kill: it was never acknowledged,
      and is removed at startup
-  1  damaged: a member would refuse to start, or have no vote until it has caught up
+  1  damaged: a member would refuse to start, or not vote until it has caught up
   2  bad argument, or DIR is not a data directory
 """
 
@@ -162,14 +162,11 @@ def _describe_entries(first: int, last: int) -> str:
     return f"entries {first} to {last}" if first <= last else f"no entries (the next is {first})"
 
 
-# Human-readable output
-
-
 def _properties(inspection: Inspection) -> list[tuple[str, str]]:
     rows: list[tuple[str, str]] = [("directory", inspection.path)]
     if inspection.holder is not None:
         holder = f"process {inspection.holder}" if inspection.holder else "a process"
-        rows.append(("in use", f"{holder} uses it: its log changes meanwhile"))
+        rows.append(("in use", f"{holder} is using it, so its log may be changing"))
     if inspection.directory is not None:
         identity = inspection.directory.identity
         rows += [
@@ -179,7 +176,7 @@ def _properties(inspection: Inspection) -> list[tuple[str, str]]:
         ]
         members = inspection.directory.members.items()
         initial_members = ", ".join(f"{member_id:x} ({member.name})" for member_id, member in members)
-        rows.append(("cluster began with", initial_members))
+        rows.append(("initial members", initial_members))
         if inspection.directory.is_removed:
             rows.append(("removed", "this member was removed from its cluster"))
     if inspection.hard_state is not None:
@@ -198,7 +195,7 @@ def _properties(inspection: Inspection) -> list[tuple[str, str]]:
         ]
     if inspection.installing is not None:
         index, term, _ = inspection.installing
-        rows.append(("installing", f"a snapshot at {index} of term {term} takes the place of the state"))
+        rows.append(("installing", f"a snapshot at {index} of term {term} is replacing the state"))
     return rows
 
 
@@ -275,7 +272,7 @@ def _print_entries(output: Output, shown: list[tuple[Any, str]], is_truncated: b
     if not shown:
         return
     output.line("")
-    states = {True: "", False: "replaced or dropped", None: "not judged"}
+    states = {True: "", False: "replaced or dropped", None: "not checked"}
     output.table(
         ("INDEX", "TERM", "KIND", "BYTES", "SEGMENT", "BYTE", "DESCRIPTION", "STATE"),
         [
@@ -304,10 +301,7 @@ def _print_findings(output: Output, inspection: Inspection) -> None:
         return
     for finding in inspection.findings:
         output.line(f"{finding.kind}: {finding.text}")
-    output.line(f"at a start: {_AT_STARTUP[inspection.verdict.value]}")
-
-
-# JSON output
+    output.line(f"at startup: {_AT_STARTUP[inspection.verdict.value]}")
 
 
 def _json(inspection: Inspection) -> dict[str, Any]:

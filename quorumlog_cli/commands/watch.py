@@ -23,7 +23,7 @@ Print every change of KEY, or of the keys from KEY up to but excluding RANGE_END
 DELETE, the key, and the value. Nothing is lost or printed twice when a member fails.
 
 With "-- PROGRAM", run PROGRAM for each change instead, one at a time and without a shell. It gets the value
-on standard input, and in its environment QUORUMLOG_WATCH_TYPE, QUORUMLOG_WATCH_KEY and
+on standard input, and the environment variables QUORUMLOG_WATCH_TYPE, QUORUMLOG_WATCH_KEY and
 QUORUMLOG_WATCH_REVISION.
 """
 
@@ -31,7 +31,7 @@ _EXAMPLES = """\
 examples:
   quorumlog watch greeting
   quorumlog watch users/ --prefix --prev-kv
-  quorumlog watch users/ --prefix --rev 42             everything since revision 42, then what happens
+  quorumlog watch users/ --prefix --rev 42             everything since revision 42, then live changes
   quorumlog watch users/ --prefix -o json              one line of JSON for each change
   quorumlog watch config -- systemctl reload myservice
   quorumlog watch users/ --prefix -- sh -c 'echo "$QUORUMLOG_WATCH_KEY is now $(cat)"'
@@ -99,5 +99,5 @@ async def _run_program(program: list[str], event: WatchEvent, *, is_hex: bool) -
     if process.returncode:
         complain(
             "quorumlog watch",
-            f"{program[0]} ended with status {process.returncode} for revision {event.revision}",
+            f"{program[0]} exited with status {process.returncode} for revision {event.revision}",
         )

@@ -65,7 +65,7 @@ def requested_acks(args: argparse.Namespace) -> AckWish | None:
     if args.ack_timeout and args.ack_timeout >= args.timeout:
         raise UsageError("--ack-timeout must be shorter than --timeout, or the command times out first")
     if args.ack_replicas == 0 and (args.ack_stage or args.ack_timeout):
-        raise UsageError("--ack-replicas 0 asks no member, so --ack-stage and --ack-timeout have no effect")
+        raise UsageError("--ack-stage and --ack-timeout have no effect with --ack-replicas 0")
     return AckWish(args.ack_replicas or 0, args.ack_stage, args.ack_timeout)
 
 
@@ -94,8 +94,8 @@ def print_ack(args: argparse.Namespace, output: Output, ack: AckReport | None) -
     elif ack.state == "off" and not ack.needed:
         complain(
             f"quorumlog {args.command}",
-            "done: a majority has it. Nothing more was asked for: the ack policy is off, and no "
-            "--ack-replicas above 0 is given",
+            "done: a majority has it. Nothing more was asked for: the ack policy is off, and "
+            "--ack-replicas is unset or 0",
         )
     else:
         output.line(f"acknowledged: {_describe(ack)}")

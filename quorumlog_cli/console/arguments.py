@@ -122,7 +122,7 @@ class CommandParser(Parser):
             options = [name for action in self._actions for name in action.option_strings]
             hints = [did_you_mean(arg.partition("=")[0], options) for arg in extra if arg.startswith("--")]
             if any(map(intended_quoting, args or ())):
-                hints.append(': the shell knows only straight quotes, "..."')
+                hints.append(': the shell recognizes only straight quotes, "..."')
             if not any(arg.startswith("-") for arg in extra):
                 hints.append(self._hint_for_positionals(extra))
             elif self._has_positionals and not self.takes_program and "--" not in (args or ()):
@@ -137,7 +137,7 @@ class CommandParser(Parser):
     def _hint_for_positionals(self, words: Sequence[str]) -> str:
         """Return a hint about unexpected positional arguments."""
         if self.takes_program:
-            return ": write -- before a program, and quotes around a name with spaces"
+            return ": put -- before a program, and quotes around a name with spaces"
         if self._has_positionals:
             return ": an argument with spaces needs quotes"
         return f": did you mean '--endpoints {words[0]}'?" if ":" in words[0] else ""
@@ -171,7 +171,7 @@ class CommandParser(Parser):
         """Reject a key or value that is probably an option mangled by autocorrect."""
         option = intended_option(arg)
         if option is not None:
-            workaround = "give it in hexadecimal with --hex" if self.takes_program else "write it after --"
+            workaround = "pass it in hexadecimal with --hex" if self.takes_program else "put it after --"
             self.error(
                 f"{arg!r} has a typographic dash or space: did you mean {option!r}? If it is a key or value, "
                 f"{workaround}"
@@ -179,7 +179,7 @@ class CommandParser(Parser):
 
 
 _NEGATIVE_NUMBER = re.compile(r"-\d+(\.\d+)?")
-_DASH_HINT = ": write -- before an argument that begins with a dash"
+_DASH_HINT = ": put -- before an argument that begins with a dash"
 
 
 class OperationParser(CommandParser):
@@ -308,7 +308,7 @@ def wants_nearest(args: argparse.Namespace) -> bool:
     """Return whether the option or the environment requests the nearest endpoint. Raises UsageError."""
     text = "true" if args.nearest else plain_setting(os.environ, NEAREST_VARIABLE) or "false"
     if text.lower() not in ("true", "t", "1", "false", "f", "0"):
-        raise UsageError(f"{NEAREST_VARIABLE} is {text!r}: give true or false")
+        raise UsageError(f"{NEAREST_VARIABLE} is {text!r}: expected true or false")
     return text.lower() in ("true", "t", "1")
 
 
@@ -340,7 +340,7 @@ def duration_s(text: str) -> float:
         seconds = 0.0
     if not 0 < seconds <= TIMEOUT_S_MAX:
         raise argparse.ArgumentTypeError(
-            f"{text!r} is not a time above 0 and up to {TIMEOUT_S_MAX:.0f} s, a day: give seconds (5, 2.5s), "
+            f"{text!r} is not a time above 0 and up to {TIMEOUT_S_MAX:.0f} s (a day): use seconds (5, 2.5s), "
             "500ms or 2m"
         )
     return seconds
@@ -374,9 +374,7 @@ def whole_seconds(text: str) -> int:
     except ValueError:
         seconds = 0.5
     if not seconds.is_integer():
-        raise argparse.ArgumentTypeError(
-            f"{text!r} is not a whole number of seconds: write e.g. 10, 10s or 2m"
-        )
+        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number of seconds: use e.g. 10, 10s or 2m")
     return int(seconds)
 
 

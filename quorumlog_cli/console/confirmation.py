@@ -18,7 +18,7 @@ def can_prompt() -> bool:
 def check_confirmation(args: argparse.Namespace) -> None:
     """Raise UsageError if a confirmation is needed but there is no terminal."""
     if not args.yes and not can_prompt():
-        raise UsageError("this needs a confirmation, but there is no terminal; --yes confirms it")
+        raise UsageError("this needs confirmation, but there is no terminal; pass --yes to confirm")
 
 
 def print_warning(warning: Iterable[str]) -> None:

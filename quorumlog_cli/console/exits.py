@@ -92,7 +92,7 @@ def login_hint(error: ClientError) -> str:
     if isinstance(error, AuthenticationFailed):
         return "; log in with --user NAME[:PASSWORD], or set QUORUMLOG_USER and QUORUMLOG_PASSWORD"
     if isinstance(error, PermissionDenied):
-        return "; log in with --user as somebody whose roles permit this, such as root"
+        return "; log in with --user as a user whose roles permit this, such as root"
     return ""
 
 
@@ -118,7 +118,7 @@ def report_write_error(command: str, error: OSError) -> Exit:
     drop_output()
     if isinstance(error, BrokenPipeError):
         return Exit.READER_GONE
-    complain(command, f"carried out, but the output cannot be written: {error.strerror}")
+    complain(command, f"succeeded, but the output cannot be written: {error.strerror}")
     return Exit.AFTERWARDS
 
 

@@ -101,7 +101,7 @@ def _parse_user(args: argparse.Namespace) -> tuple[str, str | None]:
         return text, None
     user, colon, password = text.partition(":")
     if not user:
-        raise UsageError("the user has no name: write NAME or NAME:PASSWORD")
+        raise UsageError("the user name is empty: use NAME or NAME:PASSWORD")
     return user, password if colon and not has_password_option else None
 
 
@@ -113,7 +113,7 @@ def _password(args: argparse.Namespace, user: str) -> str:
         password, path = read_variable(os.environ, names[0]), plain_setting(os.environ, names[1])
         password = password and password.removesuffix("\r")  # from a file with Windows line endings
     if password is not None and path is not None:
-        raise UsageError(f"give either {names[0]} or {names[1]}, not both")
+        raise UsageError(f"set either {names[0]} or {names[1]}, not both")
     if path is not None:
         return _read_password_file(path)
     return password if password is not None else _prompt(user)
@@ -143,7 +143,7 @@ def _prompt(user: str) -> str:
 
     if any(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr)):
         with suppress(EOFError, UnicodeError):
-            return getpass(f"Password of {printable(user)}: ")
+            return getpass(f"Password for {printable(user)}: ")
     raise UsageError(f"no password was given: use --password-file or {_variable('--password')}")
 
 

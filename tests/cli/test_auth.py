@@ -129,7 +129,7 @@ def test_the_prompt_asks_twice_and_shows_nothing(etcd: str, again: bytes, status
         ("user add :s3cret", b"", "neither part empty"),
         ("user add ada --no-password --new-user-password s3cret", b"", "not allowed with"),
         ("role grant-permission r all k", b"", "readwrite"),
-        ("role grant-permission r read a b --prefix", b"", "excludes"),
+        ("role grant-permission r read a b --prefix", b"", "cannot be used with"),
     ],
     ids=lambda value: ascii(value[:30]),
 )

@@ -199,7 +199,7 @@ def test_all_nodes_get_the_request_even_without_an_output(place: Path, command: 
         outcome = run_to(full, pretend(place, 1, os.getpid()), command)
     assert outcome == (
         6,
-        "cluster.sh: carried out, but the output cannot be written: No space left on device\n",
+        "cluster.sh: succeeded, but the output cannot be written: No space left on device\n",
     )
 
 

@@ -132,7 +132,7 @@ def test_a_file_without_permission(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_output_that_cannot_be_written(etcd: str, key: str) -> None:
     with open("/dev/full", "wb") as full:
         outcome = quorumlog("put", key, "v", endpoints=etcd, stdout=full)
-    assert_one_line(outcome, 6, "carried out, but the output cannot be written: No space left")
+    assert_one_line(outcome, 6, "succeeded, but the output cannot be written: No space left")
     assert quorumlog("get", key, "--fail-if-missing", endpoints=etcd).status == 0
 
 

@@ -175,7 +175,7 @@ def test_two_survivors_become_two_clusters(data_dir: Path) -> None:
 
 def test_what_is_refused_changes_nothing(data_dir: Path) -> None:
     before = files(data_dir)
-    assert_one_line(force(data_dir), 2, "needs a confirmation", "--yes")
+    assert_one_line(force(data_dir), 2, "needs confirmation", "--yes")
     directory = DataDirectory.open(str(data_dir))
     assert_one_line(force(data_dir, "--yes"), 1, "nothing was changed", f"process {os.getpid()} is using")
     directory.close()

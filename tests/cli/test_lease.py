@@ -42,7 +42,7 @@ def test_a_lock_around_a_program(etcd: str, key: str) -> None:
         assert held.startswith(key + "/")
         tokens.append(int(token))
     assert tokens[0] < tokens[1]
-    assert_one_line(quorumlog("lock", key, "--", *program, "3", endpoints=etcd), 6, "ended with status 3")
+    assert_one_line(quorumlog("lock", key, "--", *program, "3", endpoints=etcd), 6, "exited with status 3")
     with SyncClient(etcd) as client:
         assert not client.get_prefix(key).kvs
     assert_one_line(quorumlog("lock", key, "--", "no-such-program", endpoints=etcd), 2, "no-such-program")
@@ -51,7 +51,7 @@ def test_a_lock_around_a_program(etcd: str, key: str) -> None:
 def test_the_status_tells_why_a_job_was_skipped(etcd: str, key: str) -> None:
     job = ("lock", key, "--wait", "0", "--", "sh", "-c")
     assert ok(quorumlog(*job, "echo ran", endpoints=etcd)) == "ran\n"
-    assert_one_line(quorumlog(*job, "exit 5", endpoints=etcd), 6, "ended with status 5")
+    assert_one_line(quorumlog(*job, "exit 5", endpoints=etcd), 6, "exited with status 5")
     with SyncClient(etcd) as client, client.lock(key):
         skipped = quorumlog(*job, "echo ran", endpoints=etcd)
     assert_one_line(skipped, 5, "is held by another client")
@@ -68,7 +68,7 @@ def test_a_user_at_a_terminal_is_told_why_the_lock_waits(
     for is_terminal in (True, False):
         monkeypatch.setattr(sys.stderr, "isatty", lambda answer=is_terminal: answer)
         assert main(["lock", key, "--endpoints", etcd, "--", "true"]) == Exit.OK
-        assert ("waiting: others were first" in capsys.readouterr().err) is is_terminal
+        assert ("waiting: others are ahead" in capsys.readouterr().err) is is_terminal
 
 
 async def test_the_winner_leads_until_it_is_terminated(etcd: str, key: str) -> None:

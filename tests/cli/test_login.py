@@ -60,7 +60,7 @@ def test_sources(line: str, user: str, password: str, monkeypatch: pytest.Monkey
     ("line", "says"),
     [
         ("get k --password s3cret", "needs --user"),
-        ("get k --user :s3cret", "has no name"),
+        ("get k --user :s3cret", "user name is empty"),
         ("get k --user ada", "no password was given"),
         ("QUORUMLOG_USER=bob:s3cret get k --user ada", "no password was given"),
         ("get k --user ada --password s3cret --password-file file", "not both"),

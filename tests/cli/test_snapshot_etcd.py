@@ -72,7 +72,7 @@ def test_export(tmp_path: Path) -> None:
     assert Path("etcd.db").stat().st_mode & 0o777 == 0o600
     assert_one_line(quorumlog("snapshot", "export", backup, "etcd.db"), 2, "--force")
     assert_one_line(quorumlog("snapshot", "export", backup, backup, "--force"), 2, "would destroy")
-    assert_one_line(quorumlog("snapshot", "export", "etcd.db", "again.db"), 2, "of etcd already")
+    assert_one_line(quorumlog("snapshot", "export", "etcd.db", "again.db"), 2, "already an etcd snapshot")
 
 
 def test_a_failed_export_leaves_the_old_file(tmp_path: Path) -> None:

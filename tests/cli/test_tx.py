@@ -289,7 +289,7 @@ def test_users_text_is_never_active_in_a_terminal(run: Run, fake: FakeCoordinato
 def test_mistakes_are_explained(run: Run, fake: FakeCoordinator) -> None:
     assert_one_line(run("show", "4712", at=fake), 1, "there is no transaction 4712")
     assert_one_line(run("show", "", at=fake), 2, "not a valid transaction id")
-    assert_one_line(run("list", "--since", "yesterday", at=fake), 2, "give e.g. 2h (ago)")
+    assert_one_line(run("list", "--since", "yesterday", at=fake), 2, "use e.g. 2h (ago)")
     assert_one_line(run("list", "--stuck", "5", at=fake), 2, "has no unit")
     for bad in ("http://a:b", "http://u:p%0A@h", "http://h/path", ",", "ftp://h"):
         assert_one_line(run("list", at=bad), 2)
@@ -610,7 +610,7 @@ def test_after_an_interruption_the_table_has_what_was_done(
     monkeypatch.setattr(CoordinatorClient, "intervene", intervene)
     outcome = run("rollback", "--attention", "--yes", at=many)
     assert (outcome.status, cells(outcome.text)) == (130, [["2", "s1, s2", "being rolled back"]])
-    assert "interrupted: 2 more were left alone, except perhaps" in outcome.stderr
+    assert "interrupted: 2 more were skipped, except possibly" in outcome.stderr
 
 
 def test_a_filter_gives_up_if_no_node_can_serve(run: Run, fake: FakeCoordinator) -> None:
@@ -620,7 +620,7 @@ def test_a_filter_gives_up_if_no_node_can_serve(run: Run, fake: FakeCoordinator)
     fake.failures = {f"/v1/transactions/{gid}/retry": (503, error) for gid in gids[1:]}
     outcome = run("retry", "--status", "submitted", "--yes", at=fake)
     assert outcome.status == 3
-    assert "no node can serve: 83 more were left alone" in outcome.stderr
+    assert "no node is available: 83 more were skipped" in outcome.stderr
     assert len(changed(fake)) < 50
 
 
@@ -873,7 +873,7 @@ def test_lint_finds_what_would_stay_done_and_what_the_coordinator_would_refuse(l
 
 
 def test_schedules(run: Run, fake: FakeCoordinator) -> None:
-    assert ok(run("schedules", at=fake)) == "There is no schedule.\n"
+    assert ok(run("schedules", at=fake)) == "There are no schedules.\n"
     fake.schedules = {"nightly": schedule("nightly"), "\x1b[31m": schedule("\x1b[31m")}
     listed = ok(run("schedules", at=fake)).splitlines()
     assert listed[1].split("  ")[0] == "nightly" and listed[1].endswith("in 18 min (at 03:30:00)")

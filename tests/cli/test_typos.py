@@ -42,7 +42,7 @@ def test_the_nearest_command(typed: str, meant: str | None) -> None:
         (
             "lock backup ./backup.sh",
             "quorumlog lock: unrecognized arguments: ./backup.sh: "
-            "write -- before a program, and quotes around a name with spaces",
+            "put -- before a program, and quotes around a name with spaces",
         ),
         (
             "status http://127.0.0.1:1",
@@ -52,7 +52,7 @@ def test_the_nearest_command(typed: str, meant: str | None) -> None:
         (
             "put k -Xmx2g",
             "quorumlog put: unrecognized arguments: -Xmx2g: "
-            "write -- before an argument that begins with a dash",
+            "put -- before an argument that begins with a dash",
         ),
         ("status -x", "quorumlog status: unrecognized arguments: -x"),
         ("start", "quorumlog: there is no command 'start': did you mean 'cluster start'?"),

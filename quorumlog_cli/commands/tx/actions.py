@@ -82,9 +82,7 @@ class WorkflowInterventionRun(InterventionRun):
                 elif response.exit_status is Exit.REFUSED:
                     existing[gid]["refusal"] = self._strip_id(response, gid).removeprefix("refused: ")
                 else:
-                    raise RequestError(
-                        f"a dry run has failed, so nothing was done: {response}", Exit.UNAVAILABLE
-                    )
+                    raise RequestError(f"a dry run failed, so nothing was done: {response}", Exit.UNAVAILABLE)
         return [existing.get(workflow["gid"], workflow) for workflow in workflows]
 
     def _skip_reason(self, transaction: Json) -> str | None:

@@ -39,7 +39,7 @@ _LIST_HELP = f"""\
 List transactions, newest first.
 
 A transaction is running, being rolled back or needs attention, until it has succeeded, is rolled back or is
-stopped. The field `status` of the JSON has DTM's words instead: prepared, submitted, aborting, succeed and
+stopped. The JSON `status` field uses DTM's terms instead: prepared, submitted, aborting, succeed and
 failed. --status accepts both kinds.
 
 {_FILTER_HELP}"""
@@ -90,9 +90,8 @@ are affected and what will happen, asks for confirmation, and acts on only those
 continues with the others. Without a terminal it needs --yes; otherwise it only says what it would do."""
 
 _RETRY_HELP = f"""\
-Retry failed calls now, without waiting for their backoff or for an open circuit breaker. Use it when a
-participant works again. It is safe to run any number of times, so it asks for confirmation only if you select
-by filters.
+Retry failed calls now, without waiting for their backoff or for an open circuit breaker. Use it once a
+participant has recovered. It is safe to repeat, so it asks for confirmation only if you use filters.
 
 {_MANY_HELP}
 """
@@ -200,7 +199,7 @@ timelines are deleted for good, and searches no longer find them. Their ids and 
 --coordinator-id-retention, with the results of workflows, so a late retry does not run again.
 
 Name transactions by id, or select them with filters. The command counts them, asks for confirmation, and
-removes none that has finished since. Without a terminal it needs --yes; otherwise it only says what it would
+skips any that finish later. Without a terminal it needs --yes; otherwise it only says what it would
 do. If it is interrupted, run it again. The space is free once the store's history has been compacted.
 """
 
@@ -296,16 +295,21 @@ def add_arguments(subparsers: Any) -> None:
     )
     listing.add_argument("--cursor", metavar="TEXT", default="", help="continue after the previous page")
 
-    show = _command(commands, "show", run_show, "show one in detail", _SHOW_HELP, _SHOW_EXAMPLES)
+    show = _command(commands, "show", run_show, "show a transaction", _SHOW_HELP, _SHOW_EXAMPLES)
     show.add_argument("gid", metavar="ID", type=options.transaction_id, help="the id of the transaction")
-    show.add_argument("--step", metavar="STEP", help="of a workflow: only this step, such as 02, in full")
-    show.add_argument("--limit", metavar="N", type=count, help="of a workflow: show N steps (default: 100)")
+    show.add_argument("--step", metavar="STEP", help="for a workflow: only this step, such as 02, in full")
+    show.add_argument("--limit", metavar="N", type=count, help="for a workflow: show N steps (default: 100)")
     show.add_argument(
-        "--offset", metavar="N", help="of a workflow: skip N steps (default: all but the last ones)"
+        "--offset", metavar="N", help="for a workflow: skip N steps (default: all but the last ones)"
     )
 
     timeline = _command(
-        commands, "timeline", run_timeline, "list the attempts of one", _TIMELINE_HELP, _TIMELINE_EXAMPLES
+        commands,
+        "timeline",
+        run_timeline,
+        "list a transaction's attempts",
+        _TIMELINE_HELP,
+        _TIMELINE_EXAMPLES,
     )
     timeline.add_argument("gid", metavar="ID", type=options.transaction_id, help="the id of the transaction")
 
@@ -561,7 +565,7 @@ def run_done(args: argparse.Namespace) -> Exit:
     args.gids = []
     has_filters = bool(options.filters(args))
     if len(words) + has_filters != 2 or not words:
-        raise UsageError("give ID and STEP, or for workflows filters and STEP, such as --attention 02/action")
+        raise UsageError("pass ID and STEP, or (for workflows) filters and STEP, e.g. --attention 02/action")
     *args.gids, args.step = words
     return run_action(args) if has_filters or args.dry_run else run_repair(args)
 
@@ -667,7 +671,9 @@ def run_orphans(args: argparse.Namespace) -> Exit:
             output.json(branches)
         else:
             rows = orphans.rows(branches)
-            output.text_lines(columns([orphans.HEADER, *rows]) if rows else ["There is no orphaned branch."])
+            output.text_lines(
+                columns([orphans.HEADER, *rows]) if rows else ["There are no orphaned branches."]
+            )
 
     return _run(args, action)
 
@@ -684,7 +690,7 @@ def run_schedules(args: argparse.Namespace) -> Exit:
             output.json(response)
             return
         rows = [*tables.schedule_rows(response["schedules"], client.now)]
-        output.text_lines(columns([tables.SCHEDULES_HEADER, *rows]) if rows else ["There is no schedule."])
+        output.text_lines(columns([tables.SCHEDULES_HEADER, *rows]) if rows else ["There are no schedules."])
 
     return _run(args, action)
 
@@ -704,7 +710,7 @@ def run_census(args: argparse.Namespace, client: CoordinatorClient, output: Outp
     output.text_lines(tables.census_lines(kind, response[kind], is_table=output.is_table))
     if response["more"]:
         output.flush()
-        complain(f"quorumlog {args.command}", "there are more: raise --limit, or name a --service")
+        complain(f"quorumlog {args.command}", "there are more: raise --limit, or filter by --service")
 
 
 @_with_coordinator

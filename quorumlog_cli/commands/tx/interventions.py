@@ -82,7 +82,7 @@ class InterventionRun:
         if not query:
             raise UsageError("name transactions, or select them, e.g. with --attention or --stuck 5m")
         if gids and len(query) > len(args.gids):
-            raise UsageError("give ids or filters, not both")
+            raise UsageError("pass ids or filters, not both")
         is_confirmed = args.yes or bool(gids and not self._intervention.prompts)
         if gids and is_confirmed and not args.dry_run and not can_prompt():
             return self._act_on_ids(gids)
@@ -132,7 +132,7 @@ class InterventionRun:
         if not status:
             return "there is no such transaction"
         if status not in self._intervention.statuses:
-            return "it is being rolled back already" if status == "aborting" else "it has ended already"
+            return "it is being rolled back already" if status == "aborting" else "it has already ended"
         return (printable(transaction["no_rollback"]) or None) if self._intervention is ROLLBACK else None
 
     def _describe_plan(self, selected: Sequence[Json]) -> Iterator[str]:
@@ -169,7 +169,7 @@ class InterventionRun:
         if self._args.dry_run:
             return Exit.OK
         self._output.flush()
-        reason = "this needs a confirmation, but there is no terminal; --yes confirms it"
+        reason = "this needs confirmation, but there is no terminal; pass --yes to confirm"
         complain(self._command, f"nothing was changed: {reason}")
         return Exit.USAGE
 
@@ -222,7 +222,7 @@ class InterventionRun:
                     if self._output.is_json:
                         self._output.json(result)
                     if unavailable >= UNAVAILABLE_MAX:
-                        stop_reason = "gave up, because no node can serve"
+                        stop_reason = "gave up because no node is available"
                         break
         except KeyboardInterrupt:
             status, stop_reason = Exit.INTERRUPTED, "interrupted"
@@ -230,7 +230,7 @@ class InterventionRun:
             self._output.text_lines(groups.lines())
         if stop_reason and done < len(gids):
             self._output.flush()
-            note = f"{len(gids) - done} more were left alone, except perhaps the next {CONCURRENT_REQUESTS}"
+            note = f"{len(gids) - done} more were skipped, except possibly the next {CONCURRENT_REQUESTS}"
             complain(self._command, f"{stop_reason}: {note}")
         return status
 

@@ -40,7 +40,7 @@ SEND_HELP: Final = f"""\
 Send workflows an event (which they await with run.event) or a message (which they get from run.receive).
 If a workflow is not waiting for it yet, it is kept until then.
 
-Sending the same event again changes nothing. A message is delivered each time, unless you give --message-id.
+Sending the same event again changes nothing. A message is delivered each time, unless you pass --message-id.
 
 {_MANY_HELP}
 """
@@ -231,7 +231,7 @@ def _time(text: str) -> str:
         return str(int(times.time(text).timestamp()))
     except ValueError, OverflowError, OSError:
         raise argparse.ArgumentTypeError(
-            f"{text!r} is not a time: give e.g. 2h (ago), 2026-01-31T03:00 or 2026-01-31T03:00:00Z"
+            f"{text!r} is not a time: use e.g. 2h (ago), 2026-01-31T03:00 or 2026-01-31T03:00:00Z"
         ) from None
 
 
@@ -283,7 +283,7 @@ def add_rerun_options(parser: argparse.ArgumentParser) -> None:
         metavar="STEP",
         type=filter_text,
         required=True,
-        help="the id of the step, as `tx show` lists it, or its name if only one step has that",
+        help="the id of the step, as `tx show` lists it, or its name if that is unique",
     )
     add_selection(parser)
 

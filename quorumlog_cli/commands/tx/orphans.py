@@ -56,7 +56,7 @@ def _orphan_reason(name: str, client: CoordinatorClient) -> str | None:
         return f"the coordinator does not know {gid}"
     if not has_ended(transaction):
         return None
-    return f"{gid} was stopped" if transaction["stopped"] else f"{gid} is over: {shown_status(transaction)}"
+    return f"{gid} was stopped" if transaction["stopped"] else f"{gid} has ended: {shown_status(transaction)}"
 
 
 def rows(orphans: list[Json]) -> list[Row]:

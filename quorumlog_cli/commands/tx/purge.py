@@ -47,7 +47,7 @@ def run(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> 
     if not query:
         raise UsageError("name transactions, or select them, e.g. with --until 1h or --service shop")
     if args.gids and len(query) > len(args.gids):
-        raise UsageError("give ids or filters, not both")
+        raise UsageError("pass ids or filters, not both")
     preview = _Tally(is_dry_run=True)
     if args.dry_run or not args.yes:
         _sweep(args, client, preview)
@@ -55,7 +55,7 @@ def run(args: argparse.Namespace, client: CoordinatorClient, output: Output) -> 
             return _report(args, preview, output)
         if not can_prompt():
             _report(args, preview, output)
-            reason = "this needs a confirmation, but there is no terminal; --yes confirms it"
+            reason = "this needs confirmation, but there is no terminal; pass --yes to confirm"
             complain(_COMMAND, f"nothing was changed: {reason}")
             return Exit.USAGE
         if not confirm([f"This {preview.describe()}", _WARNING]):
@@ -102,5 +102,5 @@ def _report(args: argparse.Namespace, tally: _Tally, output: Output) -> Exit:
         complain(_COMMAND, f"{tally.kept} more match, but {reason}: try again later")
     missing = max(len({*args.gids}) - tally.purged - tally.kept, 0)
     if missing:
-        complain(_COMMAND, f"{missing} of the ids are unknown, unfinished or removed already")
+        complain(_COMMAND, f"{missing} of the ids are unknown, unfinished or already removed")
     return Exit.REFUSED if (tally.kept or missing) and not args.dry_run else Exit.OK

@@ -87,7 +87,7 @@ def _rate(newest: list[Json], now: datetime) -> str:
     ages_s = [(now - parse_time(transaction["created"])).total_seconds() for transaction in newest]
     recent = [each for each, age_s in zip(newest, ages_s, strict=True) if age_s < _RATE_WINDOW_S]
     if not recent:
-        return "none begun in the last minute"
+        return "none started in the last minute"
     window_s = _RATE_WINDOW_S if len(recent) < 100 else max(ages_s[-1] - ages_s[0], 0.001)
     counts = Counter(map(shown_status, recent))
     breakdown = ", ".join(f"{count} {status}" for status, count in counts.most_common())
