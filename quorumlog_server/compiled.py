@@ -20,7 +20,7 @@ from quorumlog_server.source_tree import SOURCE_TREE, setup_script
 
 MISSING_METRIC: Final = "quorumlog_compiled_modules_missing"
 
-CONSEQUENCE: Final = "compiled modules are missing, so requests can take many times the CPU time"
+CONSEQUENCE: Final = "compiled modules are missing, so requests can use many times more CPU"
 _REINSTALL: Final = "Then reinstall quorumlog from its source, and restart."
 _MANUAL: Final = "See `quorumlog manual install`."
 

@@ -53,7 +53,7 @@ def with_limit_advice(message: str) -> str:
     if os.strerror(errno.EMFILE) not in message or os.strerror(errno.ENFILE) in message:
         return message
     return (
-        f"{message}. This process has run out of file descriptors, of which it may have {descriptors_max()}: "
+        f"{message}. This process has run out of file descriptors (the limit is {descriptors_max()}): "
         "raise its hard limit (ulimit -Hn, LimitNOFILE=), and start it again"
     )
 
@@ -62,7 +62,7 @@ def warn_if_limit_low() -> None:
     allowed = descriptors_max()
     if allowed < DESCRIPTORS_WARNING_THRESHOLD:
         logger.warning(
-            "this member may have %d files and connections open, and clients get half of them. Raise its "
+            "this member is limited to %d open files and connections, half of them for clients. Raise its "
             "hard limit (ulimit -Hn, LimitNOFILE=)",
             allowed,
         )

@@ -81,7 +81,7 @@ def stray_part(text: str) -> str | None:
     if any(unicodedata.category(character) == "Cc" for character in text):
         return "a control character"
     if text != text.strip():
-        return "a space at its beginning or end"
+        return "leading or trailing whitespace"
     if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'":
         return "quotes around it"
     return None
@@ -96,9 +96,9 @@ def unexpanded_directory(setting: str, path: str) -> Iterator[str]:
     if path.startswith(("~", "$")):
         yield (
             f"{setting} {path!r} begins with {path[0]}, which is not expanded: it means "
-            f"{os.path.abspath(path)!r}, and a start in another working directory will not find the data. "
-            "What to do: write the full path. To keep existing data elsewhere, move it there while nothing "
-            "runs on it"
+            f"{os.path.abspath(path)!r}, so the data will not be found from another working directory. "
+            "What to do: use an absolute path. To keep existing data elsewhere, move it there while it is "
+            "not in use"
         )
 
 
@@ -113,5 +113,5 @@ def unknown_variables(environ: Mapping[str, str], settings: Collection[str]) -> 
         if not plain.startswith(ENV_PREFIX) or name in known or _SERVICE_VARIABLE.search(plain):
             continue
         nearest = difflib.get_close_matches(plain.removeprefix(ENV_PREFIX), suffixes, n=1)
-        hint = f": is {ENV_PREFIX}{nearest[0]} meant?" if nearest else ""
-        yield f"the environment variable {name!r} is unknown, and does nothing{hint}"
+        hint = f": did you mean {ENV_PREFIX}{nearest[0]}?" if nearest else ""
+        yield f"the environment variable {name!r} is unknown and has no effect{hint}"

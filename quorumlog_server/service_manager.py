@@ -30,4 +30,4 @@ def notify(state: str) -> None:
             manager.connect(address)
             manager.sendall(state.encode())
     except OSError as error:
-        logger.warning("the service manager was not told %r: %s", state, error)
+        logger.warning("cannot send %r to the service manager: %s", state, error)

@@ -98,7 +98,6 @@ class ValueFiles:
 
     @property
     def size_bytes(self) -> int:
-        """The size of the files that are not retired."""
         return sum(self.sizes.values())
 
     def read(self, record: bytes, stub: bytes) -> bytes:

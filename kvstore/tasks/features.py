@@ -42,9 +42,9 @@ KINDS: Final = (
 POLL_S: Final = 1.0
 ESTIMATE_INTERVAL_S: Final = 3600.0
 """An estimate reads the whole state, so it is reused for this long."""
-SHRUNK_SHARE: Final = 0.9
+SHRINK_RATIO: Final = 0.9
 """A state that did not fit is re-estimated early once it has shrunk to this fraction of its size."""
-GROWN_SHARE: Final = RECOVERED_SHARE / 2
+GROWTH_RATIO: Final = RECOVERED_SHARE / 2
 """A state that fit is re-estimated after writes of this fraction of its size, within the safety margin."""
 
 
@@ -72,14 +72,14 @@ class Features:
         try:
             # Upgrade a new cluster first, before clients write. Otherwise do so last: it may take minutes.
             if self._store.revision <= 1:
-                await self._raise_format()
+                await self._upgrade_format()
             for kind in KINDS:
                 await self._allow(kind)
-            await self._raise_format()
+            await self._upgrade_format()
         except Stopping:
             raise
         except (RaftError, ApiError, StateError) as error:
-            logger.debug("cannot switch on all features now: %s", error)
+            logger.debug("cannot enable all features yet: %s", error)
         return self._store.format == FORMAT_WITH_VALUE_FILES and {*KINDS} <= {*self._replica.command_kinds}
 
     async def _is_supported(self, kind: CommandKind) -> bool:
@@ -92,7 +92,7 @@ class Features:
         if kind not in self._replica.command_kinds and await self._is_supported(kind):
             await self._replica.allow_command_kind(kind, timeout_s=self._timeout_s)
 
-    async def _raise_format(self) -> None:
+    async def _upgrade_format(self) -> None:
         store, kind = self._store, CommandKind.FORMAT
         if store.format == FORMAT_WITH_VALUE_FILES or not await self._is_supported(kind):
             return
@@ -123,8 +123,8 @@ class Features:
         store, last = self._store, self._estimate
         assert last is not None
         if last.file_bytes and self._obstacle(last):
-            return store.usage().in_use_bytes < SHRUNK_SHARE * last.size_bytes
-        return store.written_bytes - self._written_bytes > GROWN_SHARE * last.upgraded_bytes
+            return store.usage().in_use_bytes < SHRINK_RATIO * last.size_bytes
+        return store.written_bytes - self._written_bytes > GROWTH_RATIO * last.upgraded_bytes
 
     def _obstacle(self, estimate: Estimate) -> str | None:
         return obstacle(

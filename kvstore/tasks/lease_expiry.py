@@ -102,11 +102,11 @@ def _suppress_outages() -> Iterator[None]:
     except AcksMissing:
         pass  # this may last for hours, and the ack policy's state is already logged
     except (RaftError, ApiError) as error:
-        logger.info("leases cannot expire now: %s", error)
+        logger.info("lease expiry is paused: %s", error)
 
 
 class LeaseExpiry:
-    """The task that advances the lease clock and revokes expired leases."""
+    """The task that advances the lease clock and revokes expired leases, until cancelled."""
 
     def __init__(
         self,
@@ -126,7 +126,6 @@ class LeaseExpiry:
         """The last term in which this member has checked for lost locks."""
 
     async def run(self) -> None:
-        """Advance the lease clock and revoke expired leases, until cancelled."""
         advanced = asyncio.Event()
         tasks = [asyncio.create_task(loop(advanced)) for loop in (self._clock_loop, self._revocation_loop)]
         try:

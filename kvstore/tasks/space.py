@@ -5,7 +5,7 @@ is committed, or the states would diverge.
 
 The *reserve* is disk space that is kept free, and *room* is the free space above it. The reserve is for
 background work (LevelDB's compactions, the next log segment) and for the writes that are never refused:
-deletes, compactions, and transactions of the coordinator that have begun.
+deletes, compactions, and coordinator transactions already in progress.
 
 Each member measures its free disk space and the size of its state. It publishes the start and the end of a
 shortage through the log, and also its room while that is low. A member refuses writes while it or a connected
@@ -204,7 +204,7 @@ class SpaceMonitor:
             self._last_error = None
         except OSError as error:
             if str(error) != self._last_error:
-                logger.warning("cannot tell how much space there is: %s", error)
+                logger.warning("cannot measure free disk space: %s", error)
             self._last_error = str(error)
         self._would_step_aside = self._can_step_aside(self._peer_records())
         context.store.report_space(
@@ -389,8 +389,8 @@ class SpaceMonitor:
 def _describe_refusals(shortages: Mapping[int, int]) -> str | None:
     """Describe which writes are refused, for the log; None if none are."""
     if Shortage.LARGE_REQUEST in shortages.values():
-        return "Smaller writes, reads, deletes and compactions go on"
-    return "All members refuse them; reads, deletes and compactions go on" if shortages else None
+        return "Smaller writes, reads, deletes and compactions still work"
+    return "All members refuse them; reads, deletes and compactions still work" if shortages else None
 
 
 def _log_shortages(shortages: Mapping[int, int]) -> None:
@@ -403,4 +403,4 @@ def _log_shortages(shortages: Mapping[int, int]) -> None:
             _describe_refusals(shortages),
         )
     else:
-        logger.info("there is space again: new writes are accepted")
+        logger.info("space is available again: accepting new writes")

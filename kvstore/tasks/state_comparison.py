@@ -118,7 +118,7 @@ class StateComparison:
             await update_published(self._context, compared=number, state_hash=0, hash_form=UNFINISHED)
             fields = {"compared": number, "state_hash": await hashing, "hash_form": FORM}
         except (ApiError, StateError) as error:
-            logger.info("this member takes no part in a comparison of states: %s", error)
+            logger.info("this member is skipping a state comparison: %s", error)
             fields = {"compared": 0, "state_hash": 0, "hash_form": UNFINISHED}
         finally:
             hashing.cancel()

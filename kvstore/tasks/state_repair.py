@@ -163,7 +163,7 @@ class StateRepair:
         if awaited != self._awaited:
             self._awaited, self._awaited_since_s = awaited, now_s
             logger.error(
-                "nothing is applied: the next write needs the value of revision %d", awaited.revision
+                "applying is blocked: the next write needs the value of revision %d", awaited.revision
             )
         can_rebuild = self._has_complete_log() or (is_compacted_on_peer and self._node.leader)
         if can_rebuild and now_s - self._awaited_since_s >= REBUILD_AFTER_S:

@@ -15,19 +15,19 @@ from kvstore.watch.watcher import Watcher
 KIB: Final = 1024
 MIB: Final = KIB * KIB
 
-WAITING_BYTES_MAX: Final = 256 * KIB
+BUFFER_BYTES_MAX: Final = 256 * KIB
 """The limit for the send buffer of one stream. Events that do not fit are read from history later."""
 
 BURST_FACTOR: Final = 32
 """A send buffer may grow to this multiple of its limit while the total is under half of
-`ALL_WAITING_BYTES_MAX`. A busy member applies more than the limit in one loop iteration, and reading history
+`ALL_BUFFERS_BYTES_MAX`. A busy member applies more than the limit in one loop iteration, and reading history
 is far slower."""
 
 MERGE_FROM_BYTES: Final = 32 * KIB
 """Once a send buffer reaches this size, new events are merged into their watch's queued reply. After every 64
 KiB of replies gRPC waits for the event loop, so a busy member can send a backlog only in large replies."""
 
-ALL_WAITING_BYTES_MAX: Final = 64 * MIB
+ALL_BUFFERS_BYTES_MAX: Final = 64 * MIB
 """The limit for the send buffers of all streams of this member. Beyond it, each may buffer one reply."""
 
 REPLY_BYTES: Final = 128
@@ -52,7 +52,7 @@ class Reply:
     size_bytes: int
 
 
-class Waiting:
+class BufferUsage:
     """The total size of the send buffers of all streams of this member."""
 
     __slots__ = ("size_bytes",)
@@ -66,7 +66,7 @@ class WatchStream:
 
     def __init__(
         self,
-        waiting: Waiting,
+        all_buffers: BufferUsage,
         on_space_available: Callable[[WatchStream], None],
         merged_bytes_max: int,
         write_nowait: WriteNowait,
@@ -79,7 +79,7 @@ class WatchStream:
         self.watchers: dict[int, Watcher] = {}
         self.parked: dict[Watcher, None] = {}
         """Unsynced watches waiting for space in the send buffer."""
-        self._all_waiting = waiting
+        self._all_buffers = all_buffers
         self._on_space_available = on_space_available
         self._replies: deque[Reply] = deque()
         self._mergeable: dict[bytes, Reply] = {}
@@ -118,10 +118,10 @@ class WatchStream:
     def has_room(self) -> bool:
         if not self._replies:
             return True
-        all_bytes = self._all_waiting.size_bytes
-        if 2 * all_bytes < ALL_WAITING_BYTES_MAX:
-            return self._buffered_bytes < BURST_FACTOR * WAITING_BYTES_MAX
-        return self._buffered_bytes < WAITING_BYTES_MAX and all_bytes < ALL_WAITING_BYTES_MAX
+        all_bytes = self._all_buffers.size_bytes
+        if 2 * all_bytes < ALL_BUFFERS_BYTES_MAX:
+            return self._buffered_bytes < BURST_FACTOR * BUFFER_BYTES_MAX
+        return self._buffered_bytes < BUFFER_BYTES_MAX and all_bytes < ALL_BUFFERS_BYTES_MAX
 
     def send(self, revision: int, message: WatchResponse) -> None:
         """Send a reply without events."""
@@ -153,7 +153,7 @@ class WatchStream:
         reply.parts.append(part.events)
         reply.size_bytes += size_bytes
         self._buffered_bytes += size_bytes
-        self._all_waiting.size_bytes += size_bytes
+        self._all_buffers.size_bytes += size_bytes
         return True
 
     def _add(self, reply: Reply) -> None:
@@ -162,7 +162,7 @@ class WatchStream:
         self._is_idle = False
         self._replies.append(reply)
         self._buffered_bytes += reply.size_bytes
-        self._all_waiting.size_bytes += reply.size_bytes
+        self._all_buffers.size_bytes += reply.size_bytes
         if len(self._replies) == 1:
             self._has_reply.set()
         if not self.has_room:
@@ -192,7 +192,7 @@ class WatchStream:
         if self._mergeable and self._mergeable.get(reply.parts[0]) is reply:
             del self._mergeable[reply.parts[0]]
         self._release_bytes(reply.size_bytes)
-        if self._buffered_bytes <= WAITING_BYTES_MAX // 2:
+        if self._buffered_bytes <= BUFFER_BYTES_MAX // 2:
             self._has_room.set()
             if self.parked:
                 self._on_space_available(self)
@@ -211,4 +211,4 @@ class WatchStream:
 
     def _release_bytes(self, size_bytes: int) -> None:
         self._buffered_bytes -= size_bytes
-        self._all_waiting.size_bytes -= size_bytes
+        self._all_buffers.size_bytes -= size_bytes

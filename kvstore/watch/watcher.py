@@ -16,9 +16,9 @@ if TYPE_CHECKING:
 
 
 @cache
-def _intern(form: Hashable) -> Hashable:
+def _intern(options: Hashable) -> Hashable:
     """Intern a watch's encoding options. There are only a few dozen distinct combinations."""
-    return form
+    return options
 
 
 class Watcher:
@@ -26,7 +26,7 @@ class Watcher:
 
     __slots__ = (
         "allows_fragments",
-        "form",
+        "encoding_options",
         "had_events",
         "head",
         "hidden_prefixes",
@@ -67,14 +67,15 @@ class Watcher:
         self.wants_previous = wants_previous
         """Whether each event includes the key's previous version (etcd: prev_kv)."""
         self.allows_fragments = allows_fragments
-        """Whether the client can reassemble a revision that is split over several replies (etcd:
-        fragment)."""
+        """Whether the client can reassemble a revision split across replies (etcd: fragment)."""
         self.wants_progress = wants_progress
         """Whether the client wants periodic progress notifications (etcd: progress_notify)."""
         self.hidden_prefixes = hidden_prefixes
         """Prefixes of keys whose events the watch's user may not see."""
-        self.form = _intern((wants_puts, wants_deletes, wants_previous, allows_fragments, hidden_prefixes))
-        """The watch's encoding options. Watches with equal forms get the same replies for the same events."""
+        self.encoding_options = _intern(
+            (wants_puts, wants_deletes, wants_previous, allows_fragments, hidden_prefixes)
+        )
+        """Watches with equal options get the same replies for the same events."""
         self.had_events = False
         """Whether the watch was sent an event since the last round of progress notifications."""
         self.is_open = True

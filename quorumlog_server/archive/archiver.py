@@ -52,7 +52,7 @@ BASE_RETRY_S_MAX: Final = 600.0
 UNSYNCED_BYTES_MAX: Final = 8 * 1024 * 1024
 """A base is synced in steps of this size, so that a log sync never waits behind much unsynced data."""
 
-_UNSUPPORTED: Final = "a continuous backup needs a member of quorumlog, but no endpoint is one"
+_UNSUPPORTED: Final = "continuous backup requires quorumlog, but none of the endpoints is a quorumlog member"
 
 
 class _LogCompacted(Exception):
@@ -137,15 +137,15 @@ class Archiver:
         if is_successor(origin, archives_in(self._directory)):
             self._writer.begin_archive(origin)
             logger.info(
-                "cluster %x was restored from %x: a new archive begins, and the old one stays until its "
-                "retention ends",
+                "cluster %x was restored from %x: starting a new archive, and keeping the old one until its "
+                "retention period ends",
                 origin.cluster_id,
                 origin.parent_cluster_id,
             )
             return
         problem = (
             f"{self._directory} is the archive of another cluster: {other}. Restore the cluster from it, or "
-            "give this one a new directory"
+            "use a new directory for this cluster"
         )
         if not self._is_cluster_confirmed:
             raise ArchiveRefused(problem)
@@ -273,9 +273,8 @@ class Archiver:
         is_surveyed, pause_s, cleaned_segment = False, RETRY_S, -1
         while True:
             try:
-                if (
-                    cleaned_segment != self._writer.number or self._last_error
-                ):  # the problem may be a full disk
+                # Also clean up after an error, since the disk may be full.
+                if cleaned_segment != self._writer.number or self._last_error:
                     cleaned_segment = self._writer.number
                     await self._delete_expired()
                 if not self._last_error and self._writer.index is not None:
@@ -287,7 +286,7 @@ class Archiver:
             except (OSError, ClientError) as error:
                 pause_s = min(2 * pause_s, BASE_RETRY_S_MAX)
                 reason = getattr(error, "strerror", None) or error
-                logger.warning("no new base: %s. The next attempt is in %.0f s", reason, pause_s)
+                logger.warning("cannot take a new base: %s. Retrying in %.0f s", reason, pause_s)
             await asyncio.sleep(pause_s)
 
     async def _delete_expired(self) -> None:
@@ -328,7 +327,7 @@ class Archiver:
             try:
                 return await self._download_base(endpoint)
             except ClientError as error:
-                logger.warning("no base from %s, so the next member is asked: %s", endpoint, error)
+                logger.warning("cannot download a base from %s, trying the next member: %s", endpoint, error)
         return await self._download_base(last)
 
     async def _download_base(self, endpoint: str) -> File:

@@ -101,7 +101,7 @@ class Archive:
 def difference(known: ArchiveOrigin, origin: ArchiveOrigin) -> str | None:
     """Return a message that explains why `origin` and `known` are different clusters; None if they match."""
     if origin.cluster_id != known.cluster_id:
-        return f"that has the id {known.cluster_id:x}, and this one {origin.cluster_id:x}"
+        return f"the archived cluster has id {known.cluster_id:x}, but this one has id {origin.cluster_id:x}"
     by_id = {member.id: member.incarnation for member in known.members}
     if {m.incarnation == by_id[m.id] for m in origin.members if m.id in by_id} == {False}:
         return "this cluster has the same id, but all its data directories are new"

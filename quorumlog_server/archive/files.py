@@ -57,7 +57,6 @@ END: Final = pack_record(b"")
 
 
 def pack_header(header: ArchiveHeader) -> bytes:
-    """Return the beginning of a file."""
     header.version = VERSION
     return MAGIC + pack_record(header.SerializeToString())
 
@@ -89,8 +88,8 @@ class File(NamedTuple):
         header = ArchiveHeader.FromString(payload)
         if header.version != VERSION:
             raise ArchiveRefused(
-                f"{self.path} has version {header.version} of the format, and this release knows {VERSION}: "
-                "use a newer one"
+                f"{self.path} has format version {header.version}, but this release supports {VERSION}: "
+                "use a newer release"
             )
         return header
 
@@ -106,10 +105,10 @@ class File(NamedTuple):
                     if (head := _read(file, HEAD_BYTES)) == END:
                         break
                     if _CRC.pack(crc32(head[: _FIELDS.size])) != head[_FIELDS.size :]:
-                        raise FileDamaged(self, offset, "the checksum of a record's length is wrong")
+                        raise FileDamaged(self, offset, "checksum mismatch in a record's length")
                     length, checksum = _FIELDS.unpack_from(head)
                     if crc32(payload := _read(file, length)) != checksum:
-                        raise FileDamaged(self, offset, "the checksum of a record is wrong")
+                        raise FileDamaged(self, offset, "checksum mismatch in a record")
                     yield payload
             except EOFError:
                 if self.kind == OPEN_SEGMENT:

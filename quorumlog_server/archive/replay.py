@@ -38,7 +38,7 @@ def save(
     target: BinaryIO,
     on_progress: OnProgress,
 ) -> None:
-    """Write a backup of the moment planned by `survey`, stopping at the write that produces `revision`, if
+    """Write a backup of the restore point in `survey`, stopping at the write that produces `revision`, if
     given. `work` is an empty scratch directory. Raises ArchiveRefused, FileDamaged, StateError, OSError."""
     assert survey.plan is not None
     moment = survey.plan.moment
@@ -54,7 +54,7 @@ def save(
             store.start()
             last = await _replay(store, segments, plan, revision, on_progress) or header
             if revision not in (None, store.revision):
-                raise ArchiveRefused(f"the archive ends at revision {store.revision}, and lacks {revision}")
+                raise ArchiveRefused(f"the archive ends at revision {store.revision}, short of {revision}")
             policy = last.ack_policy if last.HasField("ack_policy") else None
             size_bytes = moment.base.size_bytes() + store.written_bytes  # an estimate
             async for piece in store.backup(survey.cluster_id, 0, moment.time_ms, ack_policy=policy):
@@ -94,7 +94,7 @@ async def _replay(
         store.apply(commands, record.index)
         if record.revision not in (0, store.revision):
             raise ArchiveRefused(
-                f"the replay has revision {store.revision} at log entry {record.index}, where the cluster "
+                f"replay reached revision {store.revision} at log entry {record.index}, where the cluster "
                 f"had {record.revision}"
             )
         if store.flush_wanted():
@@ -130,7 +130,7 @@ def _records_after(index: int, segments: list[File]) -> Iterator[ArchiveRecord]:
                 if record.index > index:
                     index = record.index
                     yield record
-    raise ArchiveRefused(f"the archive has changed, and lacks the log entries after {index}")
+    raise ArchiveRefused(f"the archive has changed, and is missing the log entries after {index}")
 
 
 def _apply_until(store: Store, commands: list[_Replayed], revision: int) -> bool:

@@ -53,14 +53,14 @@ STATE_BYTES_PER_FILE_BYTE_MAX: Final = 4
 def check_is_new(data_dir: str) -> None:
     """Raise FileExistsError unless `data_dir` is missing or an empty directory. Raises OSError."""
     if os.path.lexists(data_dir) and not os.path.isdir(data_dir):
-        raise FileExistsError(f"{data_dir} is there already, and is not a directory")
+        raise FileExistsError(f"{data_dir} already exists and is not a directory")
     if has_etcd_data(data_dir):
-        raise FileExistsError(f"{data_dir} has etcd's data: move it away, or give another --data-dir")
+        raise FileExistsError(f"{data_dir} contains etcd data: move it, or use a different --data-dir")
     with suppress(FileNotFoundError):
         for name in os.listdir(data_dir):
             if name not in (LOST_AND_FOUND, LOCK) and not name.startswith(WORK_PREFIX):
                 raise FileExistsError(
-                    f"{data_dir} is there already, with {name} in it: a restore needs a new data directory"
+                    f"{data_dir} already exists and contains {name}: a restore needs a new data directory"
                 )
 
 
@@ -82,11 +82,11 @@ def default_bump(file: BinaryIO) -> int:
     text = f"the new revision comes from the clock, which shows {time_text(int(now_s * 1000))}"
     if bump := safe_bump(revision, 0, now_s):
         raise ClockUnusable(
-            f"{text}, but the backup is from {time_text(saved_ms)}. Set the clock. If it is right, give "
+            f"{text}, but the backup is from {time_text(saved_ms)}. Set the clock. If it is right, pass "
             f"--bump-revision {bump} for every member"
         )
     raise ClockUnusable(
-        f"{text}. Set the clock, or give --bump-revision N, to pass every revision that clients have seen"
+        f"{text}. Set the clock, or pass --bump-revision N to skip past every revision that clients have seen"
     )
 
 
@@ -254,7 +254,7 @@ def space_warnings(
         warnings.append(f"{needs}{per_member}. {disk}")
     if needed_bytes >= quota_bytes:
         quota = _megabytes(limits.quota_bytes)
-        warnings.append(f"{needs}. Writes are refused from {quota} on: raise --quota-backend-bytes")
+        warnings.append(f"{needs}. Writes are refused once it reaches {quota}: raise --quota-backend-bytes")
     return warnings
 
 

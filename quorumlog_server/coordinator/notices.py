@@ -81,7 +81,7 @@ def _delay_s(word: str) -> float:
     try:
         return duration_s(word)
     except ValueError:  # its message quotes the word, which may be a URL or a secret
-        raise ValueError("a line begins with a duration and its unit, such as 0m or 1h") from None
+        raise ValueError("a line must start with a duration and its unit, such as 0m or 1h") from None
 
 
 def _check(target: str, secret: str, words: int) -> None:
@@ -89,9 +89,11 @@ def _check(target: str, secret: str, words: int) -> None:
     with suppress(ValueError):  # its message may quote a password
         is_webhook = urlsplit(target).scheme in ("http", "https") and bool(urlsplit(target).hostname)
     if not (is_webhook or target.startswith("/") or (target.startswith("mailto:") and "@" in target)):
-        raise ValueError("after the time, write a URL, mailto:ADDRESS, or the absolute path of a command")
+        raise ValueError(
+            "the duration must be followed by a URL, mailto:ADDRESS, or the absolute path of a command"
+        )
     if words > 2 + is_webhook:
-        raise ValueError("there is something after the recipient; only a webhook has a secret there")
+        raise ValueError("unexpected text after the recipient; only a webhook takes a secret")
     if secret:
         webhooks.key_of(secret)
     if is_webhook:  # only webhooks need aiohttp; import it early, since it is too slow to load when sending
@@ -118,7 +120,7 @@ async def deliver(recipient: Recipient, notice: Notice) -> Undelivered | None:
         undelivered = Undelivered(is_overloaded=isinstance(error, TimeoutError))
     else:
         return None
-    outcome = "this node sends it no more" if undelivered.retry_after_s == inf else "will retry"
+    outcome = "this node will not retry" if undelivered.retry_after_s == inf else "will retry"
     logger.warning("a notification about %s was not delivered: %s; %s", notice.cause, problem, outcome)
     return undelivered
 
@@ -157,7 +159,7 @@ async def _run(command: Sequence[str], text: bytes) -> None:
         if process.returncode is None:
             process.kill()
     if process.returncode:
-        raise _Failed(f"{command[0]} ended with status {process.returncode}", Undelivered())
+        raise _Failed(f"{command[0]} exited with status {process.returncode}", Undelivered())
 
 
 def _content(notice: Notice) -> str:

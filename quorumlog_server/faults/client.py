@@ -96,7 +96,7 @@ class PendingRequest:
         except OSError as error:
             self._socket.close()
             raise NotRunning(
-                f"no member with --enable-fault-injection runs in {data_dir}: {error.strerror or error}"
+                f"no member with --enable-fault-injection is running in {data_dir}: {error.strerror or error}"
             ) from None
 
     def answer(self) -> dict[str, Any]:
@@ -108,10 +108,10 @@ class PendingRequest:
         except TimeoutError:
             caveat = "" if self._changes_nothing else ", and may still apply the change"
             raise NoAnswer(
-                f"no answer within {self._timeout_s:g} s: the member hangs or is paused{caveat}"
+                f"no answer within {self._timeout_s:g} s: the member is hung or paused{caveat}"
             ) from None
         except OSError, ValueError:
-            raise NoAnswer("the member has ended without an answer") from None
+            raise NoAnswer("the member exited without responding") from None
         if not isinstance(answer, dict):
             raise NoAnswer("this version does not understand the member's answer")
         return answer
@@ -150,7 +150,6 @@ def _kinds(link: Mapping[str, Any]) -> Iterator[str]:
 
 
 def describe_counters(counters: Mapping[str, int]) -> str:
-    """Format a response's counters as a sentence."""
     dropped = counters["dropped_cut"] + counters["dropped_loss"] + counters["dropped_overflow"]
     return (
         f"dropped {dropped} messages (cut {counters['dropped_cut']}, lost {counters['dropped_loss']}, queue "

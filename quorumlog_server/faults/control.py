@@ -104,15 +104,14 @@ class FaultControl:
     async def answer(self, line: bytes) -> dict[str, Any]:
         """Return the response to one request line, even a malformed one."""
         try:
-            # Besides ValueError, this raises OverflowError or RecursionError for huge numbers or deep
-            # nesting.
+            # Huge numbers can raise OverflowError, and deep nesting RecursionError.
             request = json.loads(line)
             extra_fields = await self._execute(request)
         except (FaultRequestError, RaftError, TimeoutError) as error:
             return failure(str(error))
         except ValueError, OverflowError, RecursionError:
             return failure(
-                "not a request: one JSON object on one line, as `quorumlog manual fault-testing` shows"
+                "not a request: expected one JSON object per line (see `quorumlog manual fault-testing`)"
             )
         return self._state() | extra_fields
 
@@ -268,7 +267,7 @@ class FaultSocket:
             listener.close()
             raise ListenError(
                 f"cannot listen on {os.path.join(self._data_dir, SOCKET_NAME)}, "
-                f"which --enable-fault-injection asks for: {error.strerror or error}"
+                f"which --enable-fault-injection requires: {error.strerror or error}"
             ) from error
 
     async def stop(self) -> None:
@@ -291,7 +290,7 @@ class FaultSocket:
         self._clients[task] = writer
         try:
             if len(self._clients) > CLIENTS_MAX:
-                _send(writer, failure(f"{CLIENTS_MAX} connections are open already"))
+                _send(writer, failure(f"{CLIENTS_MAX} connections are already open"))
             elif self._server is not None:  # None: it was accepted while the socket was being closed
                 await self._answer_lines(reader, writer)
         except ConnectionError:

@@ -158,7 +158,7 @@ def test_a_node_that_does_not_answer_is_reported(
         told = capsys.readouterr().err
         assert main(["faults"], "./cluster.sh") == 1
         asked = capsys.readouterr().err
-    silence = "no answer within 0.1 s: the member hangs or is paused"
+    silence = "no answer within 0.1 s: the member is hung or paused"
     assert told == f"cluster.sh: n1 could not be updated: {silence}, and may still apply the change\n"
     assert asked == f"cluster.sh: n1 could not be queried: {silence}\n", "there is nothing that it may do yet"
 

@@ -138,7 +138,7 @@ async def test_what_a_killed_process_left_is_replaced(tmp_path: Path) -> None:
 async def test_the_error_names_the_existing_file(tmp_path: Path) -> None:
     target = Target(tmp_path)
     target.path.mkdir()
-    with pytest.raises(ListenError, match=r"faults\.sock, which --enable-fault-injection asks for: Is a dir"):
+    with pytest.raises(ListenError, match=r"faults\.sock, which --enable-fault-injection requires: Is a dir"):
         await target.socket.start()
     assert target.path.is_dir()
     await target.socket.stop()
@@ -222,7 +222,7 @@ async def test_too_many_clients_are_refused(target: Target) -> None:
         assert json.loads(await reader.readline())["ok"]
         clients.append(writer)
     reader, writer = await target.connect()
-    assert "are open already" in json.loads(await reader.readline())["error"]
+    assert "are already open" in json.loads(await reader.readline())["error"]
     assert await reader.read() == b""
     for each in (*clients, writer):
         each.close()
@@ -350,12 +350,12 @@ async def test_a_paused_member_may_execute_the_request_later(
         listener.bind(f"/proc/self/fd/{directory}/faults.sock")
         listener.listen()
         assert await target.run("heal", "--timeout", "100ms") == 4
-        assert capfdbinary.readouterr().err.endswith(b"hangs or is paused, and may still apply the change\n")
+        assert capfdbinary.readouterr().err.endswith(b"is hung or paused, and may still apply the change\n")
         listener.accept()[0].close()
         # It got no request that it could execute later.
         assert await target.run("show", "--timeout", "100ms") == 3
         assert capfdbinary.readouterr().err == (
-            b"quorumlog fault show: unavailable: no answer within 0.1 s: the member hangs or is paused\n"
+            b"quorumlog fault show: unavailable: no answer within 0.1 s: the member is hung or paused\n"
         )
         listener.accept()[0].close()
         asked = asyncio.create_task(target.run("heal"))
@@ -363,7 +363,7 @@ async def test_a_paused_member_may_execute_the_request_later(
         assert await asyncio.to_thread(accepted.recv, 1000)
         accepted.close()
         assert await asked == 4
-        assert b"outcome unknown: the member has ended without an answer" in capfdbinary.readouterr().err
+        assert b"outcome unknown: the member exited without responding" in capfdbinary.readouterr().err
         question = PendingRequest(str(target.data_dir), {"op": "show"}, 5.0)
         accepted, _ = listener.accept()
         accepted.sendall(b"[]\n")

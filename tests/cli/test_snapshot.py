@@ -83,7 +83,7 @@ def test_a_volume_can_be_restored_into(tmp_path: Path) -> None:
         "lost+found",
         "restoring-killed",
     }
-    assert_one_line(quorumlog(*words), 2, "there already, with")
+    assert_one_line(quorumlog(*words), 2, "already exists and contains")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")

@@ -187,7 +187,7 @@ async def test_the_bank_survives_the_loss_of_all_disks(make_cluster, tmp_path, i
         for index in range(3):
             await restore(cluster, index, file, "--bump-revision", "1000000000")
         await started(cluster)
-        await follower.says("a new archive begins")
+        await follower.says("starting a new archive")
 
         banks[0].start()
         await resume_and_audit(cluster, load, banks)
@@ -255,4 +255,4 @@ async def test_a_server_without_the_service_is_named(make_cluster, tmp_path):
     """etcd refuses the methods as the releases before 0.12.0 do."""
     cluster = await started(make_cluster(kind="etcd", size=1))
     _, err = await snapshot("follow", tmp_path / "archive", "--endpoints", cluster.endpoints[0], status=1)
-    assert "needs a member of quorumlog" in err
+    assert "none of the endpoints is a quorumlog member" in err

@@ -214,7 +214,7 @@ async def test_impossible_requests_are_reported(make_cluster: MakeCluster, tmp_p
     assert list(target.parent.iterdir()) == [], "a restore that failed leaves nothing"
     target.mkdir()
     (target / "precious").touch()
-    assert "there already" in await restore(new, 0, file, status=2)
+    assert "already exists" in await restore(new, 0, file, status=2)
     assert [each.name for each in target.iterdir()] == ["precious"]
     assert "--initial-cluster" in (await snapshot("restore", file, "--initial-cluster", "x", status=2))[1]
     (target / "precious").unlink()

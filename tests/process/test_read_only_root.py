@@ -43,7 +43,7 @@ async def test_it_starts_and_executes_transactions(tmp_path):
             process = await asyncio.create_subprocess_exec(*command, stdout=output, stderr=subprocess.STDOUT)
         try:
             async with asyncio.timeout(120):
-                while "takes requests for transactions" not in log.read_text():
+                while "serving transaction requests" not in log.read_text():
                     assert process.returncode is None, log.read_text()
                     await asyncio.sleep(0.05)
             async with Client(store) as client:

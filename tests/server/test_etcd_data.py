@@ -45,7 +45,7 @@ def test_a_member_is_restored_beside_the_default_directory_of_etcd_and_runs_ther
 
 def test_nothing_is_restored_into_a_directory_of_etcd() -> None:
     touch("data/member/snap/db")
-    with pytest.raises(FileExistsError, match="data has etcd's data: move it away"):
+    with pytest.raises(FileExistsError, match="data contains etcd data: move it"):
         check_is_new("data")
 
 

@@ -34,10 +34,10 @@ def test_the_file() -> None:
     ("line", "said"),
     [
         ("soon /bin/page", "line 1: "),
-        ("0m", "line 1: after the time, write a URL"),
-        ("0m page", "line 1: after the time, write a URL"),
-        ("0m https:///hook", "line 1: after the time, write a URL"),
-        ("0m /bin/page now", "line 1: there is something after the recipient"),
+        ("0m", "line 1: the duration must be followed by a URL"),
+        ("0m page", "line 1: the duration must be followed by a URL"),
+        ("0m https:///hook", "line 1: the duration must be followed by a URL"),
+        ("0m /bin/page now", "line 1: unexpected text after the recipient"),
         ("0m https://chat.example/ hidden!", "line 1: a secret must be whsec_ followed by base64"),
     ],
 )

@@ -64,4 +64,4 @@ def test_a_manager_that_is_gone_does_no_harm(
 ) -> None:
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "none"))
     notify("READY=1")
-    assert "the service manager was not told 'READY=1'" in caplog.text
+    assert "cannot send 'READY=1' to the service manager" in caplog.text

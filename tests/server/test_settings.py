@@ -168,8 +168,8 @@ def test_an_empty_variable_is_not_set(tmp_path: Path) -> None:
     [
         ("{}\r", "a control character"),
         ("a\t{}", "a control character"),
-        (" {}", "a space at its beginning or end"),
-        ("{}\u00a0", "a space at its beginning or end"),
+        (" {}", "leading or trailing whitespace"),
+        ("{}\u00a0", "leading or trailing whitespace"),
         ('"{}"', "quotes around it"),
     ],
 )
@@ -228,11 +228,11 @@ def test_a_mistyped_variable_is_reported_with_a_suggestion() -> None:
             warning.partition("variable ")[2] for warning in settings(env=dict.fromkeys(names, "7")).warnings
         ]
 
-    tail = "is unknown, and does nothing"
+    tail = "is unknown and has no effect"
     assert told("QUORUMLOG_INITIAL_CLUSTR", "\ufeffQUORUMLOG_MAX_TXN_OPS", "quorumlog_max_learners") == [
-        f"'QUORUMLOG_INITIAL_CLUSTR' {tail}: is QUORUMLOG_INITIAL_CLUSTER meant?",
-        f"'quorumlog_max_learners' {tail}: is QUORUMLOG_MAX_LEARNERS meant?",
-        f"'\\ufeffQUORUMLOG_MAX_TXN_OPS' {tail}: is QUORUMLOG_MAX_TXN_OPS meant?",
+        f"'QUORUMLOG_INITIAL_CLUSTR' {tail}: did you mean QUORUMLOG_INITIAL_CLUSTER?",
+        f"'quorumlog_max_learners' {tail}: did you mean QUORUMLOG_MAX_LEARNERS?",
+        f"'\\ufeffQUORUMLOG_MAX_TXN_OPS' {tail}: did you mean QUORUMLOG_MAX_TXN_OPS?",
     ]
     assert told("QUORUMLOG_QQQQ") == [f"'QUORUMLOG_QQQQ' {tail}"]
 

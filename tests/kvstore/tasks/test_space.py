@@ -319,7 +319,7 @@ async def test_a_request_that_is_refused_for_its_size_is_reported_and_blocks_no_
     else:
         monkeypatch.setattr(room, "REFUSAL_REPORTED_S", 0)
     await member.watch.check()
-    assert not member.context.shortages and "there is space again" in caplog.text
+    assert not member.context.shortages and "space is available again" in caplog.text
 
 
 async def test_a_disk_that_cannot_be_measured_changes_nothing(
@@ -334,7 +334,7 @@ async def test_a_disk_that_cannot_be_measured_changes_nothing(
     blind = SpaceMonitor(member.context, LIMITS, fail)
     await blind.check()
     await blind.check()
-    assert caplog.text.count("cannot tell how much space there is") == 1
+    assert caplog.text.count("cannot measure free disk space") == 1
 
 
 async def test_what_cannot_be_published_is_tried_again(member: Member) -> None:

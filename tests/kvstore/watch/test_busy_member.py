@@ -64,7 +64,7 @@ async def test_a_burst_is_sent_from_memory_in_few_replies(store, hub):
     await dispatch(hub)
     assert hub.slow_watcher_count == 0
     assert revisions_by_reply(stream) == [list(range(2, 12)), list(range(12, 17))]
-    assert hub.waiting.size_bytes == 0
+    assert hub.all_buffers.size_bytes == 0
 
 
 async def test_events_do_not_overtake_a_progress_notification(store, hub):
@@ -77,7 +77,7 @@ async def test_events_do_not_overtake_a_progress_notification(store, hub):
 
 
 async def test_bursts_of_stalled_clients_leave_room_for_others(store, hub, monkeypatch):
-    monkeypatch.setattr(stream_module, "ALL_WAITING_BYTES_MAX", MIB)
+    monkeypatch.setattr(stream_module, "ALL_BUFFERS_BYTES_MAX", MIB)
     watch(hub)
     put(store, 15, 100 * KIB)
     await dispatch(hub)

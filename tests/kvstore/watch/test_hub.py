@@ -180,7 +180,7 @@ async def until_delivered(hub: WatchHub, *clients: Client) -> None:
     while (  # noqa: ASYNC110  # the loop must turn
         hub._dispatcher
         or hub._history_task
-        or hub.waiting.size_bytes
+        or hub.all_buffers.size_bytes
         or any(each.parked for each in hub.streams)
         or any(client.is_writing for client in clients)
     ):
@@ -190,7 +190,7 @@ async def until_delivered(hub: WatchHub, *clients: Client) -> None:
 async def run(store: Store, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     random_ = random.Random(seed)
     # Small limits, so that watches fall behind and large deletes are deferred all the time.
-    monkeypatch.setattr(stream_module, "WAITING_BYTES_MAX", random_.choice((300, 3000)))
+    monkeypatch.setattr(stream_module, "BUFFER_BYTES_MAX", random_.choice((300, 3000)))
     monkeypatch.setattr(stream_module, "BURST_FACTOR", 2)
     monkeypatch.setattr(stream_module, "MERGE_FROM_BYTES", 200)
     monkeypatch.setattr(hub_module, "QUEUED_BYTES_MAX", random_.choice((2000, 100_000)))
@@ -222,7 +222,7 @@ async def run(store: Store, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
         hub.close(client.stream)
         client.check(model)
     assert not store.feed.subscribers
-    assert hub.watcher_count == hub.waiting.size_bytes == 0
+    assert hub.watcher_count == hub.all_buffers.size_bytes == 0
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -396,7 +396,7 @@ async def test_a_delete_of_too_many_keys_cancels_only_the_watches_of_them_all(
 async def test_parked_watches_without_events_do_not_block_the_others(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stream_module, "WAITING_BYTES_MAX", 1)
+    monkeypatch.setattr(stream_module, "BUFFER_BYTES_MAX", 1)
     fill(store, PutRequest(key=b"a"))
     hub = WatchHub(store, 400, lambda: True)
     stream = hub.open()
@@ -423,7 +423,7 @@ async def test_a_client_with_many_watches_disconnects(store: Store, monkeypatch:
     fill(store, PutRequest(key=b"a"))
     while hub.watcher_count:  # noqa: ASYNC110  # the loop must turn
         await asyncio.sleep(0)
-    assert hub.waiting.size_bytes == 0
+    assert hub.all_buffers.size_bytes == 0
     hub.close(other)
 
 
@@ -451,7 +451,7 @@ async def test_previous_versions_count_towards_the_batch_size(
     """A group of small deletes may have had very large values."""
     for name in ("BATCH_BYTES", "REVISION_BYTES_MAX"):
         monkeypatch.setattr(hub_module, name, 2000)
-    monkeypatch.setattr(stream_module, "WAITING_BYTES_MAX", 2000)
+    monkeypatch.setattr(stream_module, "BUFFER_BYTES_MAX", 2000)
     monkeypatch.setattr(stream_module, "BURST_FACTOR", 1)
     fill(store, *(PutRequest(key=b"a%02d" % i, value=bytes(1000)) for i in range(20)))
     hub = WatchHub(store, 400, lambda: True)
@@ -462,7 +462,7 @@ async def test_previous_versions_count_towards_the_batch_size(
     else:
         fill(store, *(DeleteRangeRequest(key=b"a%02d" % i) for i in range(20)))
     await until_dispatched(hub)
-    assert hub.waiting.size_bytes < 5000
+    assert hub.all_buffers.size_bytes < 5000
     if is_one_revision:
         reply = WatchResponse.FromString(b"".join((await next_reply(stream)).parts))
         assert reply.compact_revision == store.revision + 1

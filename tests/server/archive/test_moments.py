@@ -363,5 +363,5 @@ def test_a_later_version_is_refused(archive):
     archive.writer.close()
     (archive.directory / "0000000002.qlog.open").write_bytes(files.MAGIC + header)
     for use in (lambda: surveyed(archive.directory), archive.writer.recover):
-        with pytest.raises(files.ArchiveRefused, match="has version 2"):
+        with pytest.raises(files.ArchiveRefused, match="has format version 2"):
             use()
