@@ -130,7 +130,7 @@ def bootstrap_fingerprint(directory: DataDirectory, core: RaftView) -> Callable[
     def get() -> int:
         nonlocal fingerprint
         if not fingerprint and core.commit_index:
-            terms = directory.terms.noted.starts or NO_TERMS.through(1, core.log).starts
+            terms = directory.terms.persisted.starts or NO_TERMS.through(1, core.log).starts
             fingerprint = terms[0].checksum if terms and terms[0].index == 1 else 0
         return fingerprint
 

@@ -1,6 +1,6 @@
 """Writes that the leader acknowledges alone, before they are committed.
 
-    fresh -> appended at (term, index) -> on the leader's own disk: acknowledged -> replicated, or lost
+    queued -> appended at (term, index) -> on the leader's own disk: acknowledged -> replicated, or lost
 
 Such a write is NOT replicated when it is acknowledged. It is lost if the leader fails permanently, is
 partitioned, or is deposed before a majority has it. Like any write, it is applied only after it commits, so
@@ -74,7 +74,7 @@ class LeaderAckRefused(ProposalDropped):
 
 @dataclass(frozen=True, slots=True)
 class UnreplicatedLimits:
-    """Limits on what one leader change can lose."""
+    """Limits on unreplicated writes, which bound the data that one leader change can lose."""
 
     entries_max: int
     bytes_max: int
@@ -96,8 +96,8 @@ class _Write:
 
 class LeaderAcks(Plugin):
     """Tracks leader-acknowledged writes until they are committed or lost. Owned by the driver, and used only
-    on the event loop's thread. Every write is in either `_fresh` or `_appended`, and the limits apply to both
-    combined. `wake` makes the driver call `feed` soon."""
+    on the event loop's thread. Every write is in either `_queued` or `_appended`, and the limits apply to
+    both combined. `wake` makes the driver call `feed` soon."""
 
     def __init__(
         self,
@@ -119,7 +119,7 @@ class LeaderAcks(Plugin):
         self._counters = counters
         self.before_feed: Callable[[], bool] = lambda: True
         """Called before writes are proposed. They wait if it returns False."""
-        self._fresh: list[_Write] = []
+        self._queued: list[_Write] = []
         self._appended: deque[_Write] = deque()
         """Appended writes in the order of their entries, until their outcome is known."""
         self._bytes = 0
@@ -127,7 +127,7 @@ class LeaderAcks(Plugin):
     @property
     def count(self) -> int:
         """The number of writes whose outcome is not known yet."""
-        return len(self._appended) + len(self._fresh)
+        return len(self._appended) + len(self._queued)
 
     @property
     def unreplicated_bytes(self) -> int:
@@ -136,7 +136,7 @@ class LeaderAcks(Plugin):
     @property
     def has_waiting(self) -> bool:
         """Whether any caller is still waiting for the local disk."""
-        return any(not write.future.done() for write in (*self._fresh, *self._appended))
+        return any(not write.future.done() for write in (*self._queued, *self._appended))
 
     def submit(
         self, command: bytes, due_s: float, loop: asyncio.AbstractEventLoop, version: int = 0
@@ -148,7 +148,7 @@ class LeaderAcks(Plugin):
         if refusal:
             raise LeaderAckRefused(f"not acknowledged by the leader alone: {refusal}")
         future: asyncio.Future[LeaderAck] = loop.create_future()
-        self._fresh.append(_Write(future, payload, now_s))
+        self._queued.append(_Write(future, payload, now_s))
         self._bytes += len(payload)
         self._deadlines.add((due_s, future))
         self._wake()
@@ -159,22 +159,22 @@ class LeaderAcks(Plugin):
         if self._core.role is not Role.LEADER:
             return "this member is not the leader"
         if not self._core.heard_quorum:
-            return "no majority was heard within an election timeout"
+            return "no contact with a majority for an election timeout"
         if self.count >= limits.entries_max:
-            return f"{self.count} writes are not replicated yet, at most {limits.entries_max}"
+            return f"{self.count} writes are not replicated yet (the limit is {limits.entries_max})"
         if self.count and self._bytes + size > limits.bytes_max:
-            return f"{self._bytes} bytes are not replicated yet, at most {limits.bytes_max}"
+            return f"{self._bytes} bytes are not replicated yet (the limit is {limits.bytes_max})"
         if self._appended and (now_s - self._appended[0].begin_s) * 1000.0 > limits.ms_max:
             return f"a write has not been replicated for {limits.ms_max} ms"
         return None
 
     def feed(self) -> None:
-        """Propose the fresh writes to the core, as one batch."""
-        if not self._fresh or not self.before_feed():
+        """Propose the queued writes to the core, as one batch."""
+        if not self._queued or not self.before_feed():
             return
-        fresh, self._fresh = self._fresh, []
-        writes = [write for write in fresh if not write.future.done()]
-        self._bytes -= sum(write.size for write in fresh if write.future.done())
+        queued, self._queued = self._queued, []
+        writes = [write for write in queued if not write.future.done()]
+        self._bytes -= sum(write.size for write in queued if write.future.done())
         if not writes:
             return
         if self._core.role is not Role.LEADER:
@@ -185,7 +185,7 @@ class LeaderAcks(Plugin):
             return
         if not self._core.heard_quorum:
             # The quorum may have been lost while the writes waited for a stalled disk.
-            text = "not acknowledged by the leader alone: no majority was heard within an election timeout"
+            text = "not acknowledged by the leader alone: no contact with a majority for an election timeout"
             self._refuse(writes, LeaderAckRefused, text)
             return
         try:
@@ -196,7 +196,7 @@ class LeaderAcks(Plugin):
             self._refuse(writes, LeaderAckRefused, f"not acknowledged by the leader alone: {error}")
         except Exception:
             # This error stops the node. These writes are in neither list, so `fail_all` would miss them.
-            self._refuse(writes, OutcomeUnknown, "the log failed when it was given the write")
+            self._refuse(writes, OutcomeUnknown, "the log failed while appending the write")
             raise
         else:
             for index, write in enumerate(writes, proposed.first_index):
@@ -240,7 +240,7 @@ class LeaderAcks(Plugin):
             self._bytes -= write.size
             if not write.is_acked:
                 # The caller already got OutcomeUnknown, or is waiting because the local disk is slower.
-                self._end_unacked(write, fate)
+                self._resolve_unacked(write, fate)
             elif fate is WriteFate.LOST:
                 lost.append(write)
             elif fate is WriteFate.UNKNOWN:
@@ -257,7 +257,7 @@ class LeaderAcks(Plugin):
                 lost[-1].term,
             )
 
-    def _end_unacked(self, write: _Write, fate: WriteFate) -> None:
+    def _resolve_unacked(self, write: _Write, fate: WriteFate) -> None:
         if write.future.done():
             return
         if fate is WriteFate.COMMITTED:
@@ -271,7 +271,7 @@ class LeaderAcks(Plugin):
         for future in self._deadlines.pop_due(now_s):
             if future.done():
                 continue
-            if any(write.future is future for write in self._fresh):
+            if any(write.future is future for write in self._queued):
                 # It was not appended to the log, and never will be.
                 text = "not acknowledged by the leader alone: timed out before it reached the log"
                 future.set_exception(LeaderAckRefused(text))
@@ -282,8 +282,8 @@ class LeaderAcks(Plugin):
 
     def fail_all(self, fault: BaseException | None = None) -> None:
         """Fail all pending writes, because this node is stopping. `fault` is the fatal error, if any."""
-        fresh, self._fresh = self._fresh, []
-        for write in fresh:
+        queued, self._queued = self._queued, []
+        for write in queued:
             if not write.future.done():
                 write.future.set_exception(Stopping.after(fault))
         for write in self._appended:

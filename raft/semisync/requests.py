@@ -31,9 +31,9 @@ class AckRequest:
 
     def __post_init__(self) -> None:
         if not 0 <= self.replicas <= ACK_REPLICAS_MAX:
-            raise ValueError(f"{self.replicas} acknowledging replicas; 0 to {ACK_REPLICAS_MAX}")
+            raise ValueError(f"replicas must be from 0 to {ACK_REPLICAS_MAX}, not {self.replicas}")
         if self.timeout_ms is not None and not 1 <= self.timeout_ms <= TIMEOUT_MS_MAX:
-            raise ValueError(f"timeout_ms is {self.timeout_ms}; 1 to {TIMEOUT_MS_MAX}")
+            raise ValueError(f"timeout_ms must be from 1 to {TIMEOUT_MS_MAX}, not {self.timeout_ms}")
         object.__setattr__(self, "asks", self.replicas > 0 or self.stage is AckStage.APPLIED)
 
     @property
@@ -55,7 +55,7 @@ class AckedResult(NamedTuple):
     needed: int = 0
     """The number of acknowledgements required, not counting label rules."""
     state: AckState | None = None
-    """None: no policy is on."""
+    """The ack policy's state, or None if it is off."""
 
 
 class PolicyUnmet(RaftError):

@@ -25,7 +25,7 @@ WAIT_BUCKETS_MS: Final = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 
 """Upper bounds of the buckets of `wait_histogram`. Its last bucket counts everything above them."""
 
 
-def _no_waits() -> list[int]:
+def _empty_histogram() -> list[int]:
     return [0] * (len(WAIT_BUCKETS_MS) + 1)
 
 
@@ -52,7 +52,7 @@ class AckCounters:
     """Reordered or forged reports, older than a member's known progress."""
     timefunc_failures: int = 0
     """Times that the monotonic clock went back."""
-    wait_histogram: list[int] = field(default_factory=_no_waits)
+    wait_histogram: list[int] = field(default_factory=_empty_histogram)
     """How long writes waited, including those that did not have to: see WAIT_BUCKETS_MS."""
     leader_acked_tx: int = 0
     """Writes acknowledged by the leader alone."""
@@ -61,8 +61,8 @@ class AckCounters:
     leader_ack_unknown: int = 0
     """Leader-acknowledged writes whose outcome is unknown, because the log was compacted past them."""
 
-    def waited(self, wait_s: float) -> None:
-        """Count a write that was subject to a policy and has ended."""
+    def record_wait(self, wait_s: float) -> None:
+        """Record how long a write waited for acknowledgements."""
         self.wait_histogram[bisect_left(WAIT_BUCKETS_MS, wait_s * 1000.0)] += 1
         self.tx_wait_time_us += int(wait_s * 1e6)
 
@@ -85,7 +85,7 @@ class AckStats:
 
     counters: AckCounters
     status: AckState | None
-    """None: no policy is on."""
+    """The ack policy's state, or None if it is off."""
     clients: int
     """Members other than the leader that count toward the policy and are active."""
     wait_sessions: int

@@ -51,7 +51,7 @@ class Thresholds:
     term: Term
     """The newest term known here."""
     view: AckView | None
-    """None: the leader of this term has not reported yet."""
+    """The members' progress, or None if the leader of this term has not reported it yet."""
     full: AckRequirement
     """The cluster's and the caller's requirements combined."""
     met_index: LogIndex

@@ -5,7 +5,7 @@
 Writes are evaluated once per driver turn, after its entries are applied, and only if something changed: a
 member's progress, the policy or its state, the term, or the local applied index. The leader reports member
 progress before it reports a commit, so a write is not evaluated against a stale report. A follower that
-commits through an offer already knows of two copies, and needs a report only for more.
+accepts a commit offer (raft/core/follower_commit.py) knows of two copies, and needs a report only for more.
 
 A write waits from the time it is applied until the policy's or the caller's timeout, but never past the
 proposal's deadline. Under `degrade`, a write without its own request waits for the leader's entry that
@@ -76,10 +76,10 @@ class _Waiter:
         "begin_s",
         "due_s",
         "future",
+        "group_key",
         "has_waited",
         "index",
         "is_overdue",
-        "kind",
         "request",
         "result",
         "sequence",
@@ -97,7 +97,7 @@ class _Waiter:
         size: int,
         begin_s: float,
         due_s: float,
-        kind: _GroupKey,
+        key: _GroupKey,
     ) -> None:
         self.sequence = sequence
         self.future = future
@@ -109,7 +109,7 @@ class _Waiter:
         self.begin_s = begin_s
         self.due_s = due_s
         """The deadline of its proposal."""
-        self.kind = kind
+        self.group_key = key
         self.has_waited = self.is_overdue = False
 
     def overdue_s(self, wait_timeout_ms: int) -> float:
@@ -161,7 +161,7 @@ class AckWaits:
         """Writes that share their thresholds. Their timeouts may differ."""
         self._overdue: dict[int, _Waiter] = {}
         """Writes that have timed out, but still wait for the entry that declares the cluster degraded."""
-        self._fresh: list[_Waiter] = []
+        self._new_waiters: list[_Waiter] = []
         self._thresholds: dict[_GroupKey, Thresholds] = {}
         """A cache, cleared whenever an input of the thresholds changes."""
         self.count = 0
@@ -210,8 +210,8 @@ class AckWaits:
         if is_exempt and (request is None or not request.asks):
             future.set_result(self._reply_without_policy(command, result, request))
             return
-        kind = _group_key(request, is_exempt=is_exempt)
-        self._add(_Waiter(sequence, future, command, result, request, size, self._clock(), due_s, kind))
+        key = _group_key(request, is_exempt=is_exempt)
+        self._add(_Waiter(sequence, future, command, result, request, size, self._clock(), due_s, key))
 
     def begin_barrier(
         self, sequence: int, future: asyncio.Future[object], committed: LogPosition, due_s: float
@@ -228,8 +228,8 @@ class AckWaits:
 
     def _add(self, waiter: _Waiter) -> None:
         self._waiters[waiter.sequence] = waiter
-        self._groups.setdefault(waiter.kind, {})[waiter.sequence] = waiter
-        self._fresh.append(waiter)
+        self._groups.setdefault(waiter.group_key, {})[waiter.sequence] = waiter
+        self._new_waiters.append(waiter)
         self.count += 1
         self.bytes += waiter.size
         if waiter.request is not None:
@@ -310,19 +310,19 @@ class AckWaits:
         """Complete all writes whose wait is over. Call this after each turn in which `needs_evaluation` is
         set."""
         self.needs_evaluation = False
-        for kind, waiters in list(self._groups.items()):
-            thresholds = self._thresholds_for(kind)
+        for key, waiters in list(self._groups.items()):
+            thresholds = self._thresholds_for(key)
             ended = _finished_prefix(thresholds, waiters.values())
             if len(ended) < len(waiters) and thresholds.possible_index is not None:
                 # The newest writes may be unable to meet the policy, so also scan from the end.
                 ended += reversed(_finished_prefix(thresholds, reversed(waiters.values())))
             if ended:
-                self._end_all(thresholds, ended)
+                self._complete_all(thresholds, ended)
         # A write with a shorter timeout may be queued behind others that are still waiting.
         for waiter in list(self._overdue.values()):
             self._evaluate_one(waiter)
-        fresh, self._fresh = self._fresh, []
-        for waiter in fresh:
+        new_waiters, self._new_waiters = self._new_waiters, []
+        for waiter in new_waiters:
             if waiter.sequence in self._waiters:
                 self._wait(waiter)
 
@@ -336,8 +336,6 @@ class AckWaits:
         """Return how long ago a member last made progress; None if it has made none yet."""
         seen_s = self.seen_s.get(node_id)
         return None if seen_s is None else max(int((self._clock() - seen_s) * 1000.0), 0)
-
-    # Time
 
     def tick(self, now_s: float) -> None:
         """Advance one tick. Called after the driver's turn, so that reports received before a deadline
@@ -368,27 +366,27 @@ class AckWaits:
             self._evaluate_one(waiter)
 
     def expired(self, sequence: int) -> None:
-        """End a write at the deadline of its proposal."""
+        """End a write's wait because its proposal's deadline has passed."""
         waiter = self._waiters.get(sequence)
         if waiter is None:
             return
         if not waiter.is_overdue:
             self._record_timeout(waiter)
-        thresholds = self._thresholds_for(waiter.kind)
+        thresholds = self._thresholds_for(waiter.group_key)
         verdict = thresholds.of(waiter.index, waiter.term, is_overdue=True) or thresholds.failure(waiter.term)
-        self._end_all(thresholds, [(waiter, verdict)])
+        self._complete_all(thresholds, [(waiter, verdict)])
 
     def fail_all(self) -> None:
         """End all waits because this node is stopping. The writes are committed, but their replication is
         unknown."""
         for waiter in list(self._waiters.values()):
-            self._end(waiter, Verdict.UNKNOWN, self._thresholds_for(waiter.kind), 0)
+            self._complete(waiter, Verdict.UNKNOWN, self._thresholds_for(waiter.group_key), 0)
 
     # Internals
 
     def _record_timeout(self, waiter: _Waiter) -> None:
         self.counters.wait_timeouts += 1
-        if waiter.kind.is_barrier:
+        if waiter.group_key.is_barrier:
             self._timed_out_barrier_index = waiter.index
 
     def _count_request(self, request: AckRequest, count: int) -> None:
@@ -402,25 +400,25 @@ class AckWaits:
         self._thresholds.clear()
         self.needs_evaluation = bool(self._waiters)
 
-    def _thresholds_for(self, kind: _GroupKey) -> Thresholds:
-        thresholds = self._thresholds.get(kind)
+    def _thresholds_for(self, key: _GroupKey) -> Thresholds:
+        thresholds = self._thresholds.get(key)
         if thresholds is None:
             settings = self.settings
-            if kind.is_exempt:
+            if key.is_exempt:
                 # Only the caller's request applies, but the cluster's settings still decide which members
                 # count, even if the policy is off. The server validates requests by the same rule.
                 requirement = AckRequirement(counts_learners=settings.policy.requirement.counts_learners)
                 settings = AckSettings(AckPolicy(requirement))
-            thresholds = self._thresholds[kind] = compute_thresholds(
-                kind.request, settings, self.view, self._term, self._own_id, self._applied_index
+            thresholds = self._thresholds[key] = compute_thresholds(
+                key.request, settings, self.view, self._term, self._own_id, self._applied_index
             )
         return thresholds
 
     def _evaluate_one(self, waiter: _Waiter) -> None:
-        thresholds = self._thresholds_for(waiter.kind)
+        thresholds = self._thresholds_for(waiter.group_key)
         verdict = thresholds.of(waiter.index, waiter.term, is_overdue=waiter.is_overdue)
         if verdict is not None:
-            self._end_all(thresholds, [(waiter, verdict)])
+            self._complete_all(thresholds, [(waiter, verdict)])
 
     def _add_deadline(self, overdue_s: float, waiter: _Waiter) -> None:
         # Skip a deadline later than the proposal's own. It is not needed, and could occupy memory for up to a
@@ -435,19 +433,19 @@ class AckWaits:
         if len(self._waiters) == 1 or self._net_since_s < waiter.begin_s:
             self._net_since_s = waiter.begin_s
 
-    def _end_all(self, thresholds: Thresholds, ended: Sequence[tuple[_Waiter, Verdict]]) -> None:
+    def _complete_all(self, thresholds: Thresholds, ended: Sequence[tuple[_Waiter, Verdict]]) -> None:
         """Complete writes, given in log order. If the first and last have the same ack count, so do those in
         between."""
         first = thresholds.acked(ended[0][0].index)
         last = first if len(ended) == 1 else thresholds.acked(ended[-1][0].index)
         for waiter, verdict in ended:
             acked = first if first == last else thresholds.acked(waiter.index)
-            self._end(waiter, verdict, thresholds, acked)
+            self._complete(waiter, verdict, thresholds, acked)
 
-    def _end(self, waiter: _Waiter, verdict: Verdict, thresholds: Thresholds, acked: int) -> None:
+    def _complete(self, waiter: _Waiter, verdict: Verdict, thresholds: Thresholds, acked: int) -> None:
         self._forget(waiter)
         counters = self.counters
-        counters.waited(self._clock() - waiter.begin_s)
+        counters.record_wait(self._clock() - waiter.begin_s)
         if verdict is Verdict.MET:
             counters.yes_tx += 1
         else:
@@ -477,10 +475,10 @@ class AckWaits:
         self.count -= 1
         self.bytes -= waiter.size
         self._overdue.pop(waiter.sequence, None)
-        group = self._groups[waiter.kind]
+        group = self._groups[waiter.group_key]
         del group[waiter.sequence]
         if not group:
-            del self._groups[waiter.kind]
+            del self._groups[waiter.group_key]
         if waiter.request is not None:
             self.request_ended(waiter.request)
 

@@ -152,8 +152,8 @@ class DataDirectory:
         The first start needs `node_id` and `members`. By default, `cluster_id` is derived from `members`. If
         `is_joining`, `members` are the cluster's initial members, this member is added later, and
         `cluster_id` is needed. At later starts `members` and `is_joining` are ignored, and any ids passed
-        must match the stored ids. By default `disk` is the real file system, with the lock. Other disks are
-        not shared, and need no lock.
+        must match the stored ids. By default `disk` is the real file system, which is locked. Other disks
+        are not shared, and need no lock.
 
         Raises DataDirectoryLocked, WrongIdentity, CorruptIdentity, FormatTooNew, and StorageError for file
         system errors.
@@ -246,7 +246,7 @@ class DataDirectory:
         if known is not None:
             raise IncarnationMismatch(node_id, known, incarnation)
         if not 0 < node_id <= _ID_MAX or not 0 < incarnation <= _ID_MAX:
-            raise ValueError("a node id and an incarnation have 64 bits and are not 0")
+            raise ValueError("a node id and an incarnation must be nonzero 64-bit integers")
         if len(self._incarnations) >= PEERS_MAX:
             raise TooManyPeers(f"{self.path}/{PEERS_NAME} is full: it lists {PEERS_MAX} members")
         incarnations = {**self._incarnations, node_id: incarnation}
@@ -318,11 +318,11 @@ class DataDirectory:
             raise StorageError(f"{path} cannot be read: {error.strerror or error}") from error
         index, term = content.get("index"), content.get("term")
         if not isinstance(index, int) or not isinstance(term, int) or index < 1 or term < 1:
-            raise CorruptIdentity(path, "a field is missing or wrong")
+            raise CorruptIdentity(path, "a field is missing or invalid")
         try:
             return index, term, decode_membership(bytes.fromhex(content["membership"]))
         except (KeyError, TypeError, ValueError) as error:
-            raise CorruptIdentity(path, f"a field is missing or wrong ({error})") from None
+            raise CorruptIdentity(path, f"a field is missing or invalid ({error})") from None
 
     def clear_installing(self) -> None:
         """Remove installing.json: the log now matches the state, or the state was not replaced. Blocks.
@@ -392,9 +392,9 @@ class DataDirectory:
 
 
 class DirectoryLock:
-    """An flock on a file. It is released when the process exits, for whatever reason. A child that forks
-    without exec shares it, which a running node prevents. Construction raises OSError, or DataDirectoryLocked
-    with the holder's process id if that can be read."""
+    """An flock on a file. It is released when the process exits, for whatever reason. A child forked
+    without exec would inherit it; a running node prevents that. Construction raises OSError, or
+    DataDirectoryLocked with the holder's process id if that can be read."""
 
     def __init__(self, path: str) -> None:
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -465,13 +465,13 @@ def _identity(
     except FileNotFoundError:
         log = f"{path}/log"
         if disk.exists(log) and disk.listdir(log):
-            raise CorruptIdentity(file, f"the file is gone, and {log} holds a log") from None
+            raise CorruptIdentity(file, f"the file is gone, but {log} contains a log") from None
         if cluster_id is None and members and not is_joining:
             cluster_id = default_cluster_id(members)
         if cluster_id is None or node_id is None or members is None:
             raise WrongIdentity(
                 f"{file} does not exist: this data directory was never used, and no initial cluster was "
-                f"given. What to do: give the right data directory, or the initial cluster (in Python, "
+                f"given. What to do: specify the correct data directory, or the initial cluster (in Python, "
                 f"`node_id` and `members`)"
             ) from None
         identity = _make_identity(disk, path, cluster_id, node_id, members, is_joining, make_incarnation)
@@ -483,8 +483,8 @@ def _identity(
     ):
         if expected is not None and saved != expected:
             raise UnexpectedId(
-                f"{file} says that this is the data of {label} {saved:x}, but {label} {expected:x} was asked "
-                "for. What to do: give each node its own data directory, and the initial cluster that it was "
+                f"{file} says that this is the data of {label} {saved:x}, but expected {label} {expected:x}. "
+                "What to do: give each node its own data directory, and the initial cluster that it was "
                 f"first started with; if this node was removed and added under a new id, {REPLACE_MEMBER}"
             )
     return identity, known_members, is_joined
@@ -501,9 +501,9 @@ def _make_identity(
 ) -> Identity:
     identity = Identity(cluster_id, node_id, make_incarnation())
     if not all(0 < number <= _ID_MAX for number in (*identity, *members)):
-        raise ValueError("ids have 64 bits and are not 0")
+        raise ValueError("ids must be nonzero 64-bit integers")
     if is_joining and node_id in members:
-        raise ValueError("a member that joins a cluster is not one of its initial members")
+        raise ValueError("a member that joins a cluster must not be one of its initial members")
     content: dict[str, Any] = {
         "cluster_id": f"{identity.cluster_id:x}",
         "node_id": f"{identity.node_id:x}",
@@ -525,7 +525,7 @@ def _decode_identity(
     try:
         return _decode_fields(content)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise CorruptIdentity(file, f"a field is missing or wrong ({error})") from None
+        raise CorruptIdentity(file, f"a field is missing or invalid ({error})") from None
 
 
 def _decode_fields(content: dict[str, Any]) -> tuple[Identity, dict[NodeId, InitialMember], bool]:
@@ -538,17 +538,17 @@ def _decode_fields(content: dict[str, Any]) -> tuple[Identity, dict[NodeId, Init
     for member_id, member in content["members"].items():
         urls = member["peer_urls"]
         if not isinstance(member["name"], str) or not all(isinstance(url, str) for url in urls):
-            raise ValueError("a member's name and peer URLs are strings")
+            raise ValueError("a member's name and peer URLs must be strings")
         members[_id(member_id)] = InitialMember(member["name"], tuple(urls))
     is_joined = content.get("joined", False)
     if not isinstance(is_joined, bool):
-        raise ValueError("joined is true or false")
+        raise ValueError("joined must be true or false")
     return identity, members, is_joined
 
 
 def _id(text: object) -> int:
     if not isinstance(text, str):
-        raise ValueError("an id is a string of hexadecimal digits")
+        raise ValueError("an id must be a string of hexadecimal digits")
     number = int(text, 16)
     if not NO_NODE < number <= _ID_MAX:
         raise ValueError(f"{text} is not an id")
@@ -568,7 +568,7 @@ def read_peers(disk: Disk, path: str) -> dict[NodeId, int]:
     try:
         return {_id(peer): _id(number) for peer, number in content["incarnations"].items()}
     except (KeyError, TypeError, ValueError, AttributeError) as error:
-        raise CorruptIdentity(f"{path}/{PEERS_NAME}", f"a field is missing or wrong ({error})") from None
+        raise CorruptIdentity(f"{path}/{PEERS_NAME}", f"a field is missing or invalid ({error})") from None
 
 
 def _read_removed(disk: Disk, path: str, identity: Identity) -> bool:

@@ -87,7 +87,7 @@ def replace_file(disk: Disk, directory: str, name: str, data: bytes) -> None:
     disk.sync_directory(directory)
 
 
-_READ_BYTES_MAX = 1 << 30
+_TRANSFER_BYTES_MAX = 1 << 30
 """Linux transfers at most 2 GiB in one read or write call. Stay well below."""
 
 
@@ -124,20 +124,22 @@ class OsFile:
             return
         view = memoryview(data)
         while written < len(view):
-            count = os.pwrite(self._descriptor, view[written : written + _READ_BYTES_MAX], offset + written)
+            count = os.pwrite(
+                self._descriptor, view[written : written + _TRANSFER_BYTES_MAX], offset + written
+            )
             if count <= 0:
                 raise OSError(errno.EIO, "write made no progress")
             written += count
 
     @_with_path_in_errors
     def read_at(self, length: int, offset: int) -> bytes:
-        data = os.pread(self._descriptor, min(length, _READ_BYTES_MAX), offset)
+        data = os.pread(self._descriptor, min(length, _TRANSFER_BYTES_MAX), offset)
         if len(data) == length or not data:
             return data
         parts = [data]
         count = len(data)
         while count < length:
-            data = os.pread(self._descriptor, min(length - count, _READ_BYTES_MAX), offset + count)
+            data = os.pread(self._descriptor, min(length - count, _TRANSFER_BYTES_MAX), offset + count)
             if not data:
                 break
             parts.append(data)

@@ -45,5 +45,4 @@ class Durations:
 
     @property
     def recent_min_s(self) -> float:
-        """See `LatestDurations.recent_min_s`."""
         return self._latest_s.recent_min_s

@@ -10,7 +10,7 @@ from raft.core.errors import RaftError, StorageError
 
 REPLACE_MEMBER = (
     "remove this member from the cluster and add it again with an empty data directory, "
-    "or restore the data directory from before the damage. Keep this one aside until you have checked that "
+    "or restore the data directory from before the damage. Keep the damaged one until you have checked that "
     "the other members have your data"
 )
 
@@ -53,8 +53,8 @@ class FormatTooNew(StorageError):
 
     def __init__(self, path: str, found: int, known: int) -> None:
         super().__init__(
-            f"{path} has format version {found}, and this program knows versions up to {known}. "
-            f"What to do: start the newer program again"
+            f"{path} has format version {found}, but this program only supports versions up to {known}. "
+            f"What to do: run the newer version"
         )
         self.path = path
 
@@ -116,8 +116,8 @@ class IncarnationMismatch(RaftError):
 
     def __init__(self, node_id: int, known: int, presented: int) -> None:
         super().__init__(
-            f"member {node_id:x} has a data directory with the incarnation {presented:016x}, but it is known "
-            f"with {known:016x}: its disk was wiped or replaced. What to do: remove the member and add it "
+            f"member {node_id:x} has a data directory with incarnation {presented:016x} instead of the known "
+            f"{known:016x}: its disk was wiped or replaced. What to do: remove the member and add it "
             f"again as a new one; its votes and acknowledgements are gone with the old disk"
         )
         self.node_id = node_id

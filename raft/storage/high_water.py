@@ -89,7 +89,9 @@ class HighWater:
             slots = [_decode_slot(content[:SLOT_BYTES], path), _decode_slot(content[SLOT_BYTES:], path)]
             valid_slots = [slot for slot in slots if slot is not None]
             if not valid_slots:
-                raise CorruptIdentity(path, "both slots are unreadable: what this log once held is unknown")
+                raise CorruptIdentity(
+                    path, "both slots are unreadable: it is unknown how much of the log was durable"
+                )
         except BaseException:
             file.close()
             raise

@@ -120,7 +120,7 @@ class SegmentInfo:
 
 
 class TruncationInfo(NamedTuple):
-    """A record that moved the beginning of the log, and where it is."""
+    """A record that truncated a prefix of the log, and its location on disk."""
 
     path: str
     offset: int
@@ -155,8 +155,8 @@ class Inspection:
     verdict: Verdict = Verdict.SOUND
 
     def worsen(self, verdict: Verdict) -> None:
-        worst = list(Verdict)
-        self.verdict = max(self.verdict, verdict, key=worst.index)
+        order = list(Verdict)
+        self.verdict = max(self.verdict, verdict, key=order.index)
 
     def memberships(self) -> Sequence[tuple[LogIndex, Membership]]:
         """Return the (index, configuration) pairs that startup reads, oldest first, or () if it fails."""
@@ -185,10 +185,10 @@ class Inspection:
                         continue
                     for index, term, kind, data in decode_entries(bytes(record.payload)):
                         if index >= first and (last is None or index <= last):
-                            place = (info.generation, offset)
+                            location = (info.generation, offset)
                             name = EntryKind(kind).name.lower()
-                            is_current = self._is_current(index, *place)
-                            yield EntryInfo(index, term, name, len(data), *place, is_current), data
+                            is_current = self._is_current(index, *location)
+                            yield EntryInfo(index, term, name, len(data), *location, is_current), data
 
     def _is_current(self, index: LogIndex, generation: int, offset: int) -> bool | None:
         if self.scan is None:
@@ -201,10 +201,10 @@ class Inspection:
 
 class _ReadOnlyFile(OsFile):
     def write_at(self, data: bytes, offset: int) -> None:
-        raise AssertionError("an inspection writes nothing")
+        raise AssertionError("cannot write: read-only disk")
 
     def truncate(self, size: int) -> None:
-        raise AssertionError("an inspection cuts nothing")
+        raise AssertionError("cannot truncate: read-only disk")
 
 
 class ReadOnlyDisk(OsDisk):
@@ -213,40 +213,39 @@ class ReadOnlyDisk(OsDisk):
 
     def open(self, path: str, *, create: bool = False) -> OsFile:
         if create:
-            raise AssertionError("an inspection makes no file")
+            raise AssertionError("cannot create a file: read-only disk")
         return _ReadOnlyFile(os.open(path, os.O_RDONLY | os.O_CLOEXEC), path)
 
     def make_directory(self, path: str) -> None:
-        raise AssertionError("an inspection makes no directory")
+        raise AssertionError("cannot create a directory: read-only disk")
 
     def rename(self, source: str, target: str) -> None:
-        raise AssertionError("an inspection renames nothing")
+        raise AssertionError("cannot rename: read-only disk")
 
     def unlink(self, path: str) -> None:
-        raise AssertionError("an inspection removes nothing")
+        raise AssertionError("cannot unlink: read-only disk")
 
     def sync_directory(self, path: str) -> None:
-        raise AssertionError("an inspection syncs nothing")
+        raise AssertionError("cannot sync: read-only disk")
 
 
 def inspect_directory(path: str, *, disk: Disk | None = None, holder: int | None = None) -> Inspection:
     """Examine the data directory `path` and modify nothing. Damage is reported as findings, not as
     exceptions.
 
-    `disk`: None means the real file system; then `holder` is determined here. Blocks: it reads the whole log
-    twice.
+    By default, use the real file system and detect the lock's `holder`. Blocks: it reads the whole log twice.
     """
     if disk is None:
         disk, holder = ReadOnlyDisk(), _lock_holder(path)
     inspection = Inspection(path, holder)
     attempts = SCANS_MAX if holder is not None else 1
     for step, where in ((_inspect_directory, path), (_check_log, f"{path}/log")):
-        fault, is_settled = _scan_until_stable(
+        finding, is_conclusive = _scan_until_stable(
             partial(_run_check, partial(step, disk, inspection), where), attempts
         )
-        if fault is not None:
-            inspection.findings.append(fault)
-            inspection.worsen(Verdict.DAMAGED if is_settled else Verdict.UNKNOWN)
+        if finding is not None:
+            inspection.findings.append(finding)
+            inspection.worsen(Verdict.DAMAGED if is_conclusive else Verdict.UNKNOWN)
     _inspect_segments(disk, f"{path}/log", inspection)
     return inspection
 
@@ -274,12 +273,12 @@ def _lock_holder(path: str) -> int | None:
 def _scan_until_stable(scan_once: Callable[[], Finding | None], attempts: int) -> tuple[Finding | None, bool]:
     """Scan until there is no error, or the same error occurs twice. Return the last result, and whether it is
     conclusive. With `attempts` of 1, the only scan is conclusive."""
-    fault = scan_once()
+    finding = scan_once()
     for _ in range(attempts - 1):
-        before, fault = fault, None if fault is None else scan_once()
-        if fault == before:
-            return fault, True
-    return fault, fault is None or attempts == 1
+        before, finding = finding, None if finding is None else scan_once()
+        if finding == before:
+            return finding, True
+    return finding, finding is None or attempts == 1
 
 
 def _run_check(step: Callable[[], None], where: str) -> Finding | None:
@@ -304,8 +303,8 @@ def _inspect_directory(disk: Disk, inspection: Inspection) -> None:
     except FileNotFoundError:
         if disk.exists(log) and disk.listdir(log):
             file = f"{inspection.path}/{IDENTITY_NAME}"
-            raise CorruptIdentity(file, f"the file is gone, and {log} holds a log") from None
-        return  # the node ended before it had an identity, and will initialize the directory again
+            raise CorruptIdentity(file, f"the file is gone, but {log} contains a log") from None
+        return  # the node stopped before it had an identity, and will initialize the directory again
     inspection.installing = inspection.directory.installing()
 
 
@@ -337,7 +336,7 @@ def _check_log(disk: Disk, inspection: Inspection) -> None:
     if loss or mark.is_recovering:
         path = segment_path(log, scan.end_generation)
         text = (
-            f"{path} ends at byte {scan.end_offset}: {loss}. " if loss else "Durable data was lost before. "
+            f"{path} ends at byte {scan.end_offset}: {loss}. " if loss else "Durable data was lost earlier. "
         )
         text += "The member has no vote until it has caught up"
         inspection.findings.append(Finding(path, scan.end_offset, "LostDurableData", text))
@@ -348,7 +347,7 @@ def _check_log(disk: Disk, inspection: Inspection) -> None:
         path = segment_path(log, torn.generation)
         text = (
             f"{path} is torn at byte {torn.start}: {torn.end - torn.start} bytes belong to no complete "
-            f"batch; batch {scan.batch + 1} was being written when the node ended. Startup truncates them"
+            f"batch; batch {scan.batch + 1} was being written when the node stopped. Startup truncates them"
         )
         inspection.findings.append(Finding(path, torn.start, "Torn", text))
         inspection.worsen(Verdict.TORN)

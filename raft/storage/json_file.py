@@ -38,7 +38,7 @@ def read_json(disk: Disk, directory: str, name: str) -> dict[str, Any]:
     try:
         size = file.size()
         if size > JSON_BYTES_MAX:
-            raise CorruptIdentity(path, f"the file has {size} bytes, at most {JSON_BYTES_MAX} are expected")
+            raise CorruptIdentity(path, f"the file is {size} bytes, over the limit of {JSON_BYTES_MAX}")
         raw = file.read_at(size, 0)
     finally:
         file.close()

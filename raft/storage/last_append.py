@@ -42,7 +42,7 @@ def _boot_id() -> bytes:
 
 
 class LastAppend:
-    """The open file last-append, which only the log's writer uses. `starts` must already include the current
+    """The open last-append file, which only the log's writer uses. `starts` must already include the current
     start, and `last_batch` is the log's last batch number. Construction raises OSError."""
 
     def __init__(self, disk: Disk, directory: str, starts: Starts, last_batch: int) -> None:
@@ -52,7 +52,7 @@ class LastAppend:
         try:
             stored_s = self._read(starts, last_batch)
             self.time_s = uptime_s() if stored_s is None else stored_s
-            """All entries of the log had arrived by this time."""
+            """The uptime by which all entries of the log had arrived."""
             file, data, offset = self.stage(last_batch, has_entries=False)
             file.write_at(data, offset)  # this process may end before it writes a batch
         except BaseException:

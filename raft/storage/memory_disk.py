@@ -97,10 +97,10 @@ class MemoryFile:
     def __init__(self, disk: MemoryDisk, inode: _Inode) -> None:
         self._disk = disk
         self._inode = inode
-        self._life = disk.life
+        self._epoch = disk.epoch
 
     def _check(self, operation: Operation) -> None:
-        if self._life != self._disk.life:
+        if self._epoch != self._disk.epoch:
             raise OSError(errno.EBADF, "file was open when its disk crashed", self._inode.path)
         self._disk.raise_injected(operation, self._inode.path)
 
@@ -142,7 +142,7 @@ class MemoryFile:
         inode.pending.clear()
 
     def close(self) -> None:
-        self._life = -1
+        self._epoch = -1
 
 
 class MemoryDisk:
@@ -151,12 +151,12 @@ class MemoryDisk:
     def __init__(self) -> None:
         self._root = _Directory()
         self._faults: list[_Fault] = []
-        self.life = 0
-        """Counts crashes. A file opened before the last one is unusable."""
+        self.epoch = 0
+        """Incremented by each crash. Files opened in an earlier epoch are unusable."""
         self.operations = 0
         """Counts the operations that an "any" fault can hit, for tests that fail each in turn."""
         self.space_bytes = 1 << 50
-        """What `free_bytes` returns. Writes do not change it."""
+        """The free space that `free_bytes` reports. Writes do not change it."""
         self.garbled = 0
         """Counts pieces that were garbled by a power cut."""
         self._garble = 0.0
@@ -232,7 +232,7 @@ class MemoryDisk:
     def crash(self, random: random_module.Random, garble: float = 0.0) -> None:
         """Simulate a power cut. `random` decides which unsynced pieces survive, and `garble` is the
         probability that a surviving piece is corrupted."""
-        self.life += 1
+        self.epoch += 1
         self._faults.clear()
         # Many crashes lose all or nothing; only the probabilities in between leave partial writes.
         keep = random.choice((0.0, 0.5, 0.5, 0.9, 1.0))
@@ -242,7 +242,7 @@ class MemoryDisk:
 
     def crash_keep_all(self) -> None:
         """Simulate a process crash: everything written stays visible, and unsynced."""
-        self.life += 1
+        self.epoch += 1
         self._faults.clear()
 
     def fail_next(
@@ -283,7 +283,7 @@ class MemoryDisk:
 
     def become(self, other: MemoryDisk) -> None:
         """Take over the content of `other`, which must not be used again. Invalidates open files."""
-        self.life += 1
+        self.epoch += 1
         self._root = other._root
 
     def has_unsynced(self) -> bool:
@@ -335,7 +335,7 @@ class MemoryDisk:
     def _parent(self, path: str) -> tuple[_Directory, str]:
         head, _, name = path.rstrip("/").rpartition("/")
         if not name or not path.startswith("/"):
-            raise ValueError(f"an absolute path with a name is needed, not {path!r}")
+            raise ValueError(f"expected an absolute path with a file name, got {path!r}")
         return self._directory(head or "/"), name
 
     def _crash_directory(
@@ -356,7 +356,6 @@ class MemoryDisk:
                 node.volatile = bytearray(node.durable)
 
     def _crash_file(self, inode: _Inode, random: random_module.Random, keep: float, piece_bytes: int) -> None:
-        """Randomly keep or drop each piece of each pending write."""
         for offset, data in inode.pending:
             if data is None:
                 if random.random() < keep:

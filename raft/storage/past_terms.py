@@ -27,31 +27,31 @@ class PastTerms:
         self._disk = disk
         self._directory = directory
         self._lock = Lock()
-        self.noted = NO_TERMS
+        self.persisted = NO_TERMS
         self._cached = NO_TERMS
         """The stored terms, and those read from the log since. Cached because there may be thousands."""
         try:
-            self.noted = _decode(read_json(disk, directory, TERMS_NAME))
+            self.persisted = _decode(read_json(disk, directory, TERMS_NAME))
         except FileNotFoundError:
             pass
         except (KeyError, TypeError, ValueError) as error:
             path = f"{directory}/{TERMS_NAME}"
-            raise CorruptIdentity(path, f"a field is missing or wrong ({error})") from None
+            raise CorruptIdentity(path, f"a field is missing or invalid ({error})") from None
 
     def through(self, index: LogIndex, log: LogReader) -> TermHistory:
         """Return the terms up to `index`, which must be committed. Called on the event loop's thread."""
         if index > self._cached.last_index:
-            self._cached = max(self._cached, self.noted).through(index, log)
+            self._cached = max(self._cached, self.persisted).through(index, log)
         return self._cached.through(index, log)
 
     def record(self, history: TermHistory) -> None:
         """Persist `history`, unless a longer one is stored. Blocks, and is thread-safe. Raises OSError."""
         with self._lock:
-            if history.last_index > self.noted.last_index:
+            if history.last_index > self.persisted.last_index:
                 starts = [f"{index} {term} {checksum:08x}" for index, term, checksum in history.starts]
                 content = {"last_index": history.last_index, "starts": starts}
                 write_json(self._disk, self._directory, TERMS_NAME, content)
-                self.noted = history
+                self.persisted = history
 
 
 def _decode(content: dict[str, Any]) -> TermHistory:

@@ -83,9 +83,8 @@ def _is_blank(file: File, size: int) -> bool:
     return all(piece.count(0) == len(piece) for piece in pieces)
 
 
-def remove_segments(disk: Disk, directory: str, through: int) -> int:
-    """Remove all segments up to the generation `through`, and copies of their torn tails. Return the number
-    of segments removed.
+def remove_segments(disk: Disk, directory: str, dropped_through: int) -> int:
+    """Remove the segments up to `dropped_through`, and copies of their torn tails. Return the segment count.
 
     Until the directory is synced, a power cut may resurrect any of the files, in any order. So the caller
     must have made sure that none of them is needed.
@@ -94,7 +93,7 @@ def remove_segments(disk: Disk, directory: str, through: int) -> int:
     matches = [_NAME_OR_COPY.fullmatch(name) for name in disk.listdir(directory)]
     files = sorted((int(match[1], 16), match[0], match[2]) for match in matches if match)
     for generation, name, copy_suffix in files:
-        if generation <= through:
+        if generation <= dropped_through:
             disk.unlink(f"{directory}/{name}")
             count += not copy_suffix
     if count:
@@ -158,7 +157,7 @@ class SegmentAllocator:
             pass
         file, self._file = self._file, None
         if file is None:
-            raise AssertionError("a segment is taken once")
+            raise AssertionError("the segment was already handed over")
         return file
 
     def close(self) -> None:

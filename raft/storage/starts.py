@@ -81,7 +81,7 @@ class Starts:
             return cls(disk, directory, _decode(content))
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             path = f"{directory}/{STARTS_NAME}"
-            raise CorruptIdentity(path, f"a field is missing or wrong ({error})") from None
+            raise CorruptIdentity(path, f"a field is missing or invalid ({error})") from None
 
     @property
     def own(self) -> int:

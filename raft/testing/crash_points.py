@@ -35,7 +35,7 @@ type _Content = tuple[tuple[Path, bytes | None], ...]
 
 
 class _Recorder:
-    """The profiler hook."""
+    """A profiler hook that records each distinct state of a directory."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -89,13 +89,13 @@ def check_crash_points(factory: Factory, digest: Digest | None, log: Sequence[Ap
                 (directory / path).write_bytes(data)
         try:
             with closing(make_machine(factory, directory)) as machine:
-                fault = None if getattr(machine, "is_lost", False) else _resume(machine, digest, log)
+                mismatch = None if getattr(machine, "is_lost", False) else _resume(machine, digest, log)
         except Exception as error:
             raise Violation(
                 "writes_are_atomic", f"after a kill at {line}, a restart raises {error!r}"
             ) from error
-        if fault:
-            raise Violation("writes_are_atomic", f"after a kill at {line} and a restart, {fault}")
+        if mismatch:
+            raise Violation("writes_are_atomic", f"after a kill at {line} and a restart, {mismatch}")
 
 
 def _record(factory: Factory, log: Sequence[Applied], directory: Path) -> dict[_Content, str]:

@@ -89,8 +89,8 @@ async def test_a_restart_with_what_does_not_fit(tmp_path: Path) -> None:
     members = members_at("127.0.0.1:1", "127.0.0.1:2")
     DataDirectory.open(str(tmp_path), node_id=1, members=members).close()
     for settings, text in (
-        ({"node_id": 2}, "data of node 1, but node 2 was asked for"),
-        ({"cluster_id": 5}, "but cluster 5 was asked for"),
+        ({"node_id": 2}, "data of node 1, but expected node 2"),
+        ({"cluster_id": 5}, "but expected cluster 5"),
         (
             {"node_id": 1, "members": members_at("127.0.0.1:1")},
             "created with different initial members: 1, 2",

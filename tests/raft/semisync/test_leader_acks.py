@@ -130,7 +130,7 @@ async def test_a_commit_before_the_own_sync_acknowledges_the_write() -> None:
 async def test_each_condition_refuses_with_its_reason() -> None:
     t = Table(entries_max=2, bytes_max=10_000, ms_max=500)
     t.core.heard_quorum = False
-    with pytest.raises(LeaderAckRefused, match="no majority"):
+    with pytest.raises(LeaderAckRefused, match="no contact with a majority"):
         t.submit()
     t.core.heard_quorum = True
     t.core.role = Role.FOLLOWER
@@ -141,7 +141,7 @@ async def test_each_condition_refuses_with_its_reason() -> None:
     with pytest.raises(LeaderAckRefused, match="bytes are not replicated"):
         t.submit(bytes(10_000))
     t.append(1)
-    with pytest.raises(LeaderAckRefused, match="2 writes are not replicated yet, at most 2"):
+    with pytest.raises(LeaderAckRefused, match=r"2 writes are not replicated yet \(the limit is 2\)"):
         t.submit()
     t.sync()
     t.commit(2)

@@ -73,7 +73,7 @@ def test_dropped_entries_are_compacted_and_the_term_before_the_first_is_known(di
     assert 1 < first <= 31
     assert log.term(first - 1) == 3
     for call in (lambda: log.term(first - 2), lambda: log.entries(first - 1, first, 100)):
-        with pytest.raises(Compacted, match=f"first kept, {first}"):
+        with pytest.raises(Compacted, match=f"the log starts at {first}"):
             call()
     first = compact(log, 60)
     assert log.term(first - 1) == 7
@@ -288,10 +288,10 @@ def test_an_old_record_does_not_explain_a_later_gap(disk):
 @pytest.mark.parametrize(
     ("through", "lower", "term", "reason"),
     [
-        (2, 1, 1, "is in a segment up to 2, which were dropped"),
-        (2, 0, 5, "has the term 1, not 5"),
+        (2, 1, 1, r"is in a dropped segment \(2 or earlier\)"),
+        (2, 0, 5, "has term 1, not 5"),
         (2, -100, 1, "cannot begin at"),
-        (99, 0, 1, "says that 99 was dropped"),
+        (99, 0, 1, "cannot drop segments up to 99"),
     ],
 )
 def test_a_record_that_contradicts_the_log_is_refused(disk, through, lower, term, reason):

@@ -88,8 +88,8 @@ def test_a_first_start_survives_a_crash_at_each_of_its_steps():
 @pytest.mark.parametrize(
     ("asked", "match"),
     [
-        ({"node_id": 0xA2}, "node a1, but node a2 was asked for"),
-        ({"cluster_id": 0xC2}, "cluster c1, but cluster c2 was asked for"),
+        ({"node_id": 0xA2}, "node a1, but expected node a2"),
+        ({"cluster_id": 0xC2}, "cluster c1, but expected cluster c2"),
     ],
 )
 def test_the_data_of_another_node_or_cluster_is_refused(disk, asked, match):
@@ -176,7 +176,7 @@ def test_fields_that_are_wrong_behind_a_right_checksum(disk):
     ):
         content = {k: v for k, v in good.items() if k not in ("format", "crc32")}
         directory_module.write_json(disk, PATH, "identity.json", {**content, field: value})
-        with pytest.raises(CorruptIdentity, match="missing or wrong"):
+        with pytest.raises(CorruptIdentity, match="missing or invalid"):
             first_start(disk)
 
 
@@ -332,7 +332,7 @@ def test_a_note_that_is_wrong_behind_a_right_checksum(disk, membership, field):
     if (field, membership) in (("index", 7), ("term", 7)):
         assert opened.installing() is not None
         return
-    with pytest.raises(CorruptIdentity, match=r"installing.json.*missing or wrong"):
+    with pytest.raises(CorruptIdentity, match=r"installing.json.*missing or invalid"):
         opened.installing()
 
 
@@ -395,7 +395,7 @@ def test_a_member_that_joined_has_the_initial_members_and_is_none_of_them(disk):
     for again in (join(disk), DataDirectory.open(PATH, disk=disk)):
         assert again.is_joined and again.members == MEMBERS
         assert again.identity == opened.identity
-    with pytest.raises(ValueError, match="not one of its initial members"):
+    with pytest.raises(ValueError, match="must not be one of its initial members"):
         join(MemoryDisk(), node_id=0xA1)
 
 

@@ -139,9 +139,9 @@ def test_a_log_without_its_high_water_file_is_refused():
 @pytest.mark.parametrize(
     ("mark", "reason"),
     [
-        (Mark(3, 2, 5), "ends with batch 2, batch 3 was durable"),
-        (Mark(2, 3, 0), "knows term 2, term 3 was durable"),
-        (Mark(2, 2, 6), "has the vote 5, 6 was durable"),
+        (Mark(3, 2, 5), "ends with batch 2, but batch 3 was durable"),
+        (Mark(2, 3, 0), "ends in term 2, but term 3 was durable"),
+        (Mark(2, 2, 6), "vote in term 2 is 5, but 6 was durable"),
         (Mark(2, 2, 5), None),
         (Mark(1, 2, 5), None),
         (Mark(1, 1, 9), None),

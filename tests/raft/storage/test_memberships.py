@@ -411,9 +411,9 @@ def test_records_there_and_back(membership):
     assert decode_truncated_prefix(memoryview(encode_truncated_prefix(prefix))) == prefix
     assert decode_snapshot_mark(memoryview(encode_snapshot_mark(mark))) == mark
     for length in range(24):
-        with pytest.raises(ValueError, match=f"of {length} bytes"):
+        with pytest.raises(ValueError, match=f"too short: {length} bytes"):
             decode_truncated_prefix(encode_truncated_prefix(prefix)[:length])
-    with pytest.raises(ValueError, match="of 31 bytes"):
+    with pytest.raises(ValueError, match="too short: 31 bytes"):
         decode_snapshot_mark(encode_snapshot_mark(mark)[:31])
 
 

@@ -27,11 +27,11 @@ def disk() -> MemoryDisk:
 
 def test_what_was_noted_is_there_after_a_power_cut(disk: MemoryDisk):
     terms = PastTerms(disk, "/n")
-    assert terms.noted == NO_TERMS
+    assert terms.persisted == NO_TERMS
     terms.record(HISTORY)
-    assert terms.noted == HISTORY
+    assert terms.persisted == HISTORY
     disk.crash(Random(1))
-    assert PastTerms(disk, "/n").noted == HISTORY
+    assert PastTerms(disk, "/n").persisted == HISTORY
 
 
 def test_a_late_note_takes_nothing_back(disk: MemoryDisk):
@@ -39,7 +39,7 @@ def test_a_late_note_takes_nothing_back(disk: MemoryDisk):
     terms = PastTerms(disk, "/n")
     terms.record(HISTORY)
     terms.record(TermHistory(9, HISTORY.starts[:1]))
-    assert terms.noted == PastTerms(disk, "/n").noted == HISTORY
+    assert terms.persisted == PastTerms(disk, "/n").persisted == HISTORY
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_a_late_note_takes_nothing_back(disk: MemoryDisk):
 )
 def test_a_file_that_is_none_is_named(disk: MemoryDisk, content: dict[str, object]):
     write_json(disk, "/n", TERMS_NAME, content)
-    with pytest.raises(CorruptIdentity, match=r"/n/terms\.json: a field is missing or wrong"):
+    with pytest.raises(CorruptIdentity, match=r"/n/terms\.json: a field is missing or invalid"):
         PastTerms(disk, "/n")
 
 

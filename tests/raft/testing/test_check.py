@@ -394,8 +394,8 @@ def test_data_and_index_must_be_committed_together() -> None:
     ("error", "report"),
     [
         (NameError, partial(pytest.raises, CheckFailed, match="names_are_defined")),
-        (raft.Refused, partial(pytest.warns, UserWarning, match="every command ended with Refused")),
-        (KeyError, partial(pytest.warns, UserWarning, match="every command ended with KeyError")),
+        (raft.Refused, partial(pytest.warns, UserWarning, match="every command failed with Refused")),
+        (KeyError, partial(pytest.warns, UserWarning, match="every command failed with KeyError")),
     ],
 )
 def test_an_apply_that_always_raises_is_reported(error: type[Exception], report: partial) -> None:

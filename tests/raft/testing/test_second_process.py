@@ -70,7 +70,7 @@ def apply(words: list[str], word: list[str]) -> None:
 
 
 def test_a_state_in_the_order_of_a_set() -> None:
-    with pytest.raises(CheckFailed, match=r"state_follows_the_log.* and in another process"):
+    with pytest.raises(CheckFailed, match=r"state_follows_the_log.*, but .* in another process"):
         check(lambda _: raft.JsonMachine(apply, []), lambda _: WORDS, seeds=[1], steps=900)
 
 
@@ -108,7 +108,9 @@ def test_a_machine_that_cannot_be_made_elsewhere() -> None:
     class Local(Machine):
         pass
 
-    with pytest.warns(UserWarning, match=r"could not make the same state machine: .*Local is not defined at"):
+    with pytest.warns(
+        UserWarning, match=r"could not create the same state machine: .*Local is not defined at"
+    ):
         check(lambda _: Local(int), lambda _: b"x", seeds=[1], steps=200)
     check(lambda _: Local(int), lambda _: b"x", seeds=[1], steps=200, in_second_process=False)
     ring = Machine(int)

@@ -172,7 +172,7 @@ class _DegradesAlone(AckWaits):
         for sequence in sequences:
             waiter = self._waiters.get(sequence)
             if waiter is not None:
-                self._end_all(self._thresholds_for(waiter.kind), [(waiter, Verdict.LIFTED)])
+                self._complete_all(self._thresholds_for(waiter.group_key), [(waiter, Verdict.LIFTED)])
 
 
 class DegradesAlone(Node):

@@ -66,4 +66,4 @@ async def test_a_snapshot_brings_the_terms_before_it(tmp_path: Path) -> None:
         assert cluster.machine(follower).restores
         await cluster.stop(follower)
         node = await cluster.start(follower)
-        assert node._parts.directory.terms.noted.starts[0].index == 1
+        assert node._parts.directory.terms.persisted.starts[0].index == 1
