@@ -34,7 +34,7 @@ def test_the_printed_script_may_run_twice(capsys):
 @pytest.mark.parametrize(
     ("arguments", "problem"),
     [
-        ([], "name the database: postgresql, mysql, mariadb, sqlite"),
+        ([], "specify a database: postgresql, mysql, mariadb, sqlite"),
         (["oracle"], "unknown database 'oracle': choose from postgresql, mysql, mariadb, sqlite"),
         (
             ["sqlite", "dtm_barrier", "\x1b[2J"],

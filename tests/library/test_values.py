@@ -187,7 +187,7 @@ def test_any_other_value_arrives_equal_or_is_refused(pair):
         (Uncompared(date(2026, 1, 1)), "at .when: its date would arrive as str"),
         (Cents(amount=1), "at .amount"),
         ({1: "hunter2", "1": 0}, "two of its keys would become the same string"),
-        ({"hunter2": object()}, r"at \[...\]: pydantic does not know the class object"),
+        ({"hunter2": object()}, r"at \[...\]: pydantic does not support the class object"),
         (float("nan"), "must be JSON"),
         ("\ud800", "surrogates not allowed"),
     ],

@@ -345,7 +345,7 @@ def test_collations_and_engines_that_are_refused(site, old, new, named):
     site.add_inexact_types()
     site.migrate(lambda statement: statement.replace(old, new))
     for create in CREATORS:
-        with pytest.raises(UnusableTable, match=f"cannot work: .*{named} .*`python -m quorumlog tables "):
+        with pytest.raises(UnusableTable, match=f"is unusable: .*{named} .*`python -m quorumlog tables "):
             create(site.connect)
     if site.is_mysql:  # as the manual says
         for name in tables.NAMES:

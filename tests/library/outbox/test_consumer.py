@@ -144,7 +144,7 @@ async def test_other_relays_and_consumers_leave_its_messages_alone(account: Acco
     await consume(account, record(1))
     account.execute("UPDATE quorumlog_outbox SET state = 'waiting', is_open = 1, due_unix_ms = 0")
     async with account.relay(), consuming(account, Reader(), name="other"):
-        await until(lambda: caplog.text.count("messages of the consumer account wait") == 2)
+        await until(lambda: caplog.text.count("waiting for a process to run consumer account") == 2)
     assert account.select("SELECT state, due_unix_ms FROM quorumlog_outbox") == [("waiting", 0)]
 
 

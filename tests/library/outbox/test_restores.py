@@ -53,7 +53,7 @@ async def deliver(producer: Producer, world: World, **options) -> None:
 async def resend(producer: Producer, world: World, caplog) -> None:
     caplog.clear()
     async with producer.relay(coordinator=world.url), producer.relay(coordinator=world.url):
-        await until(lambda: "starts and messages again" in caplog.text and producer.is_done())
+        await until(lambda: "starts and messages. A workflow" in caplog.text and producer.is_done())
 
 
 async def held(world: World) -> list[str]:
@@ -109,7 +109,7 @@ async def test_it_resends_once_and_nothing_from_long_before_the_backup(producer,
         caplog.clear()
         add(producer, "lost", "A")
         await deliver(producer, world)
-        assert "starts and messages again" not in caplog.text
+        assert "starts and messages. A workflow" not in caplog.text
         assert ["resent" in each.url for each in outbox.find(producer.connect)] == [False, True, False]
 
 
@@ -120,7 +120,7 @@ async def test_it_says_if_the_backup_is_older_than_its_rows(producer, caplog) ->
         backup = dict(world.disk.items)
     async with cluster(backup, later_s=int(KEEP_S) + 3600) as world:
         await resend(producer, world, caplog)
-    assert "the backup is older than the rows of the outbox: it has no transaction after" in caplog.text
+    assert "the backup predates the outbox rows: it has no transactions after" in caplog.text
 
 
 async def test_a_relay_without_workflows_calls_no_coordinator(producer, endpoints, monkeypatch) -> None:

@@ -205,5 +205,5 @@ def test_the_longest_prefix_of_whole_segments_gets_the_whole_path() -> None:
     services = {"http://a/": named("root"), "http://a/pay": named("pay")}
     urls = "http://a/pay", "http://a/pay/1", "http://a/payback"
     assert run_once(calling(*urls), services=services) == ["pay /pay", "pay /pay/1", "root /payback"]
-    with pytest.raises(AssertionError, match="nobody answers at http://ab/pay"):
+    with pytest.raises(AssertionError, match="no handler for http://ab/pay"):
         run_once(calling("http://ab/pay"), services=services)

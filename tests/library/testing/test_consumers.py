@@ -121,11 +121,11 @@ def test_what_a_consumer_adds_is_delivered(shop) -> None:
 def test_a_message_that_nobody_consumes(shop) -> None:
     setup = {"start": partial(shop.send, 1), "outbox": shop.connect, "fresh": shop.fresh}
     run_once(services={TOPIC: []}, **setup)
-    with pytest.raises(AssertionError, match="nobody consumes kafka://orders"):
+    with pytest.raises(AssertionError, match="no consumer for kafka://orders"):
         run_once(**setup)
-    with pytest.raises(AssertionError, match="nobody consumes kafka://orders"):
+    with pytest.raises(AssertionError, match="no consumer for kafka://orders"):
         everywhere(services={"kafka://order": pay}, check=lambda _: True, **setup)
-    with pytest.warns(match="nobody consumes kafka://orders"):
+    with pytest.warns(match="no consumer for kafka://orders"):
         everywhere(check=lambda _: True, **setup)
 
 
@@ -139,7 +139,7 @@ def test_a_second_database_needs_its_relay(shop, tmp_path) -> None:
 
 
 def test_mistakes_in_the_services(shop) -> None:
-    with pytest.raises(TypeError, match="or its function and the argument `outbox`"):
+    with pytest.raises(TypeError, match="or its function and the `outbox` argument"):
         run_once(start=shop.send, services={TOPIC: pay})
     with pytest.raises(ValueError, match="have the same name"):
         run_once(start=shop.send, services={TOPIC: [pay, pay]}, outbox=shop.connect)

@@ -158,7 +158,7 @@ STUCK = {
     ),
     "function": (PAYS, {"def order": "def order_v2"}, "is sent", "a workflow called order", "the old name"),
     "exception": (CLOSED, {"Closed": "Shut"}, "refusal of enter is stored", "no such subclass", "class"),
-    "message": (WAITS, {"approval": "consent"}, "is sent", "waits for a message consent", "give it to the"),
+    "message": (WAITS, {"approval": "consent"}, "is sent", "waits for a message consent", "supply it in the"),
     "child": (WITH_CHILD, {"step(check)": "step(refund)"}, "check is stored", "step refund", "run.patched"),
 }
 
@@ -213,9 +213,9 @@ def test_the_workflows_must_be_two_versions_of_one_service() -> None:
 
     old = Workflows("shop").workflow(order)
     for new in (old, Workflows("bank").workflow(order)):
-        with pytest.raises(ValueError, match="two `Workflows` with the same name"):
+        with pytest.raises(ValueError, match="separate `Workflows` with the same name"):
             across_deploy(old, new)
-    with pytest.raises(TypeError, match="pass the old and the new workflow"):
+    with pytest.raises(TypeError, match="`old` and `new` must be functions"):
         across_deploy(old, order)
 
 

@@ -126,13 +126,13 @@ def assumes_so_plainly(run: SyncRun) -> str:
 
 @both(assumes_a_failure_did_nothing, assumes_so_plainly)
 @pytest.mark.parametrize(
-    ("has_effect", "fault"), [(True, "the response is lost"), (False, "it fails before it does anything")]
+    ("has_effect", "fault"), [(True, "the response is lost"), (False, "it fails before it has any effect")]
 )
 def test_a_step_fails_for_good_with_and_without_its_effect(workflow, has_effect: bool, fault: str) -> None:
     def check(outcome: Outcome) -> bool:
         return outcome.result != "not charged" or bool(effects) != has_effect
 
-    with pytest.raises(AssertionError, match=f"<- {fault}, in every attempt"):
+    with pytest.raises(AssertionError, match=f"<- {fault}, on every attempt"):
         everywhere(workflow, fresh=effects.clear, check=check)
 
 
@@ -149,7 +149,7 @@ def test_an_attempt_in_a_thread_can_end_after_later_steps() -> None:
         await run.step(note, "packed", timeout_s=5)
         await run.step(note, "shipped")
 
-    with pytest.raises(AssertionError, match=r"hangs beyond its timeout\n +note times out"):
+    with pytest.raises(AssertionError, match=r"hangs past its timeout\n +note times out"):
         everywhere(
             Workflows("shop").workflow(ships),
             fresh=effects.clear,
@@ -187,16 +187,16 @@ def test_messages_arrive_in_order_and_the_outcome_has_the_progress(workflow) -> 
 
 
 def test_a_missing_message_is_named() -> None:
-    with pytest.raises(RuntimeError, match="waits for a message item, and `messages` has no further one"):
+    with pytest.raises(RuntimeError, match="waits for a message item, and `messages` has none left"):
         outcomes_of(collects)
 
 
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"messages": {"item": "apple"}}, "a list of values for each name"),
+        ({"messages": {"item": "apple"}}, "map each name to a list of values"),
         ({"messages": {"item": [object()]}}, "a message cannot be sent as JSON"),
-        ({"workers": [collects]}, "`workers` is a list of `Workflows`"),
+        ({"workers": [collects]}, "`workers` must be a list of `Workflows`"),
         ({"rounds": 0}, "`rounds` must be at least 1"),
     ],
 )
@@ -261,7 +261,7 @@ def locks_plainly(run: SyncRun, has_child: bool) -> int:
 
 def test_a_lock_that_a_parent_holds_is_named() -> None:
     assert all(outcome.result for outcome in outcomes_of(locks_plainly, False))
-    with pytest.raises(RuntimeError, match="Workflow child waits for the lock of test-1"):
+    with pytest.raises(RuntimeError, match="Workflow child waits for a lock held by test-1"):
         outcomes_of(locks_plainly, True)
 
 

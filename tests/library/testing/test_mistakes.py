@@ -161,7 +161,7 @@ def test_a_participant_that_does_not_expect_an_action_after_its_compensation() -
 
     services = {"http://shop/take": answer, "http://shop/put_back": answer}
     saga = Saga().step("http://shop/take", compensate="http://shop/put_back")
-    with pytest.raises(AssertionError, match="take arrives only now"):
+    with pytest.raises(AssertionError, match="take finally arrives"):
         testing.everywhere(saga, services=services, check=check)
 
 
@@ -180,7 +180,7 @@ def test_a_service_may_read_the_clock_also_when_a_call_comes_late() -> None:
     def check(outcome: testing.Outcome) -> None:
         assert not (outcome.rolled_back and calls)
 
-    with pytest.raises(AssertionError, match="take arrives only now") as error:
+    with pytest.raises(AssertionError, match="take finally arrives") as error:
         testing.everywhere(takes, fresh=calls.clear, check=check, services={"http://shop/take": answer})
     assert "outside a step" not in str(error.value)
 
@@ -207,7 +207,7 @@ def test_a_saga_may_have_a_check() -> None:
 def test_a_saga_that_passes_results_is_rejected() -> None:
     """Its participants would get the references instead of the results."""
     saga = Saga(passes_results=True).step("http://shop/move", compensate="http://shop/move_back")
-    with pytest.raises(ValueError, match="without `then` and `passes_results`"):
+    with pytest.raises(ValueError, match="uses `then` or `passes_results`"):
         testing.everywhere(saga, fresh=new_shop, services=SERVICES, check=check_order)
 
 
@@ -231,7 +231,7 @@ def test_a_plain_function(tmp_path: Path) -> None:
 
 def test_a_workflow_that_fails_without_any_fault_says_why() -> None:
     saga = Saga().step("http://nowhere/")
-    with pytest.raises(AssertionError, match="nobody answers at http://nowhere/: name it in `services`"):
+    with pytest.raises(AssertionError, match="no handler for http://nowhere/: add it to `services`"):
         testing.everywhere(saga, check=lambda outcome: None)
 
 

@@ -203,11 +203,11 @@ def test_mistakes_in_the_test_are_explained(database) -> None:
     with pytest.raises(AssertionError, match="the same workflow id in each run"):
         database.everywhere(order, start=start)
     with (
-        pytest.raises(AssertionError, match="order has not begun"),
+        pytest.raises(AssertionError, match="order never started"),
         pytest.warns(match="pass it as `outbox`"),
     ):
         database.everywhere(order, start=start, outbox=None)
-    with pytest.raises(TypeError, match="also gives it its arguments"):
+    with pytest.raises(TypeError, match="passes the arguments itself"):
         database.everywhere(order, 1, start=start)
     with pytest.raises(sqlite3.OperationalError, match="no such table"):
         database.everywhere(order, 0, fresh=database.path.unlink)

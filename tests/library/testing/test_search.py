@@ -59,7 +59,7 @@ async def asks_again_and_again(run: Run) -> None:
 
 def test_a_workflow_that_waits_in_a_loop_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(io_loop, "ITERATIONS_MAX", 1_000)
-    with pytest.raises(RuntimeError, match="it waits in a loop for something that never comes"):
+    with pytest.raises(RuntimeError, match="it keeps polling for something that never happens"):
         testing.everywhere(asks_again_and_again, check=passes)
 
 
@@ -189,7 +189,7 @@ def test_arguments_are_like_those_of_a_workflow_that_runs() -> None:
     with pytest.raises(ValueError, match="the argument parcel of a workflow cannot be sent as JSON"):
         testing.everywhere(weighs, {3}, check=passes)
     with pytest.raises(
-        TypeError, match=r"pass a workflow, such as a function with @flows\.workflow, or a saga"
+        TypeError, match=r"pass a workflow, such as a function decorated with @flows\.workflow, or a saga"
     ):
         testing.everywhere(weighs.function, check=passes)
 

@@ -13,7 +13,7 @@ from .definitions import DIALECTS, TABLES, ddl
 
 _DESCRIPTION = """\
 Print the SQL that creates the tables which the library keeps in a service's database, for the service's
-migrations. The statements leave existing tables as they are. This command connects to nothing.
+migrations. The statements leave existing tables as they are. No database connection is made.
 """
 
 _EXAMPLES = """\
@@ -28,7 +28,7 @@ def main(arguments: Sequence[str], program: str) -> int:
     args = build_parser(program).parse_args(arguments)
     try:
         if args.dialect is None:
-            raise ValueError(f"name the database: {', '.join(DIALECTS)}")
+            raise ValueError(f"specify a database: {', '.join(DIALECTS)}")
         statements = ddl(args.dialect, *args.names)
     except ValueError as error:
         sys.stderr.write(f"{program}: {error} (try '{program} --help')\n")

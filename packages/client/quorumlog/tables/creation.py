@@ -51,8 +51,8 @@ def create(source: Source, *tables: Table) -> Awaitable[None] | None:
             existing = await _inspect(database, table) or await _create(database, *tables[number:])
             if problem := _find_problem(table, existing):
                 raise UnusableTable(
-                    f"the table {table.name} cannot work: {problem}. {_command(database, table)} prints the"
-                    " definition that it needs"
+                    f"table {table.name} is unusable: {problem}. {_command(database, table)} prints the"
+                    " required definition"
                 )
             await _add_indexes(database, table, existing)
 
@@ -92,13 +92,13 @@ def _find_problem(table: Table, existing: TableInfo) -> str | None:
     if missing := [column for column in table.columns if column not in existing.columns]:
         message = f"it lacks the columns {', '.join(missing)}"
         if table is BARRIER and "create_time" in existing.columns:
-            return f"it is the table of DTM's own client, and {message}. Rename it, or use another schema"
+            return f"it belongs to DTM's own client, and {message}. Rename it, or use another schema"
         return message
     if existing.engine_without_transactions:
-        return f"its engine {existing.engine_without_transactions} has no transactions. Convert it to InnoDB"
+        return f"its engine {existing.engine_without_transactions} is not transactional. Convert it to InnoDB"
     if inexact := sorted(table.key_columns & existing.inexact.keys()):
         return (
-            f"{existing.inexact[inexact[0]]} makes different values of {', '.join(inexact)} equal, such as"
+            f"{existing.inexact[inexact[0]]} treats distinct values of {', '.join(inexact)} as equal, such as"
             " those that differ in case. Use a case-sensitive type and collation"
         )
     if not any(index.is_unique and {*index.columns} == {*table.primary_key} for index in existing.indexes):
@@ -154,7 +154,7 @@ def _command(database: Database, *tables: Table) -> str:
 
 def _reason(database: Database, failure: Exception | None) -> str:
     if failure is None:
-        return "something else has that name"
+        return "another object has that name"
     return str(database.driver_error(failure)).partition("\n")[0]
 
 

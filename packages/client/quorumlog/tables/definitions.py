@@ -31,7 +31,6 @@ class Table:
     purpose: str
     """The features that need the table, for the command's help."""
     columns: Mapping[str, str]
-    """The type of each column."""
     primary_key: tuple[str, ...]
     indexes: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """The columns of each index, by its name. Indexes only make queries faster."""

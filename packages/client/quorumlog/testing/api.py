@@ -16,12 +16,12 @@ from ..values import InvalidValue, from_stored, result_type
 from ..workflows import SyncWorkflow, SyncWorkflows, Workflow, Workflows
 from .faults import MAY_ROLL_BACK, Fault, faults_at, stops_during_rollback
 from .io_loop import WaitsForever
-from .runner import AnyWorkflow, Outcome, Runner, RunResult, asynchronous, set_up
+from .runner import AnyWorkflow, Outcome, Runner, RunResult, as_async, set_up
 from .services import Service
 
 _HINTS: Final = {
     r"No worker of .* has a workflow called": (
-        "Keep a function of the old name until all its workflows have ended."
+        "Keep a function with the old name until all its workflows have finished."
     ),
     r"an argument that it was started with|TypeError: .*\(\) (missing|takes|got)": (
         "Running workflows keep their arguments. Keep the old parameters, give each new one a default, and"
@@ -32,12 +32,12 @@ _HINTS: Final = {
         " return annotation accept the old values too."
     ),
     r"had the compensation": "Keep the compensation for as long as a workflow with this step may roll back.",
-    r"no such subclass of Refused": "Keep the exception class until all workflows that got it have ended.",
+    r"no such subclass of Refused": "Keep the exception class until all workflows that recorded it finish.",
     r"nondeterminism|its replay waits": (
         'Put the change under `if await run.patched("a-name"):`, and keep the old steps for the other case.'
         "\n      If a function was only renamed, give the step its old name with `name=`."
     ),
-    r"waits for (the event|a message)": "If the new code is meant to wait for that, give it to the test.",
+    r"waits for (the event|a message)": "If the new code is meant to wait for it, supply it in the test.",
     r"": (
         "The new code must handle what the old code has recorded and done so far. With"
         ' `await run.patched("a-name")`, it can tell old workflows from new ones.'
@@ -224,18 +224,18 @@ def across_deploy(
             workers of one service.
     """
     if not all(isinstance(workflow, Workflow | SyncWorkflow) for workflow in (old, new)):
-        raise TypeError("pass the old and the new workflow, each a function with @flows.workflow")
-    old_flows, new_flows = asynchronous(old)._flows, asynchronous(new)._flows
+        raise TypeError("`old` and `new` must be functions decorated with @flows.workflow")
+    old_flows, new_flows = as_async(old)._flows, as_async(new)._flows
     if old_flows is new_flows or old_flows._settings.service != new_flows._settings.service:
-        raise ValueError("the old and the new workflow must belong to two `Workflows` with the same name")
+        raise ValueError("`old` and `new` must belong to separate `Workflows` with the same name")
     setup = set_up(old, arguments, services, events, messages, workers, rounds, outbox, start)
-    with Runner(setup._replace(successor=asynchronous(new)), fresh) as runner:
+    with Runner(setup._replace(successor=as_async(new)), fresh) as runner:
         for faults in _deploys(runner):
             is_checked = cancels or faults[0].kind != "cancel"
             run = runner.run(faults, check if is_checked else None)
             if run.error is not None:
                 raise AssertionError(_report(faults, run, run.error)) from run.error
-            if run.outcome is not None and (resumed := new_flows._functions.get(asynchronous(old).name)):
+            if run.outcome is not None and (resumed := new_flows._functions.get(as_async(old).name)):
                 _check_result(run.outcome, resumed.function)
     return runner.runs
 
@@ -270,7 +270,7 @@ def _report(faults: Sequence[Fault], run: RunResult, error: Exception) -> str:
     cause = text if is_self_explanatory else f"{type(error).__name__}: {text}"
     hint = next(hint for pattern, hint in _HINTS.items() if re.search(pattern, cause))
     problem = "a workflow would get stuck" if run.outcome is None else "`check` would fail for a workflow"
-    earlier = ", after the fault that the trace shows" if len(faults) > 1 else ""
+    earlier = ", after the fault shown in the trace" if len(faults) > 1 else ""
     return (
         f"After this deploy, {problem}.\n\nPlace: {faults[-1].at.text}{earlier}\nCause: {cause}\n"
         f"Hint: {hint}\n\nThe trace:\n{run.trace}"

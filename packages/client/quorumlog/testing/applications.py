@@ -104,7 +104,7 @@ class AsgiApplication:
         }
         await self._application(scope, receive, send)
 
-    async def announce(self, event: Literal["startup", "shutdown"], loop: IoLoop) -> None:
+    async def send_lifespan_event(self, event: Literal["startup", "shutdown"], loop: IoLoop) -> None:
         """Run the lifespan's startup or shutdown. Raises the application's error on failure."""
         call = self._lifespan
         with loop.calling(call):
@@ -115,9 +115,7 @@ class AsgiApplication:
         error = call.task.exception() if call.task.done() else None
         # Per the ASGI spec, an application that raises without responding does not support lifespans.
         if answer.done() and answer.result()["type"].endswith(".failed"):
-            raise error or RuntimeError(
-                f"an application's {event} has failed: {answer.result().get('message')}"
-            )
+            raise error or RuntimeError(f"application {event} failed: {answer.result().get('message')}")
 
     async def _run_lifespan(self) -> None:
         async def send(message: Mapping[str, Any]) -> None:
@@ -172,8 +170,8 @@ def _reply(status: int, header_names: Iterable[str], body: bytes) -> Reply:
 
 
 @contextmanager
-def hosting(loop: IoLoop) -> Iterator[None]:
-    """Apply the patches described in the module docstring for the duration of the block."""
+def patch_for_applications(loop: IoLoop) -> Iterator[None]:
+    """Keep applications' own workers and relays idle, and run their blocking code in this thread."""
     thread = threading.get_ident()
 
     def patch_bridge(target: str, begin: Callable[..., Awaitable[Any]]) -> Any:

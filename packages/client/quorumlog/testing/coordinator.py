@@ -51,7 +51,6 @@ class Record:
     attention: str = ""
     progress: str = "null"
     events: dict[str, str] = field(default_factory=dict)
-    """Event values by event name."""
     messages: dict[str, tuple[str, str]] = field(default_factory=dict)
     """The name and value of each message, by message id."""
 
@@ -116,7 +115,7 @@ class Coordinator:
         self._functions: dict[str, Functions] = {}
         """The functions announced by each worker that holds a lease."""
         self._locks: defaultdict[str, Locks] = defaultdict(Locks)
-        """The locks of each service."""
+        """The locks, by service name."""
         self._tickets = count(1)
         self._changed = asyncio.Event()
 

@@ -1,8 +1,7 @@
 """The `Environment` of a simulated worker. For determinism, the loop stops while blocking code runs.
 
-Fake clocks and random numbers expose nondeterminism. A workflow must be deterministic, so it may read the
-time and draw random numbers only inside steps. During a test, its module sees these fakes, whose values
-change after each crash. A workflow that branches on them then diverges on replay, and the test fails.
+A workflow may read the time and draw random numbers only inside steps. During a test, its module sees fakes
+whose values change after each crash, so a workflow that branches on them diverges on replay and fails.
 """
 
 from __future__ import annotations
@@ -229,7 +228,7 @@ class Clocks:
         self._unix_s = unix_s
         self.random_source = BiasedRandom(0)
         """Replaced after each crash, so that a replay draws different numbers."""
-        self.read: dict[str, None] = {}
+        self.calls_outside_steps: dict[str, None] = {}
 
     def _now(self, name: str, zone: datetime.tzinfo | None = None) -> datetime.datetime:
         self._record_read(name)
@@ -237,7 +236,7 @@ class Clocks:
 
     def _record_read(self, name: str) -> None:
         if not in_step.get():
-            self.read.setdefault(name)
+            self.calls_outside_steps.setdefault(name)
 
     def _draw(self, name: str, *arguments: Any, **options: Any) -> Any:
         return getattr(self.random_source, name)(*arguments, **options)
@@ -288,7 +287,7 @@ class Clocks:
         return substitutes
 
     @contextmanager
-    def replacing(self, names: dict[str, Any]) -> Iterator[None]:
+    def patch_globals(self, names: dict[str, Any]) -> Iterator[None]:
         """Replace clocks and random functions among a module's globals, `names`, during the block."""
         substitutes = self._substitutes()
         originals = {name: value for name, value in names.items() if id(value) in substitutes}

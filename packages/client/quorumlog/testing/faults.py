@@ -48,7 +48,7 @@ _LABELS: Final = {
     "child": "the wait for workflow {name}",
     "call": "the call to {type} workflow {name}",
     "request": "the request to {type} workflow {name}",
-    "unlock": "the withdrawal of the request for a lock",
+    "unlock": "the withdrawal of the lock request",
     "pivot": "the point of no return",
     "rollback": "the decision to roll back",
 }
@@ -168,15 +168,15 @@ class Injector:
     def before_step(self, step: Event, kind: Kind | None, action: Action) -> None:
         """Raise the exception that simulates a fault at the start of a step, if there is one."""
         if kind == "timeout":
-            self.trace[-1] += " <- it hangs beyond its timeout"
+            self.trace[-1] += " <- it hangs past its timeout"
         if self._is_persistent(step, kind, "all attempts fail"):
-            self.trace[-1] += " <- it fails before it does anything, in every attempt"
+            self.trace[-1] += " <- it fails before it has any effect, on every attempt"
             raise ConnectionError("failure injected by the test")
         if kind == "refusal" or step in self._refusing_steps:
             self.trace[-1] += " <- it refuses"
             raise Refused("refusal injected by the test")
         if kind == "failure":
-            self.trace[-1] += " <- it fails before it does anything, and then refuses"
+            self.trace[-1] += " <- it fails before it has any effect, and then refuses"
             self._refusing_steps.add(step)
             raise ConnectionError("failure injected by the test")
         if kind == "late call":
@@ -191,7 +191,7 @@ class Injector:
             self.trace[-1] += " <- the response is lost, so it is retried"
             raise ConnectionError("lost response injected by the test")
         if self._is_persistent(step, kind, "all responses lost"):
-            self.trace[-1] += " <- the response is lost, in every attempt"
+            self.trace[-1] += " <- the response is lost, on every attempt"
             raise ConnectionError("lost response injected by the test")
 
     def _is_persistent(self, step: Event, kind: Kind | None, persistent: Kind) -> bool:

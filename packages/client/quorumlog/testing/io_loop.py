@@ -222,7 +222,7 @@ class IoLoop(asyncio.SelectorEventLoop):
         """Replace `select`: wait until a file is ready or the next timer is due, in `timeout` seconds."""
         self._iterations += 1
         if self._iterations > ITERATIONS_MAX:
-            raise WaitsForever("it waits in a loop for something that never comes")
+            raise WaitsForever("it keeps polling for something that never happens")
         ready = select(0)
         if ready or timeout == 0:
             return ready
@@ -323,7 +323,7 @@ def borrow_test_loop() -> Iterator[IoLoop]:
         return
     if type(loop) is not asyncio.SelectorEventLoop:
         raise RuntimeError(
-            f"virtual time needs asyncio.SelectorEventLoop, not {type(loop).__name__}: choose that for the"
+            f"virtual time needs asyncio.SelectorEventLoop, not {type(loop).__name__}: use that loop for the"
             " test, or define the test with `def`"
         )
     # asyncpg connections cache the original `create_future`, which looks up `Future` in this module.

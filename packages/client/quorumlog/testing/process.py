@@ -95,8 +95,7 @@ class Process:
         return True
 
     def kill(self) -> None:
-        """Simulate a crash: stop writing entries and starting steps. Running steps are cancelled and roll
-        back."""
+        """Simulate a crash: no more entries or steps. Running steps are cancelled and roll back."""
         if not self.killed.done():
             self.killed.set_result(None)
             for worker in self.workers.values():

@@ -85,7 +85,7 @@ class SimulatedRelay:
         self._process = process
         self._simulation = process.simulation
         self._services = process.simulation.setup.services
-        self._is_woken = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._attempts_left: dict[str, int] = {}
         self._workflows = WorkflowRequests("http://simulated", "", TlsFiles(), TIMEOUT_S)
         self._workflows._nodes = self  # type: ignore[assignment]
@@ -94,7 +94,7 @@ class SimulatedRelay:
         """Trigger a poll, because there may be new messages, or a rejected message may now be accepted."""
         self._attempts_left.clear()
         self.is_idle.clear()
-        self._is_woken.set()
+        self._wakeup.set()
 
     async def run(self) -> None:
         """Deliver messages until the process ends."""
@@ -113,7 +113,7 @@ class SimulatedRelay:
             name = await self._use(outbox, partial(transact, body=database_name))
             self._simulation.outboxes_polled.add(name)
         while True:
-            self._is_woken.clear()
+            self._wakeup.clear()
             has_claimed = False
             for outbox, outbox_poller in pollers:
                 for message in await self._use(outbox, partial(outbox_poller.poll, claims=True)):
@@ -123,11 +123,11 @@ class SimulatedRelay:
                     has_claimed = True
             if not has_claimed:
                 due_s = await self._next_due_s()
-                if due_s is None and not self._is_woken.is_set():
+                if due_s is None and not self._wakeup.is_set():
                     self.is_idle.set()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(due_s):
-                        await self._is_woken.wait()
+                        await self._wakeup.wait()
 
     async def _use[Result](
         self, outbox: Outbox, body: Callable[[Database], Coroutine[Any, Any, Result]]
@@ -189,7 +189,7 @@ class SimulatedRelay:
         """Stand in for a broker: each consumer stores the message in its own table."""
         if message.url not in self._services.consumers:
             self._simulation.record_undeliverable(
-                f"nobody consumes {message.url}: name it in `services`, with its consumer, or with [] to"
+                f"no consumer for {message.url}: add it to `services` with its consumer, or with [] to"
                 " discard its messages"
             )
         for consumer in self._services.consumers.get(message.url, ()):
@@ -272,7 +272,7 @@ class Subscriber(Outbox):
             super().__init__(service)
             inbox, self._function = service._inbox, service._handler._function if service._handler else None
         elif outbox is None or not callable(service):
-            raise TypeError(f"{source} needs an `outbox.Consumer`, or its function and the argument `outbox`")
+            raise TypeError(f"{source} needs an `outbox.Consumer`, or its function and the `outbox` argument")
         else:
             super().__init__(outbox._relay)
             function_name = getattr(service, "__name__", "function").strip("<>")

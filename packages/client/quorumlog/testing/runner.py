@@ -24,7 +24,7 @@ from ..transactions import Saga
 from ..values import split_stored, to_json
 from ..workflows import Run, SyncWorkflow, SyncWorkflows, Workflow, Workflows
 from ..workflows.calls.requests import encode_event
-from .applications import AsgiApplication, hosting
+from .applications import AsgiApplication, patch_for_applications
 from .coordinator import Record
 from .faults import Event, Fault
 from .io_loop import borrow_test_loop
@@ -67,7 +67,7 @@ class RunResult:
     record: Record | None
 
 
-def asynchronous(workflow: AnyWorkflow) -> Workflow[..., Any]:
+def as_async(workflow: AnyWorkflow) -> Workflow[..., Any]:
     """Return the `Workflow` behind a `SyncWorkflow`, or a `Workflow` unchanged."""
     return workflow._workflow if isinstance(workflow, SyncWorkflow) else workflow
 
@@ -87,18 +87,18 @@ def set_up(
 ) -> Setup:
     """Check and encode the arguments of a test. Raises TypeError and ValueError."""
     if not all(isinstance(values, list | tuple) for values in (messages or {}).values()):
-        raise TypeError('`messages` has a list of values for each name, as in {"approval": [True]}')
+        raise TypeError('`messages` must map each name to a list of values, as in {"approval": [True]}')
     if not all(isinstance(worker, Workflows | SyncWorkflows) for worker in workers):
-        raise TypeError("`workers` is a list of `Workflows` and `SyncWorkflows`")
+        raise TypeError("`workers` must be a list of `Workflows` or `SyncWorkflows`")
     if rounds is not None and rounds < 1:
         raise ValueError("`rounds` must be at least 1")
     if not (start if what is None else isinstance(what, Workflow | SyncWorkflow | Saga)):
-        raise TypeError("pass a workflow, such as a function with @flows.workflow, or a saga")
+        raise TypeError("pass a workflow, such as a function decorated with @flows.workflow, or a saga")
     if start is not None and (arguments or not callable(start)):
-        raise TypeError("`start` is a function that starts the workflow, and also gives it its arguments")
+        raise TypeError("`start` must be a function that starts the workflow and passes the arguments itself")
     is_saga, classified = isinstance(what, Saga), Services(services or {}, outbox)
     what = Workflows("saga").workflow(_saga_as_workflow(what)) if isinstance(what, Saga) else what
-    workflow = None if what is None else asynchronous(what)
+    workflow = None if what is None else as_async(what)
     setup = Setup(
         workflow,
         start or cast(Workflow[..., Any], workflow)._call(GID, arguments, {}),
@@ -119,7 +119,7 @@ def _saga_as_workflow(saga: Saga) -> Callable[[Run], Any]:
     wire = saga.to_wire()
     steps = [*zip(wire["steps"], wire["payloads"], strict=True)]
     if any("then" in step for step, _ in steps) or saga.passes_results:
-        raise ValueError("only the steps of a saga can be tested, without `then` and `passes_results`")
+        raise ValueError("a saga that uses `then` or `passes_results` cannot be tested")
     if not all(isinstance(payload, str) for _, payload in steps):
         raise ValueError("only HTTP steps with JSON payloads can be tested, not gRPC methods")
 
@@ -156,7 +156,7 @@ class Runner:
     def __enter__(self) -> Self:
         with ExitStack() as stack:
             self._loop = stack.enter_context(borrow_test_loop())
-            stack.enter_context(hosting(self._loop))
+            stack.enter_context(patch_for_applications(self._loop))
             for application in self._setup.services.lifespans:
                 self._run_lifespan(application, "startup")
                 stack.callback(self._run_lifespan, application, "shutdown")
@@ -171,7 +171,7 @@ class Runner:
     def _run_lifespan(self, application: AsgiApplication, event: Literal["startup", "shutdown"]) -> None:
         """Run a lifespan's startup or shutdown. Coordinator requests, such as schedules, are discarded."""
         with Simulation(self._loop, self._setup._replace(is_strict=False), ()).running():
-            self._loop.run(application.announce(event, self._loop))
+            self._loop.run(application.send_lifespan_event(event, self._loop))
 
     def run_without_faults(self, check: Callable[[Outcome], object] | None) -> RunResult:
         """Execute the first run. If it fails, raise its own exception with the trace as a note."""
@@ -206,8 +206,8 @@ class Runner:
             silence.close()
         self._undeliverable |= simulation.undeliverable
         trace = [*_trim_trace(simulation.injector.trace)]
-        if simulation.clocks.read:
-            names = ", ".join(simulation.clocks.read)
+        if simulation.clocks.calls_outside_steps:
+            names = ", ".join(simulation.clocks.calls_outside_steps)
             trace.append(f"It reads {names} outside a step. That gives a different value on replay.")
         if (
             isinstance(error, NeedsAttention)

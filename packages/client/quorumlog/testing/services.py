@@ -109,7 +109,7 @@ class Network:
                     response = await result if inspect.isawaitable(result) else result
                     return Reply(response.status, response.body)
                 if (application := services.application_at(url)) is None:
-                    self._simulation.give_up(f"nobody answers at {redact_url(url)}: name it in `services`")
+                    self._simulation.give_up(f"no handler for {redact_url(url)}: add it to `services`")
                 request = Request.of(method, url, params, headers, body.encode())
                 if isinstance(application, AsgiApplication):
                     return await self._serve(application, request, timeout)
@@ -136,5 +136,5 @@ class Network:
                 raise
             self._simulation.fail(error)
         if not replies:
-            raise RuntimeError("the application has returned without a response")
+            raise RuntimeError("the application returned without sending a response")
         return replies[0]

@@ -82,7 +82,7 @@ class Simulation:
         """The reasons why messages were undeliverable, if the test allows that."""
         self.outboxes_written: set[str] = set()
         self.outboxes_polled: set[str] = set()
-        """The names of the databases that were written and polled."""
+        """The names of the databases whose outboxes were written to and polled."""
         self.environment = SimulatedEnvironment(loop)
         self.network = Network(self)
         self.clocks = Clocks(self.environment.unix_s)
@@ -121,8 +121,8 @@ class Simulation:
             return None
         if not self.gid:
             raise AssertionError(
-                f"the workflow {self.setup.workflow.name} has not begun. `start` must commit its start in the"
-                " database `outbox`, or start it with a client"
+                f"the workflow {self.setup.workflow.name} never started. `start` must commit a start to the"
+                " `outbox` database, or use a client"
             )
         return self.coordinator.records[self.gid]
 
@@ -156,7 +156,7 @@ class Simulation:
                 self._patches.enter_context(outbox_clock(self.loop.time))
             for workflow in filter(None, (self.setup.workflow, self.setup.successor)):
                 names = getattr(inspect.unwrap(workflow.function), "__globals__", {})
-                self._patches.enter_context(self.clocks.replacing(names))
+                self._patches.enter_context(self.clocks.patch_globals(names))
             try:
                 yield
             finally:
@@ -259,14 +259,14 @@ class Simulation:
         renaming = Renaming.between(self.setup.workflow.function, successor.function)
         for record in self.coordinator.records.values():
             record.entries = [*map(renaming.entry, record.entries)]
-        self._patches.enter_context(renaming.hiding_old_refusals())
+        self._patches.enter_context(renaming.hide_old_refusals())
         self.injector.trace.append("    the new code takes over")
         return successor._flows
 
     async def _make_late_calls(self) -> None:
         """Deliver the delayed calls. Their retries were refused, so a barrier refuses them too."""
         for name, action in self.injector.late.items():
-            self.injector.trace.append(f"    {name} arrives only now")
+            self.injector.trace.append(f"    {name} finally arrives")
             refusing = patch.object(Barrier, "call_on", side_effect=Refused("refusal injected by the test"))
             with suppress(Exception), self.in_step(name), refusing:  # the caller is gone
                 await action()
@@ -351,11 +351,11 @@ class Simulation:
                     yield f"{subject} waits for the event {name}, which is not in `events`."
                 else:
                     yield (
-                        f"{subject} waits for a message {name}, and `messages` has no further one. If it"
+                        f"{subject} waits for a message {name}, and `messages` has none left. If it"
                         " never ends, pass `rounds`."
                     )
             if record.run.lock_wait:
-                yield f"{subject} waits for the lock of {' and '.join(self.coordinator.ahead_of(record))}."
+                yield f"{subject} waits for a lock held by {' and '.join(self.coordinator.ahead_of(record))}."
             if (record.service, record.run.function) not in defined:
                 yield (
                     f"No worker of {record.service} has a workflow called {record.run.function}. Other"
@@ -400,7 +400,7 @@ class Renaming(NamedTuple):
         module, colon, name = origin.partition(":")
         return f"{self.module(module)}:{name}" if colon else origin
 
-    def hiding_old_refusals(self) -> AbstractContextManager[object]:
+    def hide_old_refusals(self) -> AbstractContextManager[object]:
         """Hide from replays the subclasses of `Refused` that exist only in the old code."""
         subclasses = refusals._subclasses
 

@@ -36,8 +36,8 @@ _STRICT_JSON: Final = json.JSONEncoder(allow_nan=False)
 _MASK: Final = "**********"
 """The mask that pydantic writes for a secret."""
 _COMPUTED: Final = (
-    "%s is sent with its computed fields, which a receiver that validates it with this class refuses. For"
-    ' that one, send `model.model_dump(mode="json", round_trip=True)`, or set extra="ignore" in the class'
+    "%s is sent with its computed fields, so a receiver that validates it with this class rejects it. In"
+    ' that case, send `model.model_dump(mode="json", round_trip=True)`, or set extra="ignore" in the class'
 )
 
 logger = logging.getLogger("quorumlog")
@@ -135,7 +135,7 @@ class _ExactEncoder:
     def _key(self, key: Any, path: str) -> str:
         plain = self.encode(key, path)
         if isinstance(plain, list | dict):
-            raise _not_storable(path, f"a key of type {type(key).__name__} is not possible")
+            raise _not_storable(path, f"a key of type {type(key).__name__} is not supported")
         return plain if isinstance(plain, str) else json.dumps(plain, allow_nan=False)
 
     def _object(self, value: Any, path: str) -> Any:
@@ -145,7 +145,7 @@ class _ExactEncoder:
         """Try pydantic's dump options in turn. Return the first dump that round-trips, and its options."""
         kind = type(value)
         if adapter_for(kind) is None:
-            unknown = f"pydantic does not know the class {kind.__name__}, or one of its fields"
+            unknown = f"pydantic does not support the class {kind.__name__}, or one of its fields"
             raise _not_storable(path, f"{unknown}. Convert it to JSON, a dataclass or a model")
         default_form = _dump(value, path)
         has_custom_dump = overrides(kind, "model_dump")
@@ -159,7 +159,7 @@ class _ExactEncoder:
             except InvalidValue as error:
                 if by_name and _has_invalid_default(value, default_form):
                     return default_form, {}
-                failure = _not_storable(path, f"written and read back, it is {error}")
+                failure = _not_storable(path, f"after a round trip, it is {error}")
                 continue
             if difference := find_difference(value, received):
                 failure = _not_storable(path + difference.place, difference.change)
@@ -187,7 +187,7 @@ class _Encoder(_ExactEncoder):
             received = from_json(json.dumps(full), type(value))
             if all(is_model(change.sent) for change in differences(value, received)):  # at most extra fields
                 if self._by_name is None:
-                    _warn_if_refused(full, type(value))
+                    _warn_if_rejected(full, type(value))
                 return full
         return plain
 
@@ -208,7 +208,7 @@ class _Encoder(_ExactEncoder):
         return plain
 
 
-def _warn_if_refused(plain: Any, kind: type) -> None:
+def _warn_if_rejected(plain: Any, kind: type) -> None:
     """Warn if a model's class rejects its own computed fields. Only `from_json` drops them."""
     try:
         _convert(plain, kind, by_name=True)
@@ -301,7 +301,7 @@ def from_json(text: str | bytes, annotation: Any = Any) -> Any:
         raise InvalidValue(f"not JSON: {error}") from None
     if numbers is None:
         return plain
-    return _convert(plain, annotation, by_name=True, fits_floats=numbers.fit_floats, may_adapt=True)
+    return _convert(plain, annotation, by_name=True, fits_floats=numbers.fit_floats, may_repair=True)
 
 
 def _repair_input(plain: Any, adapter: TypeAdapter[Any], details: Sequence[Mapping[str, Any]]) -> bool:
@@ -341,7 +341,7 @@ def from_json_strict(text: str, annotation: Any) -> Any:
 
 
 def _convert(
-    plain: Any, annotation: Any, *, by_name: bool | None, fits_floats: bool = True, may_adapt: bool = False
+    plain: Any, annotation: Any, *, by_name: bool | None, fits_floats: bool = True, may_repair: bool = False
 ) -> Any:
     adapter = adapter_for(annotation)
     if adapter is None:
@@ -357,7 +357,7 @@ def _convert(
             # A strict model accepts a date as a string only when it parses JSON.
             return adapter.validate_json(json.dumps([plain]), by_name=by_name)[0]
     except ValidationError as error:
-        if not (may_adapt and _repair_input(plain, adapter, error.errors())):
+        if not (may_repair and _repair_input(plain, adapter, error.errors())):
             raise _mismatch(annotation, error) from None
     return _convert(plain, annotation, by_name=by_name, fits_floats=fits_floats)
 

@@ -76,7 +76,7 @@ def differences(
             )
             received_parts = dict(zip(sent, received.values(), strict=False))
     if len(received_parts) > len(sent_parts) and _kind(sent) is _kind(received):
-        yield Difference(sent, received, "it would arrive with further items")
+        yield Difference(sent, received, "it would arrive with extra items")
     for position, (key, part) in enumerate(sent_parts.items()):
         received_part = received_parts.get(key, MISSING)
         for nested in differences(part, received_part, models_as_dicts=models_as_dicts, by_parts=by_parts):

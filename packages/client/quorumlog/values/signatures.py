@@ -37,7 +37,6 @@ class Parameters:
         self.var_positional = next(
             (param.name for param in declared if param.kind is param.VAR_POSITIONAL), ""
         )
-        """The name of `*args`, if there is one."""
         self.var_keyword = next((param.name for param in declared if param.kind is param.VAR_KEYWORD), "")
         self._last_valid_call: tuple[object, ...] | None = None
         """The number of positional arguments and the keywords of the last call that was accepted."""

@@ -86,7 +86,7 @@ def check_models(value: Any, what: str) -> None:
     elif split_stored(to_stored(value, what, type(value), is_input=True))[1]:
         name = type(value).__name__
         raise NotStorable(
-            f"{what} cannot be stored: JSON would change a field of its {name}. Give the function"
+            f"{what} cannot be stored: JSON would change a field of its {name}. Pass the function"
         )
 
 

@@ -92,7 +92,7 @@ class SyncRun:
         if current_thread() is not self._thread:
             coroutine.close()
             raise InvalidUsage(
-                f"only the thread of its own function may use `run`: for concurrency, use run.gather."
+                f"`run` may only be used in its function's thread: for concurrency, use run.gather."
                 f" Also, {STEP_IN_STEP}"
             )
         return self._channel.wait(coroutine)

@@ -41,13 +41,13 @@ from .scanner import Receiver
 STOP_MARGIN_S: Final = 5.0
 """How much longer than an attempt a stopping relay waits, so that it can record the last results."""
 _FAILURE_MESSAGES: Final = {
-    WAITING: "will be retried, and the messages behind it wait",
+    WAITING: "will be retried, and blocks the messages behind it",
     ASKING: "has failed too often, and will be reversed unless it was processed",
-    REVERSING: "is not reversed yet, and the messages behind it wait",
+    REVERSING: "is not reversed yet, and blocks the messages behind it",
     "dropped": "is dropped, as it has no value and cannot be reversed. To skip such records, pass"
     " tombstones=False",
 }
-"""The log text for a failed message, by its next state."""
+"""The log text for a failed message, keyed by its next state."""
 
 type Attempted = tuple[Message, list[AttemptResult]]
 """A message with its successors, in the states they were last attempted in, and the attempts' results."""
@@ -57,7 +57,7 @@ POLL_S: Final = 5.0
 MARGIN_S: Final = 600
 PAGE_ROWS: Final = 1_000
 RECENT_S: Final = 8 * 86_400
-"""For this long after a restore, a starting relay reports a backup that is too old."""
+"""How long after a restore a newly started relay still reports that the backup was too old."""
 
 type UseDatabase = Callable[[Callable[[Database], Coroutine[Any, Any, Any]]], Awaitable[Any]]
 
@@ -123,7 +123,7 @@ class Relay:
         """
         check_source(connect)
         if timeout_s <= 0 or poll_s <= 0 or keep_s < 0:
-            raise ValueError("timeout_s and poll_s must be more than 0, and keep_s at least 0")
+            raise ValueError("timeout_s and poll_s must be positive, and keep_s must not be negative")
         self._connect = connect
         self._brokers = Brokers(coordinator, kafka, rabbitmq, TlsFiles(cacert, cert, key), token)
         if cacert or cert or key:
@@ -135,7 +135,6 @@ class Relay:
         self._receiver = Receiver()
         self._log = ThrottledLog()
         self._last_error: str | None = None
-        """The error from the last poll, or None."""
         self._polled_at: float | None = None
         """When the last poll finished, or None if the relay is not running."""
         self._last_attempts = dict.fromkeys(("kafka", "rabbitmq"), (0.0, SUCCESS))
@@ -204,7 +203,7 @@ class Relay:
             if working.done():
                 working.result()
             else:
-                logger.warning("the relay stops before its database has answered. Its leases will expire")
+                logger.warning("the relay is stopping with a query still pending. Its leases will expire")
         finally:
             self._polled_at = None
             stopping.cancel()
@@ -307,7 +306,7 @@ async def until_signal(run: Callable[[asyncio.Event], Awaitable[None]]) -> None:
 
 
 class Resender:
-    """The part of a relay that watches for restores."""
+    """Watches for cluster restores, and reopens the rows that they may have lost."""
 
     def __init__(self, use: UseDatabase, delivery: Delivery, keep_s: float) -> None:
         self._use = use
@@ -378,16 +377,16 @@ class Resender:
     def _report(self, restore: Restore, reopened: int) -> None:
         if reopened:
             logger.warning(
-                "the cluster was restored from a backup, so the relay sends %d starts and messages again. A"
-                " workflow that lacks one is held: see `quorumlog tx list --attention`",
+                "the cluster was restored from a backup, so the relay is resending %d starts and messages. A"
+                " workflow that is missing one is held: see `quorumlog tx list --attention`",
                 reopened,
             )
         kept_since_s = (time.time() if reopened else restore.resumed_s) - self._keep_s
         should_report = reopened or (restore.lost_since_s and restore.resumed_s > time.time() - RECENT_S)
         if should_report and restore.lost_since_s < kept_since_s:
             logger.error(
-                "the backup is older than the rows of the outbox: it has no transaction%s, and they go back"
-                " to %s. Earlier starts and messages are not sent again: look for them in your own tables",
+                "the backup predates the outbox rows: it has no transactions%s, and the rows only go back"
+                " to %s. Earlier starts and messages will not be resent: look for them in your own tables",
                 f" after {_format_time(restore.lost_since_s)}" if restore.lost_since_s else "",
                 _format_time(kept_since_s),
             )

@@ -49,7 +49,7 @@ SCANNED_ROWS_MAX: Final = 10_000
 
 
 class _Position(NamedTuple):
-    """The progress of a partition."""
+    """How far a partition has been processed."""
 
     cursor: int = 0
     """Every row of the partition up to this number has been either finished or skipped."""
@@ -64,7 +64,7 @@ class _Position(NamedTuple):
 
 
 class Run(NamedTuple):
-    """The result of a claim in one partition."""
+    """The result of claiming a partition's next messages."""
 
     partition: str = ""
     stored: str = ""
@@ -287,7 +287,7 @@ class PartitionRows:
         self._database = database
         self._url = url
         self._partition = partition
-        self._is_unknown = partition == partition_name(url, None)
+        self._is_unpartitioned = partition == partition_name(url, None)
         """True for the pseudo-partition of unpartitioned rows, which wait for older partitioned rows."""
         self._last_known = last_known
 
@@ -302,7 +302,7 @@ class PartitionRows:
             skipped, chosen, stop = _choose(rows, await _find_failing(self._database, rows), retried)
             if stop or len(rows) < limit or len(chosen) == count:
                 break
-        if chosen and chosen[0].has_partition and self._is_unknown:
+        if chosen and chosen[0].has_partition and self._is_unpartitioned:
             return Plan(skipped, [], chosen[0])
         return Plan(skipped, chosen[:count], stop)
 
@@ -337,7 +337,7 @@ class PartitionRows:
         return list(map(Row._make, rows))
 
     def _condition(self) -> tuple[str, list[str]]:
-        if self._is_unknown:
+        if self._is_unpartitioned:
             return "url = ?", [self._url]
         prefix = partition_prefix(self._partition)
         without = f"url = ? AND NOT {has_prefix(PARTITION_PREFIX)}"

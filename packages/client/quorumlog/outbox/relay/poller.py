@@ -246,7 +246,7 @@ async def _transact[Result](database: Database, body: Callable[[Database], Await
         try:
             return await body(database)
         except RowExists as error:  # `transact` would retry it, but a relay inserts nothing
-            raise ValueError("a constraint or trigger refuses the change") from error
+            raise ValueError("a constraint or trigger rejected the change") from error
 
     return await transact(database, bounded)
 

@@ -215,7 +215,7 @@ class Scanner:
                 self._queue.put(_candidate(row, url))
                 self._last_new_at = self._last_new_at if row.is_retry else now
             elif now_unix_ms - row.due_unix_ms > UNCLAIMED_WARNING_MS:
-                text = "messages of the consumer %s wait for a process that runs it on their topic or queue"
+                text = "messages are waiting for a process to run consumer %s on their topic or queue"
                 self._log.warn(consumer, text, consumer)
 
     def _may_deliver(self, consumer: str, url: str) -> bool:
