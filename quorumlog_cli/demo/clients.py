@@ -22,7 +22,7 @@ from kvstore.checking.history import Operation, Put, Range, Request
 from kvstore.pb.rpc_pb2 import PutResponse
 from quorumlog_cli.cluster.node import ClusterError, Node
 from quorumlog_cli.cluster.temporary import wait_until
-from quorumlog_cli.demo.record import Answer, Kind, Outcome, Recording, Role, RoleSample
+from quorumlog_cli.demo.record import CallRecord, Kind, Outcome, Recording, Role, RoleSample
 from quorumlog_cli.history.rpc import Rpc, perform
 
 KEYS = 12
@@ -143,7 +143,9 @@ class Clients:
         self, operation: Operation, kind: Kind, begin_s: float, trailers: Mapping[str, str]
     ) -> Outcome:
         message, outcome = _classify(operation, trailers)
-        self._recording.answers.append(Answer(operation.node, kind, begin_s, self.now_s(), outcome, message))
+        self._recording.answers.append(
+            CallRecord(operation.node, kind, begin_s, self.now_s(), outcome, message)
+        )
         return outcome
 
     async def _run(self, index: int, kind: Kind) -> None:
@@ -215,6 +217,6 @@ def is_reported_applied(operation: Operation) -> bool:
     return operation.error.endswith(" (applied: yes)")
 
 
-def counts(answers: Sequence[Answer], node: str) -> Counter[tuple[Kind, Outcome]]:
+def counts(answers: Sequence[CallRecord], node: str) -> Counter[tuple[Kind, Outcome]]:
     """Return how often a node's clients got each outcome."""
     return Counter((answer.kind, answer.outcome) for answer in answers if answer.node == node)

@@ -39,7 +39,7 @@ async def _scenario(harness: Harness) -> None:
     clients.start()
     await harness.watch(times.before_s)
 
-    screen.say(f"Now {harness.name(LEADER)} is killed (kill -9). It has no time to tell anybody.")
+    screen.say(f"Now {harness.name(LEADER)} is killed (kill -9). It gets no chance to notify its peers.")
     killed_s = clients.now_s()
     harness.mark(f"kill -9 {harness.name(LEADER)}", is_fault=True)
     await harness.kill(LEADER)
@@ -59,7 +59,6 @@ async def _scenario(harness: Harness) -> None:
 
 
 def _summarize(harness: Harness, killed_s: float) -> None:
-    """Report what the clients saw, and how long it took."""
     recording = harness.recording
     dead = harness.name(LEADER)
     alive = [node for node in recording.nodes if node != dead]
@@ -70,7 +69,7 @@ def _summarize(harness: Harness, killed_s: float) -> None:
     gap = longest_gap(acknowledged_s(recording.answers, alive), killed_s, until_s)
     gap_s = gap[1] - gap[0]
     recording.spans.append(Span(*gap, f"no write acknowledged: {gap_s:.2f} s"))
-    took_over = "nobody was seen to take over" if successor is None else f"{successor.node} took over"
+    took_over = "no new leader was observed" if successor is None else f"{successor.node} took over"
     term = "" if successor is None else f" in term {successor.term}"
     harness.screen.result(
         f"{took_over}{term}; no write was acknowledged for {gap_s:.2f} s", is_good=successor is not None
@@ -83,9 +82,9 @@ def _summarize(harness: Harness, killed_s: float) -> None:
         f"seconds no write was acknowledged. In all, {acknowledged:,} writes were acknowledged, and {kept}."
     )
     recording.figures += [
-        Figure(f"{gap_s:.2f} s", "without an acknowledged write, as the clients of the other nodes saw it"),
+        Figure(f"{gap_s:.2f} s", "without an acknowledged write, as seen by the other nodes' clients"),
         Figure(f"{acknowledged:,}", "writes acknowledged"),
-        Figure("0" if recording.is_good else "NOT 0?", "of them lost, as the check of all answers shows"),
+        Figure("0" if recording.is_good else "NOT 0?", "of them lost, according to the history check"),
         Figure(f"{unknown:,}", "writes in flight at the kill, whose outcome their clients could not know"),
     ]
 
@@ -94,14 +93,14 @@ def _explain(recording: Recording) -> None:
     points = (
         (
             "Nothing is lost",
-            "A majority has every acknowledged write on disk. A majority also elects every later "
-            "leader, and two majorities always share a node.",
+            "A majority has every acknowledged write on disk. Every later "
+            "leader is also elected by a majority, and two majorities always share a node.",
         ),
         (
             "No wait for the election timeout",
             "The election timeout is 1 to 2 seconds, as in etcd. But the port of a dead process "
             "refuses connections. The others notice that at once, and elect another leader. A "
-            "machine without power refuses nothing: then they wait for the timeout.",
+            "machine that loses power stays silent, so in that case they wait for the timeout.",
         ),
         (
             "Compared with etcd",
@@ -116,10 +115,10 @@ def _explain(recording: Recording) -> None:
         ),
     )
     commands = (
-        (f"{PROGRAM} start 3", "a cluster of three"),
+        (f"{PROGRAM} start 3", "starts a three-node cluster"),
         (f"{PROGRAM} status", "shows the leader"),
-        (f"{PROGRAM} kill 1", "kill -9 of node 1"),
-        (f"{PROGRAM} ctl put key value", "a write, at any node that takes it"),
+        (f"{PROGRAM} kill 1", "kills node 1 with SIGKILL"),
+        (f"{PROGRAM} ctl put key value", "writes to any available node"),
         (f"{PROGRAM} start", "restarts the stopped node"),
     )
     recording.explain(points, commands)

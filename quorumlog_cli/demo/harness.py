@@ -82,7 +82,7 @@ class Harness:
     async def stop_clients(self) -> None:
         await self.clients.stop()
         self.recording.end_s = self.clients.now_s()
-        self.screen.say("The clients have stopped. Now every answer is checked.")
+        self.screen.say("The clients have stopped. Checking every response ...")
 
     def begin_cut(self, *sides: Sequence[int]) -> None:
         names = tuple(tuple(self.name(index) for index in side) for side in sides)
@@ -98,7 +98,7 @@ class Harness:
         await asyncio.to_thread(self.cluster.kill, self.cluster.nodes[index])
 
     async def restart(self, index: int) -> None:
-        """Start the node that was killed, and wait until it serves."""
+        """Restart the killed node, and wait until it is serving."""
         await asyncio.to_thread(self.cluster.recover)
         name = self.name(index)
         self.recording.absences.append(Absence(self.killed_at_s.pop(name), self.clients.now_s(), name))
@@ -182,7 +182,7 @@ async def _check_equality(harness: Harness) -> bool:
     harness.screen.result(f"{summary}: hash of everything at revision {revision:,}", is_good=is_equal)
     harness.recording.sections.append(
         Section(
-            "Are all nodes equal?",
+            "Do all nodes have the same data?",
             (
                 f"{'Yes' if is_equal else 'NO'}. Each node was asked for a hash of everything it stores, "
                 f"with its history, as of revision {revision:,} (etcd's HashKV).",
@@ -216,11 +216,11 @@ async def _check_history(harness: Harness) -> bool:
     unmet = [is_present for op, is_present in ambiguous_writes if is_reported_applied(op)]
     unknown = [is_present for op, is_present in ambiguous_writes if not is_reported_applied(op)]
     if not all(unmet):
-        violations.append(Violation("told-and-missing", "a write that was said to be committed is not there"))
+        violations.append(Violation("told-and-missing", "a write reported as committed is missing"))
     is_correct = not violations
     paragraphs: tuple[str, ...] = (
         f"{len(history.operations):,} calls on {KEYS} keys were recorded with their times, and checked "
-        "afterwards. They are linearizable: there is one order of all calls that agrees with the times "
+        "afterwards. They are linearizable: there is an order of all calls consistent with their timing "
         "and with every answer. No acknowledged write is missing, and no refused one took effect.",
     )
     paragraphs += describe_failed_writes(unmet=unmet, unknown=unknown)

@@ -12,7 +12,7 @@ from quorumlog_cli.cluster.record import PROGRAM
 from quorumlog_cli.cluster.temporary import wait_until
 from quorumlog_cli.demo.harness import Harness, Times, check, running_harness
 from quorumlog_cli.demo.record import (
-    Answer,
+    CallRecord,
     Figure,
     Recording,
     Section,
@@ -83,7 +83,7 @@ async def _scenario(harness: Harness) -> None:
         "Now the network is partitioned: n1 and n2 on one side, n3, n4 and n5 on the other. All processes "
         "keep running, and all clients reach their node, but nothing passes between the sides. The leader n1 "
         f"is in the minority and does not know it yet, so its clients continue to write. {BURST} more writes "
-        "are sent to n1 at once, so that its log gets uncommitted entries."
+        "are sent to n1 at once, to leave uncommitted entries in its log."
     )
     await harness.partition(MINORITY, MAJORITY)
     # Time the cut from its completion: a write may still be acknowledged while it is being applied.
@@ -110,9 +110,9 @@ async def _scenario(harness: Harness) -> None:
     is_correct = await check(harness)
     recording.is_good = _summarize(harness, observed) and is_correct
     end = (
-        "all five are equal, and nothing acknowledged is lost"
+        "all five have the same data, and no acknowledged write is lost"
         if is_correct
-        else "NOT everything is right: see below"
+        else "a check FAILED: see below"
     )
     recording.headline += f" Afterwards, {end}."
     _explain(recording, observed)
@@ -208,7 +208,9 @@ def _summarize(harness: Harness, observed: Observations) -> bool:
     return is_guarantee_met and bool(replaced)
 
 
-def format_recovery_time(answers: Sequence[Answer], minority: Sequence[str], observed: Observations) -> str:
+def format_recovery_time(
+    answers: Sequence[CallRecord], minority: Sequence[str], observed: Observations
+) -> str:
     """Return the time from the heal until all nodes in `minority` acknowledged a write again. Members remove
     their cuts one by one, so a write may be acknowledged before the heal completes. That counts as 0."""
     firsts_s = [acknowledged_s(answers, [node], begun_s=observed.cut_s)[:1] for node in minority]
@@ -298,12 +300,12 @@ def _explain(recording: Recording, observed: Observations) -> None:
         ),
     )
     commands = (
-        (f"{PROGRAM} start 5", "a cluster of five"),
-        (f'{PROGRAM} partition "1,2|3,4,5"', "the partition of this report"),
+        (f"{PROGRAM} start 5", "starts a five-node cluster"),
+        (f'{PROGRAM} partition "1,2|3,4,5"', "creates the partition shown above"),
         (f"{PROGRAM} status", "shows the leader, and the cut links"),
         (
             f"{PROGRAM} ctl put key value",
-            "a write, at any node that takes it; right after the partition its outcome may be unknown",
+            "writes to any available node; right after the partition its outcome may be unknown",
         ),
         (f"{PROGRAM} heal", "heals the partition"),
     )

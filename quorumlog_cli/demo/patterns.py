@@ -19,8 +19,8 @@ def show_patterns(screen: Screen, fault: Fault, page: Path) -> None:
     """Show the effect of `fault`, and write a page on which readers can select any other fault."""
     screen.title("One order, six patterns: what does each leave behind when something breaks?")
     screen.say(
-        "A customer orders. Three services take part: order, stock and payment. XA, TCC, saga and message "
-        "run on quorumlog's own coordinator, in this process and on simulated time. The textbook's two-phase "
+        "A customer places an order with three services: order, stock and payment. XA, TCC, saga and message "
+        "run on quorumlog's own coordinator, in this process and on simulated time. Textbook two-phase "
         "and three-phase commit, with a single coordinator, run in a model."
     )
     screen.say(f"{describe_fault(fault)}:")

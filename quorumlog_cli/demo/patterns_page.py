@@ -128,8 +128,8 @@ def as_html(runs: Mapping[Fault, Sequence[Outcome]], chosen: Fault) -> str:
 </main>
 <footer><p>Every cell comes from a run. <b>quorumlog</b>: its own coordinator on three nodes, and its barrier
 (the table that makes calls idempotent) in the services' databases; time, network and the locks of XA are
-simulated. <b>model</b>: the textbook's protocol, with a single coordinator. A service dies with its database.
-None refuses the order.</p></footer>
+simulated. <b>model</b>: the textbook protocol, with a single coordinator. A service dies with its database.
+No service rejects the order.</p></footer>
 </body>
 </html>
 """
@@ -198,6 +198,5 @@ def _parts(parts: Parts) -> str:
 
 
 def _names(parts: Parts, *states: Progress) -> str:
-    """Name the services that are in one of these states."""
     names = [name for name, part in zip(SERVICES, parts, strict=True) if part.has in states]
     return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))

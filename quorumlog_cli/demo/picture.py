@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from html import escape
 from typing import Final, NamedTuple
 
-from quorumlog_cli.demo.record import KINDS, Answer, Cut, Kind, Recording, leaderships
+from quorumlog_cli.demo.record import KINDS, CallRecord, Cut, Kind, Recording, leaderships
 
 WIDTH: Final = 1200
 LEFT: Final = 138
@@ -154,7 +154,6 @@ def _draw_policy(recording: Recording, x: Scale, y: float) -> tuple[list[str], f
 
 
 def _draw_spans(recording: Recording, x: Scale, y: float) -> tuple[list[str], float]:
-    """Draw brackets with their labels."""
     intervals = []
     for span in recording.spans:
         left, right = x(span.begin_s), x(span.end_s)
@@ -256,7 +255,7 @@ def _columns(
     return f'<path d="{"".join(steps)}" class="{name}"/>' if steps or name == "acknowledged" else ""
 
 
-def _draw_failures(answers: Iterable[Answer], x: Scale, y: float) -> list[str]:
+def _draw_failures(answers: Iterable[CallRecord], x: Scale, y: float) -> list[str]:
     """Draw a line for each wait, with a cross at its end for a refusal, or a ring for an unknown outcome."""
     parts = []
     last = -math.inf
@@ -278,7 +277,7 @@ def _draw_failures(answers: Iterable[Answer], x: Scale, y: float) -> list[str]:
     return parts
 
 
-def _marker(answer: Answer, at: float, y: float) -> str:
+def _marker(answer: CallRecord, at: float, y: float) -> str:
     if answer.outcome == "refused":
         return f'<path d="M{at - 3.5:.1f} {y - 3.5:.1f}l7 7m0 -7l-7 7" class="sign"/>'
     if answer.outcome == "unmet":

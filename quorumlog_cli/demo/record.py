@@ -27,7 +27,7 @@ refused: it had no effect. unknown: the write may have been applied. unreached: 
 Role = Literal["leader", "follower", "no leader", "silent"]
 
 
-class Answer(NamedTuple):
+class CallRecord(NamedTuple):
     """One call of a client, and its outcome."""
 
     node: str
@@ -116,7 +116,7 @@ def manual_steps_section(demo: str, *rows: tuple[str, str]) -> Section:
         table=Table(
             ("command", "what it does"),
             (
-                (export, "gives the cluster of this terminal a directory and ports of its own"),
+                (export, "gives this terminal's cluster its own directory and ports"),
                 *rows,
                 (f"{PROGRAM} wipe", "stops all nodes, and deletes their data"),
                 (
@@ -154,7 +154,7 @@ class Recording:
     name: str
     title: str
     nodes: tuple[str, ...]
-    answers: list[Answer] = field(default_factory=list)
+    answers: list[CallRecord] = field(default_factory=list)
     samples: list[RoleSample] = field(default_factory=list)
     moments: list[Moment] = field(default_factory=list)
     cuts: list[Cut] = field(default_factory=list)
@@ -197,7 +197,7 @@ class ErrorGroup(NamedTuple):
 
 
 def count(
-    answers: Iterable[Answer],
+    answers: Iterable[CallRecord],
     outcome: Outcome,
     *,
     kinds: Collection[Kind] = KINDS,
@@ -214,9 +214,9 @@ def count(
     )
 
 
-def group_errors(answers: Iterable[Answer]) -> list[ErrorGroup]:
+def group_errors(answers: Iterable[CallRecord]) -> list[ErrorGroup]:
     """Group the clients' errors. Within each kind and outcome, the most frequent comes first."""
-    groups: dict[tuple[Kind, Outcome, str], list[Answer]] = defaultdict(list)
+    groups: dict[tuple[Kind, Outcome, str], list[CallRecord]] = defaultdict(list)
     for answer in answers:
         if answer.outcome not in ("acknowledged", "degraded"):
             groups[answer.kind, answer.outcome, answer.message].append(answer)
@@ -263,7 +263,9 @@ def longest_gap(times_s: Sequence[float], begin_s: float, end_s: float) -> tuple
     return max(pairwise([begin_s, *inner, end_s]), key=lambda pair: pair[1] - pair[0])
 
 
-def acknowledged_s(answers: Iterable[Answer], nodes: Collection[str], *, begun_s: float = 0.0) -> list[float]:
+def acknowledged_s(
+    answers: Iterable[CallRecord], nodes: Collection[str], *, begun_s: float = 0.0
+) -> list[float]:
     """Return the times at which these nodes acknowledged writes that started at or after `begun_s`."""
     return sorted(
         answer.end_s

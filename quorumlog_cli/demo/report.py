@@ -94,7 +94,7 @@ def as_html(recording: Recording) -> str:
             "</main>",
             f"<footer><p>{escape(recording.conditions)}</p>"
             f"<p>Made by <code>{PROGRAM} demo {escape(recording.name)}</code>; run it again for "
-            "figures of your own.</p></footer>",
+            "your own figures.</p></footer>",
             "</body>",
             "</html>",
             "",
@@ -121,15 +121,14 @@ def _picture(recording: Recording) -> str:
     return (
         f'<figure><ul class="legend">{legend}</ul>'
         f'<div class="scroll">{as_svg(recording)}</div>'
-        "<figcaption>One lane for each node, with the answers that the clients at that node got. Higher "
-        "columns are more acknowledged writes. A line shows how long a client waited for an error. Local "
+        "<figcaption>One lane for each node, showing the responses that its clients received. Taller "
+        "columns mean more acknowledged writes. A line shows how long a client waited for an error. Local "
         "reads are serializable: on request, they use only that node's state, which may be stale. The other "
         "reads are linearizable.</figcaption></figure>"
     )
 
 
 def _answers(recording: Recording) -> str:
-    """List the errors verbatim."""
     rows = []
     for line in group_errors(recording.answers)[:ERRORS_SHOWN]:
         rows.append(

@@ -45,7 +45,7 @@ def run(name: str, report_path: str | None, *, is_short: bool) -> int:
     screen = Screen(sys.stdout)
     if name in ("saga", "3pc"):
         if report_path is not None:
-            complain("demo", f"{name} writes no report, so --report has no use")
+            complain("demo", f"{name} writes no report, so --report does not apply")
             return Exit.USAGE
         if name == "3pc":
             return _run_demo(lambda: run_three_phase(screen))
@@ -81,7 +81,6 @@ def run_patterns(fault: Fault, report_path: str | None, *, as_json: bool) -> int
 
 
 def _run_demo(show: Callable[[], bool]) -> int:
-    """Run a demo, and return the exit status."""
     try:
         is_good = show()
     except asyncio.CancelledError:
@@ -98,12 +97,11 @@ def _run_demo(show: Callable[[], bool]) -> int:
 
 
 def _run_and_report(name: str, screen: Screen, times: Times, report: Path, history: Path) -> Recording:
-    """Run the scenario, and write its report and history."""
     recording = asyncio.run(interruptible(SCENARIOS[name](screen, times)))
     report.write_text(as_html(recording), encoding="utf-8")
     save_history(recording.history, history)
     screen.title(f"{recording.headline}")
-    screen.say(f"The report, to open in a browser: {report}")
+    screen.say(f"Open the report in a browser: {report}")
     program = Path(sys.executable).with_name("quorumlog")
     if not program.exists():  # scripts may be installed elsewhere
         program = Path("quorumlog")
@@ -132,7 +130,7 @@ def _report_path(name: str, given: str | None) -> Path:
         directory = SOURCE_TREE / "build" if SOURCE_TREE else Path.cwd()
         given = str(directory / f"demo-{name}.html")
     if not given:
-        raise ReportNotWritable("--report needs the name of a file")
+        raise ReportNotWritable("--report needs a file name")
     report = Path(given)
     try:
         report.parent.mkdir(parents=True, exist_ok=True)

@@ -102,7 +102,7 @@ async def run_saga(screen: Screen) -> bool:
             async with stock.running():
                 executor = await shop.order_while_wallet_is_down()
                 screen.say(
-                    f"Now kill -9 of {executor}, which is executing the order. Then the wallet comes back."
+                    f"Killing {executor} (kill -9), which is executing the order. Then the wallet comes back."
                 )
                 cluster.kill(next(node for node in cluster.nodes if node.name == executor))
                 async with wallet.running():
@@ -133,15 +133,15 @@ class Shop:
         """Print `text` as a result, which passes if the services have the expected amounts."""
         amounts = self.stock.amount(), self.wallet.amount()
         is_good = amounts == (apples, euros)
-        self._screen.result(f"{text}: {amounts[0]} apples and {amounts[1]} euros are there", is_good=is_good)
+        self._screen.result(f"{text}: {amounts[0]} apples and {amounts[1]} euros remain", is_good=is_good)
         self._screen.show_lines([])
         self.is_good &= is_good
 
     async def order_while_wallet_is_down(self) -> str:
         """Place an order while the wallet is down. Return the name of the node that executes it."""
         self._screen.say(
-            "A shop has 10 apples, and its customer 10 euros. Stock and wallet are two services, each with a "
-            "database of its own. The customer orders three apples for six euros. But the wallet is down."
+            "A shop has 10 apples, and its customer has 10 euros. Stock and wallet are two services, each "
+            "with its own database. The customer orders three apples for six euros, but the wallet is down."
         )
         async with Coordinator(self._urls) as coordinator:
             await coordinator.submit(order("order-1", self.stock, self.wallet, apples=3))

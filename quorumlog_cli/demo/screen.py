@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from typing import Final, Literal, TextIO
 
 from quorumlog_cli.demo.clients import counts
-from quorumlog_cli.demo.record import Answer, Outcome, Recording, format_duration
+from quorumlog_cli.demo.record import CallRecord, Outcome, Recording, format_duration
 
 REDRAW_EVERY_S = 0.2
 WIDTH_MAX = 110
@@ -65,7 +65,6 @@ class Screen:
         self._print_above([f"> {lines[0]}", *(f"  {line}" for line in lines[1:]), *below])
 
     def show_lines(self, lines: Iterable[str]) -> None:
-        """Print lines as another command would print them."""
         self._print_above([*(f"    {line}".rstrip() for line in lines), ""])
 
     def result(self, text: str, *, is_good: bool = True) -> None:
@@ -74,7 +73,6 @@ class Screen:
         self._print_above([f"  {mark} {lines[0]}", *(f"      {line}" for line in lines[1:])])
 
     def show(self, recording: Recording, now_s: float) -> None:
-        """Print the current table once."""
         self._print_above([*self._table(recording, now_s), ""])
 
     @contextlib.asynccontextmanager
@@ -153,7 +151,7 @@ def _wrap(text: str, width: int) -> list[str]:
     return textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False) or [""]
 
 
-def _latest_write(answers: Sequence[Answer], node: str, now_s: float, space: int) -> tuple[str, Style]:
+def _latest_write(answers: Sequence[CallRecord], node: str, now_s: float, space: int) -> tuple[str, Style]:
     """Describe the last response to the node's writer, and its latency, in at most `space` columns."""
     for answer in reversed(answers):
         if answer.node != node or answer.kind != "write":
@@ -169,7 +167,7 @@ def _latest_write(answers: Sequence[Answer], node: str, now_s: float, space: int
     return "", "faint"
 
 
-def _error_texts(answer: Answer) -> list[str]:
+def _error_texts(answer: CallRecord) -> list[str]:
     """Return alternative descriptions of an error, longest first. The report has the full text."""
     took = f"{answer.outcome} after {format_duration(answer.end_s - answer.begin_s)}"
     message = answer.message.partition(": ")[2] or answer.message  # without the code's name

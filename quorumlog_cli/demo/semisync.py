@@ -57,7 +57,7 @@ async def _scenario(harness: Harness) -> None:
     part_s = times.fault_s * 0.4
     await harness.move_leader(LEADER)
     screen.say(
-        "n1 leads, and at each node clients write and read. A write is always acknowledged only when a "
+        "n1 leads, and at each node clients write and read. A write is acknowledged only once a "
         "majority, two of the three, has it on disk."
     )
     clients.start()
@@ -137,7 +137,6 @@ async def _wait_in_sync(harness: Harness) -> None:
 
 @contextlib.asynccontextmanager
 async def _recording_policy(harness: Harness) -> AsyncIterator[None]:
-    """Record the states of the policy while the body runs."""
     task = asyncio.create_task(_poll_policy(harness))
     try:
         yield
@@ -228,7 +227,7 @@ def _explain(recording: Recording) -> None:
         (
             "Every client is told",
             "Each answer says how many members have the write, and the state of the policy. Under "
-            "`fail` it is an error of its own, with a code that clients do not retry (ABORTED), "
+            "`fail` it is a distinct error, with a code that clients do not retry (ABORTED), "
             "because the write is committed.",
         ),
         (
@@ -247,7 +246,7 @@ def _explain(recording: Recording) -> None:
         ),
     )
     commands = (
-        (f"{PROGRAM} start 3", "a cluster of three"),
+        (f"{PROGRAM} start 3", "starts a three-node cluster"),
         (
             f"{PROGRAM} ctl ack set --replicas 2 --wait-timeout 500ms",
             "both others must have each write",

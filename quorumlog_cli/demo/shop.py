@@ -115,7 +115,6 @@ class Shop(cluster.Cluster):
         return next(node.coordinator for node in self._nodes if node.name != self.unreachable)
 
     def snapshot(self) -> tuple[Part, ...]:
-        """Return the states of the services."""
         outage: Outage = "down" if self._fault.kind == "crash" else "cut off"
         return tuple(
             Part(service.progress(), outage if name == self.unreachable else "")
@@ -142,7 +141,6 @@ class Shop(cluster.Cluster):
             self.begin_fault()
 
     def begin_fault(self) -> None:
-        """Start the fault, unless it has already started."""
         if self.at_fault:
             return
         self.unreachable = self._fault.node

@@ -26,7 +26,7 @@ _STATE_LEGEND: Final = (
 
 def run_three_phase(screen: Screen) -> bool:
     """Run the demo. Return whether each protocol behaved as described."""
-    screen.title("Three-phase commit: a model for teaching, which quorumlog does not use")
+    screen.title("Three-phase commit: a teaching model, which quorumlog does not use")
     screen.say(
         "quorumlog's coordinator writes each decision into a log that a majority of its nodes keeps. If one "
         "node is lost, another one knows the decision. In the model, a single coordinator C decides. A and B "
@@ -55,7 +55,7 @@ def run_three_phase(screen: Screen) -> bool:
     for protocol, fault, text in scenes:
         screen.say(text)
         screen.show_lines(columns(_steps(play(protocol, fault))))
-    screen.say("This is what each crash and each cut of one node does, at every step:")
+    screen.say("The results of crashing or isolating each node at every step:")
     screen.show_lines(columns([("", "FAULTS", "BLOCKED", "DIVERGED"), *_counts(runs)]))
     return not any(run.has_diverged for _, run in runs[TWO_PHASE])
 

@@ -21,7 +21,7 @@ _AUDIENCES: Final[Mapping[str, str]] = {
     Port.COORDINATOR: "clients of the coordinator",
 }
 _ROTATION_ADVICE: Final = (
-    "Make a new CA, and add it wherever this one is trusted. Then replace the certificates that this one has "
+    "Create a new CA, and add it wherever this one is trusted. Then replace the certificates that it has "
     "issued, and remove it. No member needs a restart."
 )
 

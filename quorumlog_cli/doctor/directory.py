@@ -19,14 +19,14 @@ SPACE_BYTES_MIN: Final = 1 << 30
 
 _ADVICE: Final[Mapping[str, tuple[str, Section]]] = {
     "recovering": (
-        "Start it: it gets the lost data back from the others. The only member of a cluster does not start: "
+        "Start it: it recovers the lost data from the others. A cluster's only member will not start: "
         "put the segment back, restore a backup, or continue with the remaining data: quorumlog "
         "force-new-cluster. Check its disk.",
         Section.RECOVERING,
     ),
     "damaged": (
-        "Keep this directory aside. If the other members have the data, replace this one by a new member "
-        "with an empty data directory (quorumlog member replace). If there are no others, save the state: "
+        "Set this directory aside. If the other members have the data, replace this one with a new member "
+        "on an empty data directory (quorumlog member replace). If there are no others, save the state: "
         "quorumlog snapshot save FILE --without-log --data-dir DIR",
         Section.DAMAGED,
     ),
@@ -37,15 +37,15 @@ _ADVICE: Final[Mapping[str, tuple[str, Section]]] = {
 }
 
 _CORRUPT_IDENTITY_ADVICE: Final = (
-    "Restore this file from a copy. If there is none, keep this directory aside, and replace this member by "
-    "a new one with an empty data directory: quorumlog member replace"
+    "Restore this file from a copy. If there is none, set this directory aside, and replace this member with "
+    "a new one that has an empty data directory: quorumlog member replace"
 )
 
 
 _EACCES: Final = os.strerror(errno.EACCES)
 _PERMISSION_ADVICE: Final = (
-    "Run doctor again as the user of the member, or as root. If the member does not start for the same "
-    "reason, somebody has run it as another user: give the files back with `chown -R`."
+    "Run doctor again as the member's user, or as root. If the member does not start for the same "
+    "reason, somebody has run it as another user: restore the files' ownership with `chown -R`."
 )
 
 
@@ -97,8 +97,7 @@ def _check_membership(inspection: Inspection) -> Iterator[Finding]:
         yield Finding(
             inspection.path,
             "this member was removed from its cluster",
-            "To have this machine take part again, keep the directory aside, and add it: quorumlog "
-            "member add",
+            "To rejoin the cluster, set the directory aside, and add a member: quorumlog member add",
             Section.SHRINKING,
         )
 

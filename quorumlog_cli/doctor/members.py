@@ -21,14 +21,14 @@ from quorumlog_server.monitoring.unready import ASIDE_METRIC, STEPS_METRIC, Caus
 
 _FREE_SPACE = (
     "Remove other files from its disk, or enlarge it. Or free space with `quorumlog compact`. It then "
-    "returns by itself.",
+    "resumes automatically.",
     Section.ASIDE,
 )
 ADVICE: Mapping[Cause, tuple[str, Section]] = {
     Cause.FULL_DISK: _FREE_SPACE,
     Cause.NO_ROOM_FOR_SNAPSHOT: _FREE_SPACE,
     Cause.UNUSABLE_DIRECTORY: (
-        "It does so by itself within seconds, if the others have a majority. One that was removed as dead "
+        "It rejoins automatically within seconds, if the others have a majority. A member removed as dead "
         "waits until they need a voter. Its log and /readyz say what it waits for. Keep the directory until "
         "then.",
         Section.REJOINING,
@@ -75,7 +75,7 @@ def diagnose_space(name: str, observed: Observation) -> Iterator[Finding]:
         if left_s < SPACE_DAYS * DAY_S:
             yield Finding(
                 name,
-                f"at the present growth, its {limit} is full {_describe_time_left(left_s)}",
+                f"at the current growth rate, its {limit} will be full {_describe_time_left(left_s)}",
                 "Set --auto-compaction-retention if old versions are kept, or shorten it or "
                 f"--coordinator-retention. Otherwise delete keys, or {_SPACE_REMEDIES[limit]}.",
                 Section.SPACE_FORECAST,
@@ -100,7 +100,7 @@ async def try_read(client: Client, endpoint: str, status: MemberStatus, metrics:
         return None
     if status.is_learner:
         failed = [check.labels["name"] for check in samples(metrics, HEALTH_CHECK, "name") if not check.value]
-        return "its health check got no result in time" if "linearizable_read" in failed else None
+        return "its health check timed out" if "linearizable_read" in failed else None
     try:
         async with client.elsewhere([endpoint]) as member:
             await member.member_list(linearizable=True)
@@ -135,11 +135,10 @@ def diagnose_quarantine(metrics: Mapping[str, Mapping[str, float]]) -> Iterator[
 
 
 def diagnose_quarantine_dirs(data_dir: str) -> Iterator[Finding]:
-    """Yield a finding for each quarantined directory in `data_dir`."""
     for path in set_aside.directories(data_dir):
         if path.endswith(set_aside.UNFINISHED):
             problem = "the member was interrupted while it set its unusable data aside"
-            yield Finding(path, problem, "Start it: it finishes that, and rejoins.", Section.REJOINING)
+            yield Finding(path, problem, "Start it: it will finish that and rejoin.", Section.REJOINING)
         else:
             problem = "holds unusable data that the member has set aside"
             yield Finding(path, problem, _QUARANTINE_ADVICE, Section.REJOINING, is_urgent=False)

@@ -16,7 +16,7 @@ from quorumlog_server.monitoring.metrics import OUTSIDER, OUTSIDER_LABELS
 from raft import OutsiderKind
 
 _WRONG_MEMBER: Final = (
-    "This address leads to another member: does the machine of {source} resolve the name wrongly? If the "
+    "This address leads to another member: check how the name resolves on the host of {source}. If the "
     "address is outdated: quorumlog member update {target} --peer-urls URL",
     Section.ADDRESS,
 )
@@ -39,7 +39,7 @@ ADVICE: Mapping[str, tuple[str, Section]] = {
         "started yourself: quorumlog fault heal --data-dir DIR",
         Section.FAULTS,
     ),
-    "runs release": ("Give {source} and {target} the same release.", Section.UPGRADE),
+    "runs release": ("Run the same release on {source} and {target}.", Section.UPGRADE),
     "own certificate": ("Give {source} a certificate that the others accept.", Section.PEER_TLS),
     "certificate": ("Give {target} a certificate that the others accept.", Section.PEER_TLS),
     "no TLS": _MIXED_TLS,
@@ -50,15 +50,15 @@ ADVICE: Mapping[str, tuple[str, Section]] = {
     "name resolution": _UNKNOWN_NAME,
     "not known": _UNKNOWN_NAME,
     "Connection refused": (
-        "{target} runs, but does not listen there: see its --listen-peer-urls, and firewalls. If the address "
-        "is outdated: quorumlog member update {target} --peer-urls URL",
+        "{target} is running, but not listening there: check its --listen-peer-urls and any firewalls. If "
+        "the address is outdated: quorumlog member update {target} --peer-urls URL",
         Section.ADDRESS,
     ),
 }
 """Advice keyed by a substring of the reason. The first match wins."""
 
 DEFAULT_ADVICE = (
-    "Look for a firewall or a route that stops connections in this direction.",
+    "Look for a firewall or a route that blocks connections in this direction.",
     Section.NO_CONTACT,
 )
 _SPLIT_BRAIN_ADVICE: Final = (
@@ -70,7 +70,7 @@ _FINDINGS: Final[Mapping[OutsiderKind, Finding]] = {
     OutsiderKind.OTHER_FOUNDING: Finding(
         "",
         "there are two clusters with the same id and different data, which refuse each other",
-        f"Members that all start without their volumes found a new, empty cluster. {_SPLIT_BRAIN_ADVICE}",
+        f"If all members start without their volumes, they form a new, empty cluster. {_SPLIT_BRAIN_ADVICE}",
         Section.TWO_CLUSTERS,
     ),
     OutsiderKind.OTHER_CLUSTER: Finding(
@@ -136,7 +136,7 @@ def diagnose_outsiders(state: ClusterState) -> Iterator[Finding]:
     """Yield a finding for each kind of outsider, listing the members that encountered it."""
     for kind, finding in _FINDINGS.items():
         encounters = [
-            f"{observed.endpoint} has met {', '.join(sorted(set(observed.outsiders[kind])))}"
+            f"{observed.endpoint} has encountered {', '.join(sorted(set(observed.outsiders[kind])))}"
             for observed in state.observations
             if kind in observed.outsiders
         ]

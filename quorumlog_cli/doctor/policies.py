@@ -44,7 +44,7 @@ def _unmet_policy_finding(status: AckStatus, health: AckHealth) -> Finding:
 
 
 def _recovery_finding(recovery: Recovery) -> Finding:
-    dismiss = "To go on without a policy: quorumlog ack set --off"
+    dismiss = "To continue without a policy: quorumlog ack set --off"
     if not recovery.policy:
         return Finding(
             "",
@@ -72,7 +72,7 @@ def diagnose_voters(state: ClusterState) -> Iterator[Finding]:
         if targets[name] and ago_s < RECENT_S:
             yield _finding(
                 f"{name} removed a dead member {max(ago_s, 0) / 60:.0f} min ago, in favour of a new one",
-                "Its log says which. Remove that member's address from the settings of clients. If it was "
+                "Its log says which. Remove that member's address from your clients' settings. If it was "
                 "only restarting, raise --dead-voter-timeout. If its machine must never return: quorumlog "
                 "member remove NAME",
             )
@@ -81,7 +81,7 @@ def diagnose_voters(state: ClusterState) -> Iterator[Finding]:
         listed = ", ".join(f"{name} {value or 'none'}" for name, value in targets.items())
         yield _finding(
             f"members have different --target-voters: {listed}",
-            "Give all members the same. The leader's applies.",
+            "Set the same value on all members. The leader's value applies.",
         )
     elif 0 < target < voters:
         yield _finding(

@@ -90,7 +90,7 @@ def is_readable(record: KeyValue) -> bool:
 
 
 def diagnose_records(unreadable: Mapping[str, str]) -> Iterator[Finding]:
-    """Yield a finding for each key. `unreadable` maps the keys to their problems."""
+    """Yield a finding for each damaged record. `unreadable` maps keys to their problems."""
     for key in sorted(unreadable, key=lambda key: (not _is_essential(key), key))[:REPORTED_KEYS_MAX]:
         impact, advice = _consequence(key)
         yield Finding(
@@ -115,12 +115,12 @@ def _consequence(key: str) -> tuple[str, str]:
     """Return the impact of a damaged record, and how to repair it."""
     delete = f"quorumlog del --repair {shlex.quote(key)}"
     if schema.kind_of(key) is None:
-        return "It stops nothing", f"Unless a member of a newer version wrote it, delete it: {delete}"
+        return "Nothing is blocked", f"Unless a member of a newer version wrote it, delete it: {delete}"
     if key.startswith(keys.IDS):
-        return "The coordinator rebuilds it when it needs it", "Do not delete it, or ids could be used again."
+        return "The coordinator rebuilds it when needed", "Do not delete it, or ids could be reused."
     if not _is_essential(key):
-        return "It stops nothing", f"Wait until the coordinator replaces it, or delete it: {delete}"
-    restore = "Put back what was changed or deleted, with `quorumlog put --repair`."
+        return "Nothing is blocked", f"Wait until the coordinator replaces it, or delete it: {delete}"
+    restore = "Restore what was changed or deleted, with `quorumlog put --repair`."
     if key.startswith(keys.REMOVED):
         advice = f"{restore} Or wait until it expires. Or delete it, which frees their ids: {delete}"
         return "It affects only late retries of some removed transactions", advice

@@ -69,7 +69,7 @@ def find_tolerance(state: ClusterState) -> Tolerance | None:
 
 
 def describe_tolerance(tolerance: Tolerance) -> str:
-    """Return the survived losses in one line."""
+    """Summarize the fault tolerance in one line."""
     line = f"with {', '.join(tolerance.down)} down, " if tolerance.down else ""
     line += f"the majority {_describe(tolerance.majority)}"
     if tolerance.ack_policy is not None:
@@ -103,7 +103,7 @@ def _evaluate(membership: Membership, tolerance: Callable[[Set[int]], int]) -> S
 def _describe(losses: SurvivedLosses) -> str:
     count = losses.members
     if count < 0:
-        return "lacks members already"
+        return "already has too few members"
     survived = [f"any {count} member{'s' if count > 1 else ''}"] if count else []
     fatal = [] if count else ["1 member"]
     for label, zones in losses.zones.items():
@@ -137,5 +137,5 @@ def _better_placements(membership: Membership) -> Iterator[str]:
                     before = replace(membership, labels=(*membership.labels, (new_id, moved)))
                     after = replace(before, voters=before.voters - {voter} | {new_id})
                     if bootstrap.survives_more(after, before):
-                        move = f"replace a voter in {label} {source} by one in {place}"
+                        move = f"replace a voter in {label} {source} with one in {place}"
                         yield f"to tolerate more failures, {move}"

@@ -47,15 +47,15 @@ def diagnose_transactions(state: ClusterState) -> Iterator[Finding]:
         yield Finding(
             "",
             "distributed transactions are paused, since they came from a backup",
-            "Once no other copy of this cluster runs: quorumlog tx resume",
+            "Once no other copy of this cluster is running: quorumlog tx resume",
             Section.TRANSACTIONS,
         )
         return  # further findings would describe the cluster as it was when the backup was taken
     for service in state.failing:
-        waiting = f", and {service.waiting:,} transactions wait for it" if service.waiting else ""
+        waiting = f", and {service.waiting:,} transactions are waiting for it" if service.waiting else ""
         yield Finding(
             service.address,
-            f"distributed transactions cannot call it: {service.reason}. It has failed for "
+            f"distributed transactions cannot call it: {service.reason}. It has been failing for "
             f"{_duration(service.duration_s)}{waiting}",
             "Repair that service. The coordinator keeps retrying with backoff; to retry now: quorumlog tx "
             "retry --attention",

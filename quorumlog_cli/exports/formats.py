@@ -169,7 +169,7 @@ class Reader:
         elif not fields.keys() <= set(_ETCDCTL_FIELDS):
             raise self._error(f"these fields do not belong together: {', '.join(fields)}")
         elif fields.get("more"):
-            self.notes.add("the file has only a part of its range: etcdctl was run with --limit")
+            self.notes.add("the file covers only part of its key range: etcdctl was run with --limit")
 
     def _export_entry(self, fields: dict[str, Any]) -> Entry:
         lease = self._id(fields, "lease")
@@ -245,7 +245,7 @@ class Reader:
                 "to each key. If they are text, write one object per line without the brackets"
             )
         if fields["flags"]:
-            self.notes.add("Consul's flags are not imported: keys have none here")
+            self.notes.add("Consul's flags are not imported: quorumlog keys have no flags")
         if {fields.get("namespace"), fields.get("partition")} - {None, "", "default"}:
             self.notes.add("Consul's namespaces and partitions are ignored: all keys share one key space")
         if fields.get("value", "") is None:

@@ -37,7 +37,7 @@ class ImportLeases:
     def __init__(
         self, client: Client, file_leases: Mapping[int, FileLease], *, user: str, skips_missing: bool
     ) -> None:
-        """Manage the leases in `file_leases`. With `skips_missing`, no lease is granted or renewed."""
+        """With `skips_missing`, no lease is granted or renewed."""
         self._client = client
         self._file_leases = file_leases
         self._skips_missing = skips_missing
@@ -55,11 +55,9 @@ class ImportLeases:
         return next((entry for entry in batch if self._actions[entry.lease] == "refuse"), None)
 
     def importable(self, batch: Sequence[Entry]) -> list[Entry]:
-        """Return the entries that are not skipped."""
         return [entry for entry in batch if self._actions[entry.lease] != "skip"]
 
     async def grant_or_renew(self, batch: Sequence[Entry]) -> None:
-        """Grant or renew the leases of `batch` that still need it."""
         due = {entry.lease for entry in batch if self._actions[entry.lease] in ("grant", "renew")}
         await for_each_lease(self._grant_or_renew, due)
 

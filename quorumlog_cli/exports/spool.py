@@ -56,4 +56,6 @@ class Spool:
 
 
 def _spool_error(error: OSError) -> UsageError:
-    return UsageError(f"cannot write a temporary file: {error.strerror}. Set TMPDIR to a directory with room")
+    return UsageError(
+        f"cannot write a temporary file: {error.strerror}. Set TMPDIR to a directory with free space"
+    )

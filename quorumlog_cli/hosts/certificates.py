@@ -99,7 +99,7 @@ class Authority:
         try:
             parsed.verify_directly_issued_by(self._certificate)
         except ValueError, TypeError, InvalidSignature:
-            raise ValueError("another CA has issued this certificate") from None
+            raise ValueError("this certificate was issued by another CA") from None
         return parsed
 
     def _issue(self, name: str, extensions: Iterable[x509.ExtensionType]) -> KeyPair:

@@ -47,22 +47,22 @@ listen-metrics-urls = "http://{listener(host).url_host}:{_METRICS_PORT}"
 def member_settings(host: Host, members: Sequence[Host], cluster_token: str, *, is_initial: bool) -> str:
     listen = listener(host)
     return f"""\
-# Settings of the member {host.name}. `quorumlog manual settings` explains them.
+# Settings for member {host.name}. `quorumlog manual settings` explains them.
 
 name = "{host.name}"
 data-dir = "/var/lib/quorumlog"
 
-# How far back `history` and `undo` reach. The disk must hold all that is written in this time.
+# How far back `history` and `undo` reach. The disk must hold everything written in this period.
 auto-compaction-retention = "1h"
 
-# Clients of the store need a certificate of store-ca.
+# Clients of the store need a certificate issued by store-ca.
 listen-client-urls = "{listen.url(_CLIENT_PORT)}"
 advertise-client-urls = "{host.url(_CLIENT_PORT)}"
 cert-file = "/etc/quorumlog/member.crt"
 key-file = "/etc/quorumlog/member.key"
 trusted-ca-file = "/etc/quorumlog/store-ca.crt"
 
-# Other members need a certificate of members-ca.
+# Other members need a certificate issued by members-ca.
 listen-peer-urls = "{listen.url(PEER_PORT)}"
 initial-advertise-peer-urls = "{host.url(PEER_PORT)}"
 peer-cert-file = "/etc/quorumlog/member.crt"
@@ -75,7 +75,7 @@ initial-cluster-token = "{cluster_token}"
 initial-cluster-state = "{"new" if is_initial else "existing"}"
 {initial_cluster(members)}
 
-# Clients of the coordinator need a token. "none" instead of the URL turns the coordinator off.
+# Clients of the coordinator need a token. Set the URL to "none" to disable the coordinator.
 listen-coordinator-urls = "{listen.url(_COORDINATOR_PORT)}"
 coordinator-trusted-ca-file = "none"
 coordinator-token-file = "/etc/quorumlog/tokens"

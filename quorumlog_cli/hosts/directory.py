@@ -223,7 +223,7 @@ def _load_or_create_cluster(
     folder = directory / "ca"
     is_new = bool(initial_members) and not folder.exists()
     if is_new and set(os.listdir(directory)) - {_PARTIAL, "lost+found"}:
-        raise DirectoryError(f"{directory} is not empty, and has no folder ca: choose another --dir")
+        raise DirectoryError(f"{directory} is not empty, and has no ca folder: choose another --dir")
     before = _Cluster.create(initial_members) if is_new else _read_cluster(directory)
     cluster = before.with_options(load_balancers, has_metrics)
     if cluster == before and not is_new:
@@ -241,7 +241,7 @@ def _read_cluster(directory: Path) -> _Cluster:
 
 
 def _no_cluster_error(directory: Path) -> DirectoryError:
-    return DirectoryError(f"there is no cluster in {directory}: name its directory with --dir")
+    return DirectoryError(f"there is no cluster in {directory}: pass its directory with --dir")
 
 
 def _folder_names(parent: Path) -> list[str]:
@@ -267,7 +267,7 @@ def _find_host(text: str, existing: Sequence[Host]) -> Host:
 
 
 def _no_host_error(text: str, verb: str, existing: Sequence[Host]) -> DirectoryError:
-    return DirectoryError(f"there is no host {text!r} to {verb}; these exist: {' '.join(map(str, existing))}")
+    return DirectoryError(f"there is no host {text!r} to {verb}; known hosts: {' '.join(map(str, existing))}")
 
 
 def _existing_hosts(directory: Path, cluster: _Cluster) -> list[Host]:
@@ -296,7 +296,7 @@ def _plan_new_host(
 ) -> Change:
     folder = directory / "hosts" / host.name
     if folder.exists():
-        raise DirectoryError(f"{folder} has no certificate of {host}: move it away")
+        raise DirectoryError(f"{folder} has no certificate for {host}: move it away")
     is_initial = host in cluster.initial_members
     listed = cluster.initial_members if is_initial else members
     pair = cluster.members_ca.issue_for_member(host.name, cluster.addresses(host))

@@ -334,7 +334,7 @@ def test_a_host_that_would_need_quoting_or_cannot_be_reached_is_refused(text: st
         ("--load-balancer db:2379", "not a host name"),
         ("--renew --metrics", "leave out --renew"),
         ("--client ../x", "not a valid name"),
-        ("--renew n1 n9", "these exist: db2.example=db2.example n1=10.0.0.1"),
+        ("--renew n1 n9", "known hosts: db2.example=db2.example n1=10.0.0.1"),
         ("--renew n1=10.0.0.9", "there is no host"),
         ("--renew --dir missing", "there is no cluster"),
         ("--client app --dir missing", "there is no cluster"),
@@ -363,7 +363,7 @@ def test_a_damaged_or_foreign_file_is_named(path: str, says: str) -> None:
 def test_lost_cas_are_not_replaced() -> None:
     directory.configure(TOP, HOSTS, [], HOST_FILES)
     shutil.rmtree(TOP / "ca")
-    assert_one_line(refused(*THREE), 2, "has no folder ca")
+    assert_one_line(refused(*THREE), 2, "has no ca folder")
 
 
 def test_after_a_crash_at_any_sync_each_folder_is_whole_and_a_second_run_finishes(

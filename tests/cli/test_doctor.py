@@ -110,8 +110,8 @@ def test_nothing_is_wrong() -> None:
         (
             ClusterState([seen(1, release="0.7.0"), seen(2, release="0.7.0"), silent(3)], MEMBERS),
             "n3",
-            "runs, since the other members reach it",
-            "got its state from the others",
+            "is running, since the other members can reach it",
+            "received its state from the others",
         ),
         (
             ClusterState([seen(1, "etcdserver: no leader", leader=0), silent(2), silent(3)], MEMBERS),
@@ -128,7 +128,7 @@ def test_nothing_is_wrong() -> None:
         (
             ClusterState([seen(1, leader=0)], MEMBERS[:1]),
             "",
-            "the only member, does not lead yet",
+            "the only member, is not the leader yet",
             "10 seconds",
         ),
         (
@@ -149,7 +149,7 @@ def test_nothing_is_wrong() -> None:
             "n2, n3 lost durable data",
             "continue with n1 alone",
         ),
-        (ClusterState([seen(1), seen(2), seen(3, leader=0)], MEMBERS), "n3", "knows no leader", "network"),
+        (ClusterState([seen(1), seen(2), seen(3, leader=0)], MEMBERS), "n3", "sees no leader", "network"),
         (
             ClusterState([seen(1), seen(2), seen(3), seen(9)], MEMBERS),
             "h9:2379",
@@ -266,7 +266,7 @@ def test_nothing_is_wrong() -> None:
         (
             replace(WELL, failing=[FailingService("http://pay:80/in", 420, 40, "HTTP 404")]),
             "http://pay:80/in",
-            "HTTP 404. It has failed for 7 minutes, and 40 transactions wait",
+            "HTTP 404. It has been failing for 7 minutes, and 40 transactions are waiting",
             "tx retry",
         ),
         (replace(WELL, is_paused=True), "", "came from a backup", "tx resume"),
@@ -288,7 +288,7 @@ def test_what_is_wrong_and_what_to_do(facts: ClusterState, where: str, what: str
         ("h2:2380: certificate has expired", "Give n2 a certificate"),
         ("h2:2380: no TLS there", "https"),
         ("h2:2380: the other side closed the connection", "https"),
-        ("h2:2380: refused: this is member 3, not 2", "resolve the name wrongly"),
+        ("h2:2380: refused: this is member 3, not 2", "how the name resolves"),
         ("h2:2380: refused: this member belongs to cluster 5, not 6", "another member"),
         ("h2:2380: Temporary failure in name resolution", "DNS"),
         ("h2:2380: Connection refused", "listen-peer-urls"),
@@ -367,7 +367,7 @@ def test_a_member_that_lost_its_directory_is_replaced() -> None:
     other = replace(other, status=replace(other.status, unreached={3: OTHER_DISK}))
     for emptied in (silent(3), seen(3, RECOVERING, MISSING + "n2", leader=0)):
         (found,) = diagnose(ClusterState([other, seen(2), emptied], MEMBERS))
-        assert found.where == "n3" and "another data directory" in found.what
+        assert found.where == "n3" and "a different data directory" in found.what
         assert "quorumlog member replace 3 n3 --peer-urls http://h3:2380" in found.advice
 
 
@@ -387,7 +387,7 @@ def test_members_of_a_new_cluster_were_given_different_lists() -> None:
     first = replace(first, status=replace(first.status, unreached={2: reason}))
     other = replace(other, status=replace(other.status, header=Header(8, 2, 1, 1)))
     (together,) = diagnose(ClusterState([first, other]))
-    assert "2 different clusters to begin: h1:2379; h2:2379" in together.what
+    assert "2 different clusters to form: h1:2379; h2:2379" in together.what
     (alone,) = diagnose(ClusterState([first]))
     assert reason in alone.what
     for found in together, alone:
@@ -400,7 +400,7 @@ def test_members_of_a_new_cluster_were_given_different_lists() -> None:
         (2, "has no data", "member replace"),
         (
             0,
-            "but at h2:2379 is an old one, which has no leader",
+            "but an old one with no leader is running at h2:2379",
             "restore h2:2379 too",
         ),
     ],

@@ -35,7 +35,7 @@ def having_met(kind: OutsiderKind, **status):
 def test_each_kind_is_reported_with_its_addresses(kind, section, is_urgent) -> None:
     [found] = diagnose(ClusterState([having_met(kind), seen(2), seen(3)], MEMBERS))
     assert (found.section, found.is_urgent) == (section, is_urgent)
-    assert found.what.endswith("h1:2379 has met ab, old2:2380")
+    assert found.what.endswith("h1:2379 has encountered ab, old2:2380")
 
 
 def test_the_member_with_the_real_data_gets_no_advice_that_assumes_one_cluster() -> None:

@@ -26,9 +26,15 @@ def test_doctor_reads_the_metric():
         forecast.add({"quota": 9 * DAY_S - now_s, "disk": 19 * DAY_S - now_s})
     left = parse_space_left(as_text([forecast.metric()]))
     [found] = diagnose(ClusterState([seen(1, space_left_s=left)], MEMBERS[:1]))
-    assert (found.what, found.is_urgent) == ("at the present growth, its quota is full in 5 days", False)
+    assert (found.what, found.is_urgent) == (
+        "at the current growth rate, its quota will be full in 5 days",
+        False,
+    )
     [found] = diagnose(ClusterState([seen(1, space_left_s={"disk": 5 * HOUR_S})], MEMBERS[:1]))
-    assert (found.what, found.is_urgent) == ("at the present growth, its disk is full in 5 hours", True)
+    assert (found.what, found.is_urgent) == (
+        "at the current growth rate, its disk will be full in 5 hours",
+        True,
+    )
 
 
 @pytest.mark.slow

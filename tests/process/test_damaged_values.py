@@ -74,7 +74,7 @@ async def test_three_damaged_members_serve_and_save_with_tls_and_authentication(
         status, _, err = await run(ETCDCTL, *options, "snapshot", "save", str(tmp_path / member.name))
         assert status == 0, err
     _, said = await quorumlog("doctor", f"--endpoints={','.join(cluster.endpoints)}", "--user=root:one")
-    assert said.count("repaired since its start: 2") == 3, said
+    assert said.count("repaired since startup: 2") == 3, said
     assert [member.pid for member in cluster.members] == pids and len(cluster.running()) == 3
 
 

@@ -115,7 +115,7 @@ async def test_a_saga_survives_the_node_that_works_on_it(tmp_path: Path) -> None
     text = " ".join(out.decode().split())
     assert process.returncode == 0, text
     assert text.count("took over") == 1
-    assert text.count(": 7 apples and 4 euros are there") == 2
+    assert text.count(": 7 apples and 4 euros remain") == 2
     assert not list(tmp_path.iterdir())
 
 
@@ -144,7 +144,7 @@ async def test_an_interrupted_demonstration_leaves_nothing(tmp_path: Path) -> No
     ("report", "fault"),
     [
         ("tmp", "--report {} is a directory: name a file"),
-        pytest.param("", "--report needs the name of a file", marks=pytest.mark.slow),
+        pytest.param("", "--report needs a file name", marks=pytest.mark.slow),
         pytest.param(
             "file/below.html", "--report {}/below.html: {} is not a directory", marks=pytest.mark.slow
         ),

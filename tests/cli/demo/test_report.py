@@ -15,7 +15,7 @@ from quorumlog_cli.demo.harness import describe_failed_writes
 from quorumlog_cli.demo.picture import as_svg
 from quorumlog_cli.demo.record import (
     Absence,
-    Answer,
+    CallRecord,
     Cut,
     Figure,
     Kind,
@@ -72,11 +72,11 @@ def recorded(words: str = "UNAVAILABLE: etcdserver: no leader") -> Recording:
     return recording
 
 
-def _answer(node: str, kind: Kind, at_s: float, is_cut: bool, words: str) -> Answer:
+def _answer(node: str, kind: Kind, at_s: float, is_cut: bool, words: str) -> CallRecord:
     if node != "n1" or not is_cut or kind == "stale read":
-        return Answer(node, kind, at_s, at_s + 0.05, "acknowledged")
+        return CallRecord(node, kind, at_s, at_s + 0.05, "acknowledged")
     outcome: Outcome = "refused" if kind == "read" or at_s > 5 else "unknown"
-    return Answer(node, kind, at_s, at_s + 0.09, outcome, words)
+    return CallRecord(node, kind, at_s, at_s + 0.09, outcome, words)
 
 
 # --- what is derived ----------------------------------------------------------------------------------------
@@ -106,11 +106,11 @@ def test_calls_are_counted_by_outcome_kind_node_and_time() -> None:
 
 def test_identical_errors_share_a_row() -> None:
     answers = [
-        Answer("n2", "write", 0.0, 1.0, "refused", "no"),
-        Answer("n1", "write", 0.0, 3.0, "refused", "no"),
-        Answer("n1", "write", 4.0, 5.0, "unknown", "no"),
-        Answer("n1", "read", 4.0, 5.0, "refused", "no"),
-        Answer("n1", "write", 6.0, 6.5, "acknowledged"),
+        CallRecord("n2", "write", 0.0, 1.0, "refused", "no"),
+        CallRecord("n1", "write", 0.0, 3.0, "refused", "no"),
+        CallRecord("n1", "write", 4.0, 5.0, "unknown", "no"),
+        CallRecord("n1", "read", 4.0, 5.0, "refused", "no"),
+        CallRecord("n1", "write", 6.0, 6.5, "acknowledged"),
     ]
     assert [
         (line.nodes, line.kind, line.outcome, line.times, line.longest_s) for line in group_errors(answers)
@@ -131,8 +131,8 @@ def test_the_longest_gap_counts_both_ends() -> None:
 def test_a_degraded_write_is_not_an_error() -> None:
     """Acknowledged less widely than was asked for, with a word that says so: that is no error."""
     answers = [
-        Answer("n1", "write", 0.0, 0.5, "degraded"),
-        Answer("n1", "write", 1.0, 1.5, "unmet", "committed, ack policy unmet"),
+        CallRecord("n1", "write", 0.0, 0.5, "degraded"),
+        CallRecord("n1", "write", 1.0, 1.5, "unmet", "committed, ack policy unmet"),
     ]
     assert [(line.outcome, line.times) for line in group_errors(answers)] == [("unmet", 1)]
     recording = Recording("semisync", "two of three", ("n1",), answers=answers, end_s=2.0)
@@ -156,12 +156,12 @@ def test_what_took_some_time_is_not_shown_as_none() -> None:
 
 def test_the_return_after_a_heal_is_that_of_the_last_and_counts_from_its_end() -> None:
     answers = [
-        Answer("n1", "write", 1.0, 1.1, "acknowledged"),  # before the cut
-        Answer("n2", "write", 1.0, 1.1, "acknowledged"),
-        Answer("n1", "write", 3.0, 5.06, "acknowledged"),  # begun in it
-        Answer("n1", "write", 5.1, 5.2, "acknowledged"),
-        Answer("n2", "read", 5.0, 5.3, "acknowledged"),
-        Answer("n2", "write", 5.1, 5.45, "acknowledged"),
+        CallRecord("n1", "write", 1.0, 1.1, "acknowledged"),  # before the cut
+        CallRecord("n2", "write", 1.0, 1.1, "acknowledged"),
+        CallRecord("n1", "write", 3.0, 5.06, "acknowledged"),  # begun in it
+        CallRecord("n1", "write", 5.1, 5.2, "acknowledged"),
+        CallRecord("n2", "read", 5.0, 5.3, "acknowledged"),
+        CallRecord("n2", "write", 5.1, 5.45, "acknowledged"),
     ]
     seen = partition.Observations(cut_s=2.0, heal_begun_s=5.0, healed_s=5.1)
     assert partition.format_recovery_time(answers, ["n1", "n2"], seen) == "0.4 s"
@@ -337,13 +337,13 @@ def test_text_in_backticks_is_shown_as_code() -> None:
 def semisync_summary() -> Recording:
     """Summarize a run in which n3 is killed at 2 s, and the policy changes to `degrade` at 4 s."""
     answers = [
-        Answer("n1", "write", 0.0, 0.024, "acknowledged"),
-        Answer("n1", "write", 1.0, 1.033, "acknowledged"),
-        Answer("n1", "write", 1.99, 2.49, "unmet", UNMET_WORDS),  # in flight at the kill
-        Answer("n1", "write", 3.0, 3.5, "unmet", UNMET_WORDS),
-        Answer("n1", "write", 5.0, 5.02, "degraded"),
-        Answer("n1", "write", 6.5, 6.52, "degraded"),  # while the policy recovers
-        Answer("n1", "write", 9.0, 9.03, "acknowledged"),
+        CallRecord("n1", "write", 0.0, 0.024, "acknowledged"),
+        CallRecord("n1", "write", 1.0, 1.033, "acknowledged"),
+        CallRecord("n1", "write", 1.99, 2.49, "unmet", UNMET_WORDS),  # in flight at the kill
+        CallRecord("n1", "write", 3.0, 3.5, "unmet", UNMET_WORDS),
+        CallRecord("n1", "write", 5.0, 5.02, "degraded"),
+        CallRecord("n1", "write", 6.5, 6.52, "degraded"),  # while the policy recovers
+        CallRecord("n1", "write", 9.0, 9.03, "acknowledged"),
     ]
     recording = Recording("semisync", "two of three", ("n1",), answers=answers, end_s=10.0)
     phases = semisync.Phases(set_s=1.0, lost_s=2.0, degrade_s=4.0, back_s=6.0, sync_s=8.0)
@@ -422,7 +422,7 @@ def test_an_error_is_told_in_words_that_fit(
 ) -> None:
     monkeypatch.setenv("COLUMNS", str(columns))
     out = StringIO()
-    answers = [Answer("n1", "write", 0.0, 0.6, "unmet", words)]
+    answers = [CallRecord("n1", "write", 0.0, 0.6, "unmet", words)]
     recording = Recording("semisync", "two of three", ("n1",), answers=answers, columns=COLUMNS)
     Screen(out).show(recording, 1.0)
     line = out.getvalue().splitlines()[1]

@@ -66,7 +66,7 @@ def test_without_the_termination_protocol_a_crash_is_enough() -> None:
 def test_the_demonstration_says_first_that_it_is_a_model(capsys: pytest.CaptureFixture[str]) -> None:
     assert run("3pc", None, is_short=False) == 0
     lines = capsys.readouterr().out.split("\n")
-    assert lines[1] == "Three-phase commit: a model for teaching, which quorumlog does not use"
+    assert lines[1] == "Three-phase commit: a teaching model, which quorumlog does not use"
     rows = [line.split("  ")[2].strip() for line in lines if line.startswith("    ")]
     assert rows.count("C crashes") == 2 and rows.count("A is cut off") == 1
     assert [line.split()[-3:] for line in lines if line.startswith("    two-phase commit, ")] == [
