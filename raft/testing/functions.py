@@ -72,7 +72,7 @@ def _serialize_module(module: str) -> list[str]:
     loaded = sys.modules.get(module)
     file = "" if module in sys.builtin_module_names else getattr(loaded, "__file__", None)
     if loaded is None or file is None:
-        raise NotSerializable(f"the module {module} has no file")
+        raise NotSerializable(f"module {module} has no file")
     spec = loaded.__spec__
     return [spec.name if module == MAIN and spec is not None else module, file]
 
@@ -136,7 +136,7 @@ def _find_code(serialized: Serialized, module: ModuleType) -> FunctionType:
     )
     exact = [code for code in codes if _source_positions(code) == serialized["columns"]]
     if not exact and len(codes) != 1:
-        raise NotSerializable(f"{serialized['code'][0]} is not found in {module.__name__}")
+        raise NotSerializable(f"{serialized['code'][0]} was not found in {module.__name__}")
     cells = tuple(CellType(deserialize(value)) for value in serialized["cells"])
     defaults = tuple(deserialize(value) for value in serialized["defaults"])
     function = FunctionType((exact or codes)[0], vars(module), None, defaults, cells)
@@ -145,7 +145,6 @@ def _find_code(serialized: Serialized, module: ModuleType) -> FunctionType:
 
 
 def _walk_code(code: CodeType) -> Iterator[CodeType]:
-    """Yield all functions of a module, including nested functions."""
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield constant

@@ -50,10 +50,12 @@ def check_apply_contract(
 ) -> None:
     """Check the parts of the `apply` contract that do not depend on the commands."""
     if len(results) != count:
-        raise Violation("one_result_a_command", f"{owner} returned {len(results)} results for {count}")
+        raise Violation(
+            "one_result_a_command", f"{owner} returned {len(results)} results for {count} commands"
+        )
     if machine.applied_index != index:
         raise Violation(
-            "applied_index_is_told", f"{owner} has applied {index} and says {machine.applied_index}"
+            "applied_index_is_told", f"{owner} applied entry {index} but reports {machine.applied_index}"
         )
 
 

@@ -60,7 +60,6 @@ class ReplayUnavailable(Exception):
 
 
 is_replay_process = False
-"""Whether this is the second process."""
 
 
 def describe(value: object) -> str:
@@ -116,7 +115,7 @@ def repeat(factory: Factory, digest: Digest | None, runs: dict[int, list[Applied
             raise ReplayUnavailable(f"it took longer than {TIMEOUT_S:g} s") from None
         if process.returncode:
             lines = process.stderr.decode(errors="replace").strip().splitlines()
-            raise ReplayUnavailable(lines[-1] if lines else f"it ended with status {process.returncode}")
+            raise ReplayUnavailable(lines[-1] if lines else f"it exited with status {process.returncode}")
         difference = json.loads(Path(directory, "difference.json").read_text())
     return Difference(*difference) if difference else None
 
@@ -174,7 +173,7 @@ def _first_difference(
         try:
             results = apply_entry(machine, index, term, None if command is None else bytes.fromhex(command))
         except Exception as error:
-            return "results", index, result, f"an exception that it raised: {describe(error)}"
+            return "results", index, result, f"a raised exception: {describe(error)}"
         if (actual := describe(results[0]) if results else "") != result:
             return "results", index, result, actual
         if (actual := describe(state_of(machine, digest))) != state:

@@ -117,7 +117,7 @@ class _Installation:
         machine.restore(sink, self._snapshot_index)
         if (index := machine.applied_index) != self._snapshot_index:
             raise Violation(
-                "restored_index", f"a machine is at {index} by a snapshot of {self._snapshot_index}"
+                "restored_index", f"applied index is {index} after restoring snapshot {self._snapshot_index}"
             )
         self._check_state(machine, "after `restore`")
         yield "restore"
@@ -127,11 +127,11 @@ class _Installation:
         is_lost, index = getattr(machine, "is_lost", False), machine.applied_index
         if not is_lost:
             if index < kill.indexes.start:
-                fault = f"a machine begins at {index}, although {kill.indexes.start} must be durable"
-                raise Violation("flushed_state_survives", f"{when}, {fault}")
+                problem = f"a machine starts at {index}, although {kill.indexes.start} must be durable"
+                raise Violation("flushed_state_survives", f"{when}, {problem}")
             if index >= kill.indexes.stop:
-                fault = f"a machine begins at {index}, although its log ends at {kill.indexes.stop - 1}"
-                raise Violation("state_is_within_log", f"{when}, {fault}")
+                problem = f"a machine starts at {index}, although its log ends at {kill.indexes.stop - 1}"
+                raise Violation("state_is_within_log", f"{when}, {problem}")
             self._check_state(machine, when)
             self._advance(machine, self._behind_index, when)
         if is_lost or index < self._snapshot_index:
@@ -143,15 +143,15 @@ class _Installation:
         for entry in self._log[machine.applied_index : index]:
             actual, expected = _apply(machine, entry), self._results[entry.index]
             if not is_same(actual, expected):
-                fault = f"the result at {entry.index} is {actual!r}, but the log gives {expected!r}"
-                raise Violation("results_follow_the_log", f"{when}, {fault}")
+                problem = f"the result at {entry.index} is {actual!r}, but the log gives {expected!r}"
+                raise Violation("results_follow_the_log", f"{when}, {problem}")
             self._check_state(machine, when)
 
     def _check_state(self, machine: SnapshotMachine, when: str) -> None:
         index = machine.applied_index
         if (actual := state_of(machine, self._digest)) != self._states[index]:
-            fault = f"the state at {index} is {actual!r}, but the log gives {self._states[index]!r}"
-            raise Violation("state_follows_the_log", f"{when}, {fault}")
+            problem = f"the state at {index} is {actual!r}, but the log gives {self._states[index]!r}"
+            raise Violation("state_follows_the_log", f"{when}, {problem}")
 
     def _new_directory(self, name: str) -> Path:
         (self._root / name).mkdir()

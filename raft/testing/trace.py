@@ -42,11 +42,11 @@ def describe(message: Message) -> str:
             text = f"AppendEntries {after}: {summary}, commit {message.commit_index}"
         case AppendEntriesReply(rejected=True):
             hint = f"{message.hint_index} of term {message.hint_term}"
-            text = f"AppendEntriesReply: not after {message.reject_index}, perhaps after {hint}"
+            text = f"AppendEntriesReply: rejected at {message.reject_index}, hint {hint}"
         case AppendEntriesReply():
-            text = f"AppendEntriesReply: has all through {message.match_index}"
+            text = f"AppendEntriesReply: matches through {message.match_index}"
         case RequestVote() | PreVote():
-            forced = " by a transfer" if isinstance(message, RequestVote) and message.forced else ""
+            forced = " (leadership transfer)" if isinstance(message, RequestVote) and message.forced else ""
             position = f"log ends at {message.last_index} of term {message.last_term}"
             text = f"{type(message).__name__}{forced}, {position}"
         case RequestVoteReply() | PreVoteReply():
@@ -108,7 +108,7 @@ class _TraceHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         loop = asyncio._get_running_loop()
         for node in self._world.nodes.values():
-            if node.life and node.loop is loop and not node.loop.is_dead:
+            if node.generation and node.loop is loop and not node.loop.is_dead:
                 self._world.note(node.node_id, "  logs: {}", record.getMessage())
 
 

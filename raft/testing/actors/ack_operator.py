@@ -55,7 +55,7 @@ class AckOperator:
     def _draw_node(self) -> SimNode | None:
         world, random = self._world, self._random
         nodes = [node for _, node in sorted(world.nodes.items()) if node.up and not node.paused]
-        leaders = [node for node in nodes if world.cluster.nodes[node.node_id].leader_in]
+        leaders = [node for node in nodes if world.cluster.nodes[node.node_id].leader_term]
         candidates = leaders if leaders and random.random() < 0.8 else nodes
         return random.choice(candidates) if candidates else None
 
@@ -88,7 +88,7 @@ class AckOperator:
 
     def _request(self, node: SimNode, change: MembershipChange) -> None:
         self._world.counts["policies_asked"] += 1
-        self._world.note(node.node_id, "is asked for the ack policy {}, labels {}", change.ack, change.labels)
+        self._world.note(node.node_id, "is asked to set ack policy {}, labels {}", change.ack, change.labels)
         node.loop.post(self._requests.change, node, change, "policies_refused", partial(_has_policy, change))
 
     def _draw(self, view: Membership) -> MembershipChange:
@@ -137,7 +137,7 @@ class AckOperator:
         ):
             return
         for node_id, node in sorted(world.nodes.items()):
-            if node.up and not node.paused and world.cluster.nodes[node_id].leader_in:
+            if node.up and not node.paused and world.cluster.nodes[node_id].leader_term:
                 # A joint configuration must be left before anything else is changed.
                 must_leave = newest.is_joint and not newest.auto_leave
                 self._request(

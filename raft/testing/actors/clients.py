@@ -52,9 +52,9 @@ class Client:
         number = self._calls * 100 + self._number
         operation, command, description = self._draw_call(number)
         self._open = operation
-        world.note(node.node_id, "is asked by client {}: {} (call {})", self._number, description, number)
+        world.note(node.node_id, "is called by client {}: {} (call {})", self._number, description, number)
         timeout = int(self._timeout_ticks() * TICK)
-        world.clock.call_later(timeout, self._give_up, operation, node.life)
+        world.clock.call_later(timeout, self._give_up, operation, node.generation)
         node.calls.begin(operation, self, command)
 
     def _timeout_ticks(self) -> float:
@@ -117,12 +117,12 @@ class Client:
         if operation is self._open:
             self._record_loss(operation, certain=False)
 
-    def _give_up(self, operation: Operation, life: int) -> None:
+    def _give_up(self, operation: Operation, generation: int) -> None:
         if operation is not self._open:
             return
         node = self._world.nodes.get(self._node_id)
         # A node that is not running cannot report the call's outcome.
-        is_responsive = node is not None and node.life == life and not node.paused
+        is_responsive = node is not None and node.generation == generation and not node.paused
         self._record_loss(
             operation, certain=is_responsive and node is not None and node.calls.give_up(operation)
         )
@@ -138,7 +138,7 @@ class Client:
         else:
             world.answers.write_unknown(operation)
             world.counts["writes_unknown"] += 1
-        world.note(self._node_id, "gives no answer to call {}: {}", operation.number, operation.outcome.value)
+        world.note(self._node_id, "does not answer call {}: {}", operation.number, operation.outcome.value)
         self._switch_node()
         self._finish_call()
 

@@ -79,14 +79,14 @@ class Operator:
 
     def _count(self, before: Membership, after: Membership) -> None:
         world, counts = self._world, self._world.counts
-        world.note(0, "the members are {}", described(after))
+        world.note(0, "membership is now {}", described(after))
         counts["changes_committed"] += not before.is_joint
         counts["joint_committed"] += after.is_joint
-        counts["joint_ended_by_hand"] += before.is_joint and not before.auto_leave
+        counts["joint_left_explicitly"] += before.is_joint and not before.auto_leave
         departed = set(after.removed) - set(before.removed)
         counts["members_removed"] += len(departed)
         nodes = world.cluster.nodes
-        counts["leaders_removed"] += sum(m in nodes and nodes[m].leader_in > 0 for m in departed)
+        counts["leaders_removed"] += sum(m in nodes and nodes[m].leader_term > 0 for m in departed)
         counts["members_learning"] += len(after.learners - before.members)
         counts["members_promoted"] += len(after.voters & before.learners)
         if after.is_joint:
@@ -101,7 +101,7 @@ class Operator:
 
     def _end_member(self, node_id: NodeId) -> None:
         if node_id in self._world.nodes:
-            self._world.note(node_id, "is not a member, and is switched off")
+            self._world.note(node_id, "is shut down: not a member")
             self._end(node_id)
 
     def run_only_members(self) -> None:
@@ -133,7 +133,7 @@ class Operator:
                 return
             cluster.leaving |= change.removes
         world.counts["changes_asked"] += 1
-        world.note(node.node_id, "is asked for {}; it is in {}", _describe_change(change), described(view))
+        world.note(node.node_id, "is asked for {}; membership: {}", _describe_change(change), described(view))
         self._request(node, change)
 
     def _request(self, node: SimNode, change: MembershipChange) -> None:
@@ -147,7 +147,7 @@ class Operator:
         """Draw a node: half the time a leader, if there is one."""
         world, random = self._world, self._random
         nodes = [node for _, node in sorted(world.nodes.items()) if node.up and not node.paused]
-        leaders = [node for node in nodes if world.cluster.nodes[node.node_id].leader_in]
+        leaders = [node for node in nodes if world.cluster.nodes[node.node_id].leader_term]
         candidates = leaders if leaders and random.random() < 0.6 else nodes
         return random.choice(candidates) if candidates else None
 
@@ -224,7 +224,7 @@ class Operator:
         targets = sorted(view.voters) if random.random() < 0.7 else all_targets
         target = random.choice(targets)
         world.counts["transfers_asked"] += 1
-        world.note(node.node_id, "is asked to hand over to {}", target or "anybody")
+        world.note(node.node_id, "is asked to transfer leadership to {}", target or "any voter")
         node.loop.post(self._begin_transfer, node, target)
 
     def _begin_transfer(self, node: SimNode, target: NodeId) -> None:
@@ -273,6 +273,6 @@ def _describe_change(change: MembershipChange) -> str:
     text = ", ".join(f"{label} {sorted(ids)}" for label, ids in names if ids) or "no change"
     return (
         text
-        + ("" if change.auto_leave else ", to be left later")
-        + ("" if change.is_strict else ", at any risk")
+        + ("" if change.auto_leave else ", without auto-leave")
+        + ("" if change.is_strict else ", non-strict")
     )

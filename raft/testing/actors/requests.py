@@ -85,8 +85,8 @@ class PendingRequests:
     ) -> None:
         """Check that a committed configuration includes a change that the node reported as done."""
         world = self._world
-        world.counts["changes_told_of"] += 1
-        world.note(node.node_id, "says that it is done: {}", change)
+        world.counts["changes_confirmed"] += 1
+        world.note(node.node_id, "reports a completed change: {}", change)
         if not any(is_fulfilled(membership) for membership in world.cluster.configurations.since(0)):
             raise Violation(
                 "changes_are_told_of_when_done", f"node {node.node_id}: {change} is not committed"

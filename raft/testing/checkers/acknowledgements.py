@@ -42,7 +42,7 @@ class AckChecker:
             counts["writes_met" if answer.is_met else "writes_lifted"] += 1
             self._check_acked(entry, ack_request or AckRequest(), answer)
         elif not self._is_met(entry) and not self._is_degraded(entry):
-            raise self._violation(entry, "is acknowledged, and the policy was neither met nor degraded")
+            raise self._violation(entry, "was acknowledged, but the policy was neither met nor degraded")
 
     # Ground truth
 
@@ -108,7 +108,7 @@ class AckChecker:
             )
         if answer.is_met and not self._is_met(entry, ack_request):
             raise self._violation(
-                entry, f"is reported as met by {answer.acked} of {answer.needed}, and is not"
+                entry, f"is reported as met by {answer.acked} of {answer.needed}, but is not met"
             )
         if not answer.is_met and not self._is_degraded(entry):
             raise self._violation(entry, "is acknowledged as not met, but no committed policy allows that")
@@ -127,6 +127,6 @@ class AckChecker:
         policies = [(str(policy), state.value) for policy, state in self._policies(entry)]
         return Violation(
             "acknowledged_as_said",
-            f"entry {entry.index} of term {entry.term}, of leader {leader}, durable at {holders}: {text};"
-            f" policies from it on: {policies}",
+            f"entry {entry.index} of term {entry.term} (leader {leader}), durable on {holders}: {text};"
+            f" policies since that entry: {policies}",
         )

@@ -75,8 +75,6 @@ NO_ENTRY = Entry(0, 0, 0, b"")
 
 @dataclass(slots=True)
 class NodeRecord:
-    """The checkers' record of one node."""
-
     node_id: NodeId
     configurations: ConfigurationHistory
     """The configurations in `log`."""
@@ -104,7 +102,7 @@ class NodeRecord:
     """Index of the newest snapshot received. It is committed, regardless of the sender."""
     up: bool = False
     term: Term = 0
-    leader_in: Term = 0
+    leader_term: Term = 0
     """The term in which the node was leader at its last step; 0 if it was not."""
     commit_index: LogIndex = 0
     """The commit index since the node's last restart."""
@@ -206,7 +204,7 @@ class Cluster:
         record.hard_state = hard_state
         record.pending = []
         record.compacting_through = record.offered_index = 0
-        record.up, record.term, record.leader_in = True, hard_state.term, 0
+        record.up, record.term, record.leader_term = True, hard_state.term, 0
         record.commit_index = record.applied_index = 0
         record.durable_match = 0
         record.first_index = first_index
@@ -237,7 +235,7 @@ class Cluster:
 
     def crashed(self, node_id: NodeId) -> None:
         record = self.nodes[node_id]
-        record.up, record.leader_in = False, 0
+        record.up, record.leader_term = False, 0
 
     def state_loaded(self, node_id: NodeId, applied_index: LogIndex) -> None:
         """Record the `applied_index` of a state machine that was just loaded."""
@@ -413,11 +411,11 @@ class Cluster:
     ) -> None:
         """Check a node after its core processed its inputs and its Ready was handled."""
         record = self.nodes[node_id]
-        led = record.leader_in
+        led = record.leader_term
         if term != record.term:
             self._run(term_never_falls, record, term)
             record.term = term
-        record.leader_in = term if leads else 0
+        record.leader_term = term if leads else 0
         if leads and led != term:
             self._vote(node_id, term, node_id)
             self._run(election_safety, self, node_id, term)
@@ -429,7 +427,9 @@ class Cluster:
         for entry in record.changes:
             # Check only entries that the node appended as leader. For other leaders' entries, its commit
             # index may be stale.
-            if entry.term in (led, record.leader_in) and record.log[entry.index : entry.index + 1] == [entry]:
+            if entry.term in (led, record.leader_term) and record.log[entry.index : entry.index + 1] == [
+                entry
+            ]:
                 self._run(one_change_at_a_time, record, entry)
         record.changes.clear()
         record.last_index_before = record.last_index
@@ -496,8 +496,8 @@ class Cluster:
         if len(self.committed) > old_length:
             for other in self.nodes.values():
                 self._extend_durable_match(other)
-                if other.leader_in > self.commit_terms[-1]:
-                    self._run(leader_completeness, self, other, other.leader_in)
+                if other.leader_term > self.commit_terms[-1]:
+                    self._run(leader_completeness, self, other, other.leader_term)
         self._commit_configurations(record, old_length, still_leads=still_leads)
         if len(self.committed) > old_length:
             self._run(majority_keeps_committed, self)

@@ -39,7 +39,7 @@ class ConfigurationHistory:
         return changes
 
     def cut(self, first: LogIndex) -> None:
-        """Remove the entries from `first` on."""
+        """Remove the entries from index `first` on."""
         while len(self._indexes) > 1 and self._indexes[-1] >= first:
             self._indexes.pop()
             self._memberships.pop()
@@ -83,7 +83,9 @@ def described(membership: Membership) -> str:
     """Return a short form of `membership`: 1 2 3 > 1 2 4, learners 5, removed 6."""
     text = _ids(membership.voters)
     if membership.is_joint:
-        text = f"{_ids(membership.voters_outgoing)} > {text}" + ("" if membership.auto_leave else " (waits)")
+        text = f"{_ids(membership.voters_outgoing)} > {text}" + (
+            "" if membership.auto_leave else " (no auto-leave)"
+        )
     learners = membership.learners | membership.learners_next
     text += f", learners {_ids(learners)}" if learners else ""
     return text + (f", removed {_ids(membership.removed)}" if membership.removed else "")

@@ -41,11 +41,11 @@ def election_safety(cluster: Cluster, node_id: NodeId, term: Term) -> None:
 
 def leader_append_only(record: NodeRecord, first: LogIndex, still_leads: Term) -> None:
     """A leader never overwrites or deletes entries in its log (5.3, Figure 3)."""
-    if still_leads and record.leader_in == still_leads and first <= record.last_index:
+    if still_leads and record.leader_term == still_leads and first <= record.last_index:
         raise Violation(
             "leader_append_only",
             f"node {record.node_id} leads term {still_leads} and writes at {first}"
-            f" over its own log that ends at {record.last_index}",
+            f", overwriting its own log, which ends at {record.last_index}",
         )
 
 
@@ -55,7 +55,7 @@ def log_has_no_holes(record: NodeRecord, entries: Sequence[Entry]) -> None:
     if not record.first_index <= first <= record.last_index + 1:
         raise Violation(
             "log_has_no_holes",
-            f"node {record.node_id} writes at {first}, its log ends at {record.last_index}",
+            f"node {record.node_id} writes at {first}, but its log ends at {record.last_index}",
         )
     before = record.log[first - 1]
     for entry in entries:
@@ -71,7 +71,7 @@ def log_matching(record: NodeRecord, entry: Entry, before: Term, first_seen: tup
             "log_matching",
             f"node {record.node_id} has {entry[:3]} after an entry of term {before};"
             f" elsewhere it was {first_seen[0][:3]} after one of term {first_seen[1]}"
-            + (" with other data" if first_seen[0].data != entry.data else ""),
+            + (" with different data" if first_seen[0].data != entry.data else ""),
         )
 
 
@@ -97,7 +97,7 @@ def state_machine_safety(cluster: Cluster, record: NodeRecord, entry: Entry) -> 
     if entry.index >= len(cluster.committed):
         raise Violation(
             "state_machine_safety",
-            f"node {record.node_id} applies {entry[:2]}, the commit index is {len(cluster.committed) - 1}",
+            f"node {record.node_id} applies {entry[:2]}; the commit index is {len(cluster.committed) - 1}",
         )
     if cluster.committed[entry.index] != entry:
         raise Violation(
@@ -122,7 +122,7 @@ def commit_never_falls(record: NodeRecord, commit_index: LogIndex) -> None:
     if commit_index < record.commit_index:
         raise Violation(
             "commit_never_falls",
-            f"node {record.node_id} goes back from {record.commit_index} to {commit_index}",
+            f"node {record.node_id} lowers its commit index from {record.commit_index} to {commit_index}",
         )
 
 
@@ -131,8 +131,8 @@ def commit_is_within_log(record: NodeRecord, commit_index: LogIndex, last: LogIn
     if commit_index > record.last_index or last != record.last_index:
         raise Violation(
             "commit_is_within_log",
-            f"node {record.node_id} commits {commit_index}, its log ends at {last}"
-            f" ({record.last_index} were asked to be stored)",
+            f"node {record.node_id} commits {commit_index}, but its log ends at {last}"
+            f" ({record.last_index} according to its append requests)",
         )
 
 
@@ -158,7 +158,7 @@ def majority_keeps_committed(cluster: Cluster) -> None:
         if voters and majority_value(voters, match) < index:
             raise Violation(
                 "majority_keeps_committed",
-                f"{index} is committed in {described(membership)}; durable are"
+                f"{index} is committed in {described(membership)}; durable indexes:"
                 f" { {voter: match(voter) for voter in sorted(voters)} }",
             )
 
@@ -176,8 +176,8 @@ def commit_by_configuration(
         matches = {node_id: match(node_id) for node_id in sorted(candidates[-1].members)}
         raise Violation(
             "commit_by_configuration",
-            f"node {record.node_id} commits {index} in {' or '.join(map(described, candidates))}; durable are"
-            f" {matches}",
+            f"node {record.node_id} commits {index} in {' or '.join(map(described, candidates))};"
+            f" durable indexes: {matches}",
         )
 
 
@@ -229,7 +229,7 @@ def acks_are_of_this_leader(cluster: Cluster, record: NodeRecord, view: AckView)
     """A node's view of replication progress is accurate: it counts no acknowledgement from another term, and
     no entry that a member has lost (5.3, matchIndex; fault matrix A5, A10)."""
     leader = cluster.nodes.get(view.leader)
-    if view.term != record.term or leader is None or leader.leader_in != view.term:
+    if view.term != record.term or leader is None or leader.leader_term != view.term:
         return
     for acks in view.members.values():
         index = acks.persisted_index
@@ -241,8 +241,8 @@ def acks_are_of_this_leader(cluster: Cluster, record: NodeRecord, view: AckView)
         if index > leader.last_index or not cluster.is_durable_on(acks.node_id, leader.log[index]):
             raise Violation(
                 "acks_are_of_this_leader",
-                f"node {record.node_id} takes {acks.node_id} to have {index} of leader {view.leader} in term"
-                f" {view.term}",
+                f"node {record.node_id} wrongly believes that node {acks.node_id} has entry {index}"
+                f" from leader {view.leader} in term {view.term}",
             )
 
 
@@ -261,7 +261,7 @@ def votes_only_from_voters(cluster: Cluster, record: NodeRecord, term: Term) -> 
         votes = sorted(voter for voter, of_term in cluster.votes if of_term == term and granted(voter))
         raise Violation(
             "votes_only_from_voters",
-            f"node {record.node_id} leads term {term} by the votes of {votes} in {described(membership)}",
+            f"node {record.node_id} leads term {term} with votes from {votes} in {described(membership)}",
         )
 
 
@@ -281,7 +281,7 @@ def one_change_at_a_time(record: NodeRecord, entry: Entry) -> None:
     if index > record.commit_index and not need_not_wait:
         problem = "is not committed"
     elif record.log[record.commit_index].term != entry.term:
-        problem = "was followed by no committed entry of this term"
+        problem = "is in effect, but there is no committed entry of this term"
     elif (
         before.is_joint
         and not is_state
@@ -291,22 +291,22 @@ def one_change_at_a_time(record: NodeRecord, entry: Entry) -> None:
             or after.learners != before.learners | before.learners_next
         )
     ):
-        problem = "ends in another one"
+        problem = "is joint, and must be left first"
     elif (
         not before.is_joint
         and not is_state
         and after.voters_outgoing != (before.voters if after.voters != before.voters else frozenset())
     ):
-        problem = "has other voters, and is not left jointly"
+        problem = "has different voters, and no matching joint configuration follows"
     elif not before.members - after.members <= set(after.removed) or not set(before.removed) <= set(
         after.removed
     ):
-        problem = "had members that are forgotten"
+        problem = "has ids that the new one neither keeps nor lists as removed"
     if problem or after.members & set(before.removed):
         raise Violation(
             "one_change_at_a_time",
             f"node {record.node_id} appends {described(after)} at {entry[:2]}; {described(before)} at {index}"
-            f" {problem or 'has removed one of these'}; the commit index is {record.commit_index}",
+            f" {problem or 'removed one of these members'}; the commit index is {record.commit_index}",
         )
 
 
@@ -322,8 +322,8 @@ def newest_configuration_counts(record: NodeRecord, view: MembershipView) -> Non
         if actual != expected:
             raise Violation(
                 "newest_configuration_counts",
-                f"node {record.node_id} is in {described(actual)}; by its log through {record.last_index},"
-                f" committed through {record.commit_index}, it is {described(expected)}",
+                f"node {record.node_id} reports membership {described(actual)}, but its log (last index"
+                f" {record.last_index}, commit index {record.commit_index}) gives {described(expected)}",
             )
 
 
@@ -334,7 +334,7 @@ def configuration_survives_restart(record: NodeRecord, actual: Membership) -> No
     if actual != expected:
         raise Violation(
             "configuration_survives_restart",
-            f"node {record.node_id} starts in {described(actual)}; by its log it is {described(expected)}",
+            f"node {record.node_id} starts with {described(actual)}, but its log gives {described(expected)}",
         )
 
 
@@ -346,7 +346,7 @@ def snapshot_has_its_configuration(cluster: Cluster, record: NodeRecord, meta: S
         raise Violation(
             "snapshot_has_its_configuration",
             f"node {record.node_id} is offered a snapshot at {meta.index} with {described(meta.membership)};"
-            f" there it is {described(expected)}",
+            f" expected {described(expected)}",
         )
 
 
@@ -357,7 +357,7 @@ def one_vote_a_term(cluster: Cluster, voter: NodeId, term: Term, candidate: Node
     if before != candidate:
         raise Violation(
             "one_vote_a_term",
-            f"node {voter} votes for {candidate} in term {term}, and voted for {before} before",
+            f"node {voter} votes for {candidate} in term {term}, but already voted for {before}",
         )
 
 
@@ -367,8 +367,8 @@ def vote_is_durable(record: NodeRecord, reply: RequestVoteReply) -> None:
     if stored.term < reply.term or (stored.term == reply.term and stored.voted_for != reply.to):
         raise Violation(
             "vote_is_durable",
-            f"node {record.node_id} promises {reply.to} its vote in term {reply.term};"
-            f" stored are term {stored.term} and a vote for {stored.voted_for}",
+            f"node {record.node_id} votes for {reply.to} in term {reply.term};"
+            f" its disk has term {stored.term} and a vote for {stored.voted_for}",
         )
 
 
@@ -383,7 +383,7 @@ def acknowledged_entries_are_durable(record: NodeRecord, reply: AppendEntriesRep
         raise Violation(
             "acknowledged_entries_are_durable",
             f"node {record.node_id} acknowledges {reply.match_index} to {reply.to};"
-            f" durable is {len(record.durable) - 1}",
+            f" its durable log ends at {len(record.durable) - 1}",
         )
 
 
@@ -391,7 +391,7 @@ def term_never_falls(record: NodeRecord, term: Term) -> None:
     """currentTerm increases monotonically (Figure 2, persistent state)."""
     if term < record.term:
         raise Violation(
-            "term_never_falls", f"node {record.node_id} goes back from term {record.term} to {term}"
+            "term_never_falls", f"node {record.node_id} lowers its term from {record.term} to {term}"
         )
 
 
@@ -401,7 +401,7 @@ def stored_term_never_falls(record: NodeRecord, hard_state: HardState) -> None:
     if hard_state.term < before.term or (
         hard_state.term == before.term and before.voted_for not in (0, hard_state.voted_for)
     ):
-        raise Violation("stored_term_never_falls", f"node {record.node_id}: {hard_state} over {before}")
+        raise Violation("stored_term_never_falls", f"node {record.node_id}: {hard_state} overwrites {before}")
 
 
 def synced_state_survives(
@@ -425,9 +425,9 @@ def synced_state_survives(
         if added == len(record.pending):
             raise Violation(
                 "synced_state_survives",
-                f"node {record.node_id} comes back with {hard_state} and a log from {first_index} to"
-                f" {actual[-1][:2]}; synced were {record.hard_state} and {record.durable[-1][:2]}, from"
-                f" {record.first_index} on, and none of the {added} unconfirmed writes explains it",
+                f"node {record.node_id} restarts with {hard_state} and a log from {first_index} to"
+                f" {actual[-1][:2]}, but had synced {record.hard_state} and a log from {record.first_index}"
+                f" to {record.durable[-1][:2]}; none of the {added} unconfirmed writes explains this",
             )
         append = record.pending[added]
         added += 1
@@ -450,7 +450,7 @@ def promises_survive_loss(record: NodeRecord, hard_state: HardState) -> None:
     ):
         raise Violation(
             "promises_survive_loss",
-            f"node {record.node_id} lost data, and comes back with {hard_state}; synced was {before}",
+            f"node {record.node_id} lost data and restarts with {hard_state}, but had synced {before}",
         )
 
 
@@ -461,7 +461,7 @@ def recovering_is_remembered(record: NodeRecord, is_recovering: bool) -> None:
     if record.is_recovering != is_recovering and not (record.is_recovering and may_have_recovered):
         raise Violation(
             "recovering_is_remembered",
-            f"node {record.node_id} starts as one that is {'' if is_recovering else 'not '}recovering",
+            f"node {record.node_id} wrongly starts {'in' if is_recovering else 'outside'} recovery mode",
         )
 
 
@@ -471,7 +471,7 @@ def recovering_grants_nothing(record: NodeRecord, reply: RequestVoteReply) -> No
     if record.is_recovering:
         raise Violation(
             "recovering_grants_nothing",
-            f"node {record.node_id} gives {reply.to} its vote in term {reply.term}, and is recovering",
+            f"node {record.node_id} votes for {reply.to} in term {reply.term} while recovering",
         )
 
 
@@ -494,8 +494,8 @@ def dropped_is_committed(
     if index >= len(cluster.committed) or cluster.committed[index].term != previous_term:
         raise Violation(
             "dropped_is_committed",
-            f"node {record.node_id} has dropped all through {index}, whose term was {previous_term};"
-            f" committed is {cluster.committed[min(index, len(cluster.committed) - 1)][:2]}",
+            f"node {record.node_id} dropped its log through entry {index} of term {previous_term};"
+            f" the committed log has {cluster.committed[min(index, len(cluster.committed) - 1)][:2]}",
         )
 
 
@@ -505,8 +505,8 @@ def dropped_is_flushed(record: NodeRecord) -> None:
     if record.first_index - 1 > record.state_index and not record.is_state_lost:
         raise Violation(
             "dropped_is_flushed",
-            f"the log of node {record.node_id} begins at {record.first_index}, its state is durable through"
-            f" {record.state_index}",
+            f"the log of node {record.node_id} starts at {record.first_index}, but its state is durable"
+            f" only through {record.state_index}",
         )
 
 
@@ -515,7 +515,7 @@ def flushed_state_survives(record: NodeRecord, index: LogIndex) -> None:
     if index < record.state_index:
         raise Violation(
             "flushed_state_survives",
-            f"node {record.node_id} had flushed through {record.state_index}, and begins at {index}",
+            f"node {record.node_id} had flushed through {record.state_index}, but restarts at {index}",
         )
 
 
@@ -526,8 +526,8 @@ def state_is_within_log(record: NodeRecord, index: LogIndex) -> None:
     if index > record.durable_match:
         raise Violation(
             "state_is_within_log",
-            f"the state of node {record.node_id} is durable through {index}, its log is the committed one"
-            f" through {record.durable_match}",
+            f"the state of node {record.node_id} is durable through {index}, but its durable log matches"
+            f" the committed log only through {record.durable_match}",
         )
 
 
@@ -537,8 +537,8 @@ def snapshot_is_committed(cluster: Cluster, record: NodeRecord, meta: SnapshotMe
     if not 1 <= index < len(committed) or committed[index].term != meta.term:
         raise Violation(
             "snapshot_is_committed",
-            f"node {record.node_id} is offered a snapshot at {index} of term {meta.term}; committed is"
-            f" {committed[min(index, len(committed) - 1)][:2]}",
+            f"node {record.node_id} is offered a snapshot at {index} of term {meta.term};"
+            f" the committed log has {committed[min(index, len(committed) - 1)][:2]}",
         )
 
 
@@ -547,12 +547,12 @@ def restore_goes_forward(record: NodeRecord, index: LogIndex) -> None:
     if index <= record.applied_index:
         raise Violation(
             "restore_goes_forward",
-            f"the state of node {record.node_id} goes from {record.applied_index} to {index} by a snapshot",
+            f"node {record.node_id} restores snapshot {index} after applying {record.applied_index}",
         )
 
 
 def applied_in_order_once(record: NodeRecord, entry: Entry) -> None:
-    """A node applies each entry once per life, in log order (Figure 2, all servers)."""
+    """A node applies each entry once per process run, in log order (Figure 2, all servers)."""
     if entry.index != record.applied_index + 1:
         raise Violation(
             "applied_in_order_once",
@@ -561,5 +561,5 @@ def applied_in_order_once(record: NodeRecord, entry: Entry) -> None:
     if entry.index > record.commit_index:
         raise Violation(
             "applied_in_order_once",
-            f"node {record.node_id} applies {entry.index}, its commit index is {record.commit_index}",
+            f"node {record.node_id} applies {entry.index}, but its commit index is {record.commit_index}",
         )

@@ -53,7 +53,7 @@ class KeyValueApplication:
             actual = f"{machine.state} at {machine.applied_index}"
             raise Violation(
                 "state_follows_the_log",
-                f"node {node_id}: {description} is {actual}, the log gives {expected}",
+                f"node {node_id}: {description} is {actual}, but the log gives {expected}",
             )
 
     def crashed(self, node_id: NodeId) -> None:

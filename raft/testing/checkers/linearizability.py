@@ -75,13 +75,11 @@ class AnswerChecker:
         """Operations invoked from now on must be ordered after this position."""
 
     def invoke(self, number: int, key: int, write: Write | None, now: Time) -> Operation:
-        """Record the start of a client's call."""
         operation = Operation(number, key, write, now, self.floor)
         self.operations[number] = operation
         return operation
 
     def committed(self, entries: Iterable[Entry]) -> None:
-        """Check newly committed entries."""
         for entry in entries:
             if entry.kind == EntryKind.COMMAND:
                 self._committed_write(entry.index, decode_payload(entry.data)[1])
@@ -93,7 +91,7 @@ class AnswerChecker:
         if index is None:
             raise self._violation("acknowledged_write_is_committed", operation, "it is not in the log")
         if result != self.results[number]:
-            detail = f"it answered {result}, the log gives {self.results[number]}"
+            detail = f"it returned {result}, but the log gives {self.results[number]}"
             raise self._violation("answers_follow_the_log", operation, detail)
         operation.outcome = Outcome.DONE
         self.floor = max(self.floor, index)
@@ -117,14 +115,14 @@ class AnswerChecker:
         history = self.keys.setdefault(operation.key, KeyHistory())
         offset = history.offsets.get(value)
         if offset is None:
-            detail = f"it answered {value}, which no committed write has put there"
+            detail = f"it returned {value}, which no committed write stored"
             raise self._violation("reads_are_linearizable", operation, detail)
         position = max(history.positions[offset], operation.floor)
         if offset + 1 < len(history.positions) and history.positions[offset + 1] <= position:
             newest = bisect_right(history.positions, operation.floor) - 1
             detail = (
-                f"it answered {value}, overwritten at {history.positions[offset + 1]}; position"
-                f" {operation.floor} was past when it began, with {history.values[newest]}"
+                f"it returned {value}, overwritten at {history.positions[offset + 1]}; position"
+                f" {operation.floor} had taken effect before the call, with value {history.values[newest]}"
             )
             raise self._violation("reads_are_linearizable", operation, detail)
         operation.outcome = Outcome.DONE
@@ -133,7 +131,7 @@ class AnswerChecker:
     def _committed_write(self, index: LogIndex, write: Write) -> None:
         operation = self.operations.get(write.number)
         if operation is None or operation.write != write:
-            raise Violation("no_phantom_writes", f"{write} at {index} was asked for by no client")
+            raise Violation("no_phantom_writes", f"{write} at {index} was not sent by any client")
         if write.number in self.positions:
             detail = f"it is in the log twice, at {self.positions[write.number]} and {index}"
             raise self._violation("writes_happen_once", operation, detail)
@@ -141,7 +139,7 @@ class AnswerChecker:
             detail = f"it was reported as failed, but is committed at {index}"
             raise self._violation("failed_write_has_no_effect", operation, detail)
         if index <= operation.floor:
-            detail = f"it is at {index}; {operation.floor} was past when it began"
+            detail = f"it is at {index}, but position {operation.floor} had taken effect before the call"
             raise self._violation("real_time_order", operation, detail)
         self.positions[write.number] = index
         history = self.keys.setdefault(write.key, KeyHistory())
@@ -165,4 +163,4 @@ class AnswerChecker:
     @staticmethod
     def _violation(rule: str, operation: Operation, detail: str) -> Violation:
         name = f"write {operation.number}" if operation.write is not None else f"read {operation.number}"
-        return Violation(rule, f"{name} of key {operation.key}, begun at {operation.invoked_at}: {detail}")
+        return Violation(rule, f"{name} of key {operation.key}, invoked at {operation.invoked_at}: {detail}")

@@ -56,7 +56,7 @@ class FaultInjector:
         self._repeat(profile.slow_disk_ticks, self._slow_disk)
         self._repeat(profile.disk_error_ticks, self._fail_disk)
         self._repeat(profile.campaign_ticks, self._campaign_one)
-        self._repeat(profile.snapshots.unasked_ticks, self._send_snapshot)
+        self._repeat(profile.snapshots.unsolicited_ticks, self._send_snapshot)
         environment = profile.environment
         if not environment.is_quiet:
             self._repeat(environment.shape_ticks, self._make_shape)
@@ -76,7 +76,7 @@ class FaultInjector:
             world.counts["crashes_of_all"] += 1
             power_cut = random.random() < 0.7
             for node in running:
-                self._end(node, power_cut=power_cut)
+                self._kill(node, power_cut=power_cut)
         else:
             self._crash_one(self._victim(running))
 
@@ -85,15 +85,15 @@ class FaultInjector:
         if random.random() < world.profile.crash_in_write:
             node.power.arm(random.randrange(4))
             # A node that does not write in the meantime crashes anyway.
-            world.clock.call_later(5 * TICK, self._end_if_same_life, node, node.life)
+            world.clock.call_later(5 * TICK, self._kill_if_current, node, node.generation)
         else:
-            self._end(node, power_cut=random.random() < 0.7)
+            self._kill(node, power_cut=random.random() < 0.7)
 
-    def _end_if_same_life(self, node: SimNode, life: int) -> None:
-        if node.life == life:
-            self._end(node, power_cut=True)
+    def _kill_if_current(self, node: SimNode, generation: int) -> None:
+        if node.generation == generation:
+            self._kill(node, power_cut=True)
 
-    def _end(self, node: SimNode, *, power_cut: bool) -> None:
+    def _kill(self, node: SimNode, *, power_cut: bool) -> None:
         node.crash(power_cut=power_cut)
         self._world.restart_later(node)
 
@@ -103,17 +103,17 @@ class FaultInjector:
     def at_vote(self, node: SimNode) -> None:
         """Maybe crash a node shortly after it grants a vote."""
         world = self._world
-        if not world.faults_stopped and self._random.random() < world.profile.crash_at_moment:
-            world.clock.call_later(self._draw_short_delay(), self._end_if_same_life, node, node.life)
+        if not world.faults_stopped and self._random.random() < world.profile.crash_after_event:
+            world.clock.call_later(self._draw_short_delay(), self._kill_if_current, node, node.generation)
 
     def at_critical_moment(self, node: SimNode) -> None:
         """Maybe crash or isolate a node shortly after it is elected or is the first to commit an entry."""
         world, random = self._world, self._random
         if world.faults_stopped:
             return
-        if random.random() < world.profile.crash_at_moment:
-            world.clock.call_later(self._draw_short_delay(), self._end_if_same_life, node, node.life)
-        elif random.random() < world.profile.cut_at_moment:
+        if random.random() < world.profile.crash_after_event:
+            world.clock.call_later(self._draw_short_delay(), self._kill_if_current, node, node.generation)
+        elif random.random() < world.profile.cut_after_event:
             world.clock.call_later(self._draw_short_delay(), self._cut_off, node)
 
     def _draw_short_delay(self) -> Time:
@@ -135,7 +135,6 @@ class FaultInjector:
             self._replace_partition(name, shape(ids))
 
     def _make_shape(self) -> None:
-        """Start a partition with one of the profile's shapes."""
         ids, random = sorted(self._world.nodes), self._random
         if len(ids) < 2:
             return
@@ -152,7 +151,9 @@ class FaultInjector:
         if not self._world.profile.membership.is_fixed and self._random.random() < 0.6:
             # Membership bugs depend on which quorums overlap, so split the nodes by what their logs hold.
             links = self._split_by_newest_entry(node, ids)
-            self._replace_partition("by_knowledge" if links else "halves", links or self._split_in_two(ids))
+            self._replace_partition(
+                "by_newest_entry" if links else "halves", links or self._split_in_two(ids)
+            )
             return
         if self._random.random() < 0.8:
             self._replace_partition("isolated", isolating_links(node.node_id, ids))
@@ -168,7 +169,7 @@ class FaultInjector:
         self._partition += 1
         world.counts["partitions"] += 1
         world.counts[f"partitions_{name}"] += 1
-        world.note(0, "begins a partition of the shape: {}", name)
+        world.note(0, "partition starts: {}", name)
         length = self._random.random() * world.profile.partition_length_ticks * TICK
         self._advance_plan(self._partition, plan, length)
 
@@ -191,7 +192,7 @@ class FaultInjector:
     def _end_partition(self) -> None:
         self._heal()
         self._world.note(0, "all links are healed")
-        if self._world.profile.snapshots.unasked_ticks:
+        if self._world.profile.snapshots.unsolicited_ticks:
             self._send_to_stale_nodes()
 
     def _split_in_two(self, ids: list[NodeId]) -> list[Link]:
@@ -220,7 +221,6 @@ class FaultInjector:
         return [(other, node_id) for other in ids if other != node_id]
 
     def _cut_random_links(self, ids: list[NodeId]) -> list[Link]:
-        """Cut each direction of each link at random."""
         share = self._random.uniform(0.1, 0.8)
         return [(a, b) for a in ids for b in ids if a != b and self._random.random() < share]
 
@@ -273,7 +273,7 @@ class FaultInjector:
     def _victim(self, nodes: Sequence[SimNode] = ()) -> SimNode:
         """Draw a node: half the time a leader, if there is one, because follower faults seldom matter."""
         nodes = nodes or self._all_nodes()
-        leaders = [n for n in nodes if self._world.cluster.nodes[n.node_id].leader_in]
+        leaders = [n for n in nodes if self._world.cluster.nodes[n.node_id].leader_term]
         return self._random.choice(leaders if leaders and self._random.random() < 0.5 else nodes)
 
 
@@ -296,7 +296,7 @@ class NodeSlowdowns:
         repeat(environment.stall_ticks, self._stall)
         repeat(environment.slow_node_ticks, self._toggle_slowdown)
         if environment.speeds > 1:
-            self._world.counts["clocks_off"] += len(self._world.nodes)
+            self._world.counts["skewed_clocks"] += len(self._world.nodes)
 
     def _stall(self) -> None:
         """Delay all pending and future disk operations for a while (known bug 31)."""
@@ -305,7 +305,7 @@ class NodeSlowdowns:
         ticks = STALL_TICKS_MIN * (longest / STALL_TICKS_MIN) ** self._random.random()
         node.stalled_until = max(node.stalled_until, world.clock.now + int(ticks * TICK))
         world.counts["disk_stalls"] += 1
-        world.note(node.node_id, "has a disk that hangs for {:.1f} ticks", ticks)
+        world.note(node.node_id, "has a disk stall of {:.1f} ticks", ticks)
 
     def _toggle_slowdown(self) -> None:
         world, node = self._world, self._victim()
@@ -313,6 +313,4 @@ class NodeSlowdowns:
             0 if node.input_delay_max else int(TICK * self._random.choice(INPUT_DELAY_TICKS))
         )
         world.counts["slow_nodes"] += node.input_delay_max > 0
-        world.note(
-            node.node_id, "is {}", "slow in everything" if node.input_delay_max else "as fast as the others"
-        )
+        world.note(node.node_id, "slows down" if node.input_delay_max else "returns to normal speed")

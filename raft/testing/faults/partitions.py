@@ -41,7 +41,6 @@ def chain(ids: Sequence[NodeId], random: Random) -> list[Link]:
 
 
 def ring(ids: Sequence[NodeId], random: Random) -> list[Link]:
-    """Link the members in a ring, in random order."""
     order = random.sample(ids, len(ids))
     return links_except({frozenset(pair) for pair in zip(order, order[1:] + order[:1], strict=True)}, ids)
 

@@ -25,7 +25,7 @@ def _set_nested_fields(name: str, **values: Any) -> Callable[[Profile], Profile]
 
 def _without_crashes(profile: Profile) -> Profile:
     snapshots = replace(profile.snapshots, crash_at_step=0.0)
-    return replace(profile, crash_ticks=0.0, crash_at_moment=0.0, crash_in_write=0.0, snapshots=snapshots)
+    return replace(profile, crash_ticks=0.0, crash_after_event=0.0, crash_in_write=0.0, snapshots=snapshots)
 
 
 def _without_clock_skew(profile: Profile) -> Profile:
@@ -42,7 +42,7 @@ PARTS: dict[str, Callable[[Profile], Profile]] = {
     "crashes": _without_crashes,
     "stops": _set_fields(stop_ticks=0.0),  # graceful shutdowns
     "partitions": _set_fields(partition_ticks=0.0),
-    "cuts-at-moments": _set_fields(cut_at_moment=0.0),  # partitions right after an election or a commit
+    "cuts-at-moments": _set_fields(cut_after_event=0.0),  # partitions right after an election or a commit
     "shapes": _set_nested_fields("environment", shape_ticks=0.0),  # the topologies in partitions.py
     "pauses": _set_fields(pause_ticks=0.0),
     "stalls": _set_nested_fields("environment", stall_ticks=0.0),  # disks that hang temporarily
@@ -60,7 +60,7 @@ PARTS: dict[str, Callable[[Profile], Profile]] = {
     "acks": _set_fields(acks=AckFaults()),  # changes of the ack policy
     "priorities": _set_fields(priority_ticks=0.0),
     "thin-links": _set_nested_fields("network", bytes_per_tick=0),  # limited bandwidth
-    "unasked-snapshots": _set_nested_fields("snapshots", unasked_ticks=0.0),  # unsolicited snapshots
+    "unasked-snapshots": _set_nested_fields("snapshots", unsolicited_ticks=0.0),
     "broken-pipes": _set_nested_fields("snapshots", break_pipe=0.0, frame_delay_max=0),  # snapshot streams
     "drops": _set_nested_fields("network", drop=0.0),
     "duplicates": _set_nested_fields("network", duplicate=0.0),
@@ -83,7 +83,6 @@ def parts_of(profile: Profile) -> list[str]:
 
 
 def without_parts(profile: Profile, names: Iterable[str]) -> Profile:
-    """Return a copy of `profile` with the named parts disabled."""
     for name in names:
         profile = PARTS[name](profile)
     return profile

@@ -106,7 +106,7 @@ class SnapshotSettings:
     """Probability, for each frame, that the connection of a snapshot transfer breaks."""
     keep_ticks_max: float = 0.0
     """Maximum time that both sides keep a partial transfer after an interruption."""
-    unasked_ticks: float = 0.0
+    unsolicited_ticks: float = 0.0
     """Mean interval between snapshots sent from one random node to another, whether it needs one or not. The
     core must handle any snapshot from any sender."""
 
@@ -168,9 +168,9 @@ class Profile:
     """Probability that a crash hits all nodes simultaneously."""
     crash_in_write: float
     """Probability that a crash occurs during the node's next disk operations."""
-    crash_at_moment: float
+    crash_after_event: float
     """Probability of a crash shortly after a vote, an election or a commit, where most bugs surface."""
-    cut_at_moment: float
+    cut_after_event: float
     """Probability that a node is partitioned from the others shortly after an election or a commit."""
     down_ticks_max: float
     keep_state: float
@@ -219,8 +219,7 @@ class Profile:
 
 
 def draw_profile(random: Random) -> Profile:
-    """Return a random profile. The same state of `random` always yields the same profile on a given
-    commit."""
+    """Return a random profile. On a given commit, it depends only on the state of `random`."""
 
     def draw_optional(probability: float, low: float, high: float) -> float:
         """Return a log-uniform value from `low` to `high` with the given probability, and otherwise 0."""
@@ -239,8 +238,8 @@ def draw_profile(random: Random) -> Profile:
         crash_ticks=draw_optional(0.75, 8, 150),
         crash_all=draw_optional(0.5, 0.02, 0.4),
         crash_in_write=draw_optional(0.6, 0.1, 0.8),
-        crash_at_moment=draw_optional(0.5, 0.01, 0.3),
-        cut_at_moment=draw_optional(0.4, 0.01, 0.3),
+        crash_after_event=draw_optional(0.5, 0.01, 0.3),
+        cut_after_event=draw_optional(0.4, 0.01, 0.3),
         down_ticks_max=random.choice((0.2, 2.0, 10.0, 40.0)),
         keep_state=random.choice((0.0, 0.5, 1.0)),
         partition_ticks=draw_optional(0.65, 8, 100),
@@ -322,8 +321,8 @@ def _with_stable_leaders(profile: Profile) -> Profile:
         core=CoreSettings(election_timeout_ticks=6),
         network=NetworkFaults(),
         crash_ticks=0.0,
-        crash_at_moment=0.0,
-        cut_at_moment=0.0,
+        crash_after_event=0.0,
+        cut_after_event=0.0,
         stop_ticks=0.0,
         partition_ticks=0.0,
         pause_ticks=0.0,
@@ -446,8 +445,8 @@ def with_short_lived_leaders(profile: Profile, random: Random) -> Profile:
         core=core,
         network=network,
         crash_ticks=0.0,
-        crash_at_moment=random.choice((0.0, 0.0, 0.1)),
-        cut_at_moment=random.choice((0.3, 0.5, 0.7)),
+        crash_after_event=random.choice((0.0, 0.0, 0.1)),
+        cut_after_event=random.choice((0.3, 0.5, 0.7)),
         partition_ticks=0.0,
         partition_length_ticks=40.0,
         down_ticks_max=random.choice((2.0, 15.0)),
@@ -467,7 +466,7 @@ def _with_stale_leaders(profile: Profile, random: Random) -> Profile:
         core=core,
         network=replace(profile.network, delay_max=min(profile.network.delay_max, 800)),
         crash_ticks=0.0,
-        crash_at_moment=0.0,
+        crash_after_event=0.0,
         partition_ticks=random.choice((20.0, 40.0)),
         partition_length_ticks=80.0,
         clients=6,
@@ -487,8 +486,8 @@ def _with_voter_restarts(profile: Profile, random: Random) -> Profile:
         voters=random.choice((3, 5)),
         core=core,
         network=replace(profile.network, delay_min=100, delay_max=random.choice((800, 2500))),
-        crash_at_moment=random.choice((0.1, 0.4)),
-        cut_at_moment=random.choice((0.0, 0.3)),
+        crash_after_event=random.choice((0.1, 0.4)),
+        cut_after_event=random.choice((0.0, 0.3)),
         down_ticks_max=random.choice((0.2, 1.0)),
         write_delay_max=TICK // 20,
         campaign_ticks=random.choice((2.0, 5.0)),
@@ -517,7 +516,7 @@ def draw_short_logs(profile: Profile, random: Random) -> Profile:
         compacts=True,
         segment_bytes=1024,
         log_bytes_max=random.choice((0, 0, 2000)),
-        unasked_ticks=random.choice((0.0, 3.0)),
+        unsolicited_ticks=random.choice((0.0, 3.0)),
         lose_state=random.choice((0.0, 0.1, 0.5, 0.5)),
         flush_share=random.choice((0.3, 1.0)),
     )
@@ -529,8 +528,8 @@ def draw_short_logs(profile: Profile, random: Random) -> Profile:
         write_delay_max=random.choice((TICK // 10, TICK // 10, 2 * TICK)),
         apply_delay_max=TICK // 10,
         crash_ticks=random.choice((0.0, 30.0)),
-        crash_at_moment=0.0,
-        cut_at_moment=0.0,
+        crash_after_event=0.0,
+        cut_after_event=0.0,
         partition_ticks=random.choice((15.0, 30.0)),
         partition_length_ticks=random.choice((15.0, 40.0)),
         down_ticks_max=random.choice((2.0, 30.0)),
@@ -552,7 +551,7 @@ def with_diverging_logs(profile: Profile, random: Random) -> Profile:
         profile.network, delay_min=10, delay_max=60, drop=0.0, slow=0.4, slow_max=4 * TICK, in_order=True
     )
     snapshots = replace(
-        profile.snapshots, chunk_bytes=100, frame_delay_max=1, break_pipe=0.0, unasked_ticks=2.0
+        profile.snapshots, chunk_bytes=100, frame_delay_max=1, break_pipe=0.0, unsolicited_ticks=2.0
     )
     return replace(
         profile,
@@ -562,8 +561,8 @@ def with_diverging_logs(profile: Profile, random: Random) -> Profile:
         write_delay_max=TICK // 20,
         apply_delay_max=TICK // 20,
         crash_ticks=0.0,
-        crash_at_moment=0.0,
-        cut_at_moment=random.choice((0.05, 0.2)),
+        crash_after_event=0.0,
+        cut_after_event=random.choice((0.05, 0.2)),
         partition_ticks=0.0,
         partition_length_ticks=30.0,
         pause_ticks=0.0,
@@ -615,8 +614,8 @@ def with_concurrent_changes(profile: Profile, random: Random) -> Profile:
         core=core,
         network=network,
         crash_ticks=0.0,
-        crash_at_moment=0.0,
-        cut_at_moment=random.choice((0.2, 0.4)),
+        crash_after_event=0.0,
+        cut_after_event=random.choice((0.2, 0.4)),
         # Partitions follow each other without healing in between.
         partition_ticks=random.choice((10.0, 20.0)),
         partition_length_ticks=40.0,
@@ -672,7 +671,7 @@ def _draw_snapshots(random: Random) -> SnapshotSettings:
         frame_delay_max=random.choice((1, TICK // 10, TICK, 6 * TICK)),
         break_pipe=random.choice((0.0, 0.0, 0.05, 0.3)),
         keep_ticks_max=random.choice((0.0, 10.0, 40.0)),
-        unasked_ticks=random.choice((0.0, 0.0, 3.0, 20.0)),
+        unsolicited_ticks=random.choice((0.0, 0.0, 3.0, 20.0)),
     )
 
 

@@ -37,7 +37,7 @@ class Refusals:
         """Probability that a linked member notices a process exit."""
         self._false_positive_ticks = random.choice((0.0, 20.0, 60.0)) if is_on else 0.0
         self._suspicions: dict[NodeId, tuple[Term, NodeId, int]] = {}
-        """Members that suspect their leader: the term, the leader, and the leader's `life`."""
+        """Members that suspect their leader: the term, the leader, and the leader's `generation`."""
 
     def start(self) -> None:
         repeat(self._world, self._random, self._false_positive_ticks, self._report_false_positive)
@@ -51,17 +51,17 @@ class Refusals:
             if random.random() < self._report_probability:
                 # Most notice at the same moment, which splits votes.
                 delay = random.randrange(LATE_TICKS_MAX * TICK) if random.random() < 0.3 else TICK // 20
-                world.clock.call_later(delay, self._notify_of_exit, node, node.life, node_id)
+                world.clock.call_later(delay, self._notify_of_exit, node, node.generation, node_id)
 
-    def _notify_of_exit(self, node: SimNode, life: int, node_id: NodeId) -> None:
+    def _notify_of_exit(self, node: SimNode, generation: int, node_id: NodeId) -> None:
         exited = self._world.nodes.get(node_id)
-        if node.life == life and (exited is None or not exited.up):
+        if node.generation == generation and (exited is None or not exited.up):
             self._notify(node, node_id)
 
     def _report_false_positive(self) -> None:
         world, random = self._world, self._random
         suspect = random.choice(sorted(world.nodes))
-        leaders = [node_id for node_id in sorted(world.nodes) if world.cluster.nodes[node_id].leader_in]
+        leaders = [node_id for node_id in sorted(world.nodes) if world.cluster.nodes[node_id].leader_term]
         if leaders and random.random() < 0.8:
             suspect = random.choice(leaders)
         others = self._others(suspect)
@@ -79,22 +79,26 @@ class Refusals:
             or network.is_cut(node_id, observer)
         ):
             return False
-        world.counts["refusals_told"] += 1
+        world.counts["refusals_reported"] += 1
         world.note(observer, "is refused a connection by node {}", node_id)
         if node.core.leader == node_id != NO_NODE:
             world.counts["leaders_suspected"] += 1
             leader = world.nodes.get(node_id)
-            self._suspicions[observer] = (node.core.term, node_id, leader.life if leader is not None else 0)
+            self._suspicions[observer] = (
+                node.core.term,
+                node_id,
+                leader.generation if leader is not None else 0,
+            )
         node.transport.missed(node_id)
         return True
 
-    def leads(self, node_id: NodeId, term: Term) -> None:
+    def on_leader_step(self, node_id: NodeId, term: Term) -> None:
         """Count an election that may have been triggered by a suspected leader failure."""
         suspicion = self._suspicions.pop(node_id, None)
         if suspicion is None or term != suspicion[0] + 1:
             return
         leader = self._world.nodes.get(suspicion[1])
-        is_alive = leader is not None and leader.up and leader.life == suspicion[2]
+        is_alive = leader is not None and leader.up and leader.generation == suspicion[2]
         self._world.counts["failovers_wrong" if is_alive else "failovers_by_refusal"] += 1
 
     def _others(self, node_id: NodeId) -> list[SimNode]:

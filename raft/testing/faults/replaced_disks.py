@@ -89,7 +89,7 @@ class ReplacedDisks:
         """Whether the node gets its own disk back at the next start."""
         self.history: SecondHistory | None = None
         """The divergent history that the node is writing alone, if any."""
-        self.place = 1
+        self.inode = 1
         """A stand-in for the disk's inode numbers, which differ in a copy."""
 
     @property
@@ -163,9 +163,9 @@ class ReplacedDisks:
         node, world = self._node, self._world
         self._original = _Original(deepcopy(self._disk_image()), copy(world.cluster.nodes[node.node_id]))
         self._install(data)
-        self.place += 1
+        self.inode += 1
         world.counts[counter] += 1
-        world.note(node.node_id, "has another disk: {}", counter)
+        world.note(node.node_id, "has its disk replaced: {}", counter)
         world.cluster.disk_replaced(node.node_id, data.durable_state.index, is_state_lost=data.is_state_lost)
 
     def _restore_disk(self) -> None:
@@ -173,7 +173,7 @@ class ReplacedDisks:
         assert original is not None
         self._install(original.data)
         world.cluster.disk_restored(original.record)
-        world.note(node.node_id, "has its own disk again")
+        world.note(node.node_id, "gets its original disk back")
         node.world = world
         self._original = self.history = None
         self._should_restore = self.is_empty = False
@@ -185,7 +185,7 @@ class ReplacedDisks:
         history = SecondHistory(self._world, node.node_id, cluster.committed[:committed_count])
         self.history, node.world = history, history.as_world()
         self._world.counts["second_histories"] += 1
-        self._world.note(node.node_id, "is alone in a history of its own")
+        self._world.note(node.node_id, "starts a divergent history")
         return history
 
     def check_leadership(self, core: Raft) -> None:
@@ -224,6 +224,6 @@ class ReplacedDisks:
             self._node.kill_now(power_cut=False)
 
     def _end_history(self) -> None:
-        self._world.note(self._node.node_id, "ends its own history")
+        self._world.note(self._node.node_id, "ends its divergent history")
         self._world.counts["second_histories_ended"] += 1
         self._should_restore = True

@@ -63,7 +63,7 @@ class SecondHistory:
     def can_rejoin(self) -> bool:
         """Whether the node stepped down before committing any write, so that it can safely rejoin."""
         record = next(iter(self.cluster.nodes.values()))
-        return self._has_led and not record.leader_in and not self.has_writes
+        return self._has_led and not record.leader_term and not self.has_writes
 
 
 def _fork_cluster(main: Cluster, node_id: NodeId, committed: Sequence[Entry]) -> Cluster:

@@ -28,7 +28,6 @@ ACK_REQUESTS_SHARE = 0.4
 
 
 def draw_ack_request(world: World, random: Random) -> AckRequest | None:
-    """Draw the acknowledgements that one write requests, if any."""
     if not world.profile.acks.change_ticks or random.random() >= ACK_REQUESTS_SHARE:
         return None
     return AckRequest(
@@ -85,7 +84,7 @@ class ClientCalls:
                 if ack_request is None:
                     call.future = node.node.propose_nowait(command, timeout_s=ticks * TICK_S)
                 else:
-                    node.world.counts["writes_with_wishes"] += 1
+                    node.world.counts["writes_with_ack_requests"] += 1
                     call.future = node.node.propose_acked_nowait(
                         command, timeout_s=ticks * TICK_S, ack=ack_request
                     )

@@ -77,8 +77,6 @@ def watched(base: type[RawNode], node: SimNode) -> type[RawNode]:
 
 
 class _ReadyObserver:
-    """Reports each Ready from a node's core to the checkers."""
-
     def __init__(self, node: SimNode) -> None:
         self._node = node
         self._role = Role.FOLLOWER
@@ -107,7 +105,7 @@ class _ReadyObserver:
         record = world.cluster.nodes[node.node_id]
         if append.entries and append.entries[0].index <= record.last_index:
             world.counts["tail_truncations"] += 1
-            world.note(node.node_id, "replaces its log from {} on", append.entries[0].index)
+            world.note(node.node_id, "overwrites its log from index {}", append.entries[0].index)
             is_replaced = append.entries[0].index <= record.configurations.newest_index
             world.counts["changes_rolled_back"] += is_replaced
         world.cluster.append_requested(node.node_id, append, leads)
@@ -118,7 +116,7 @@ class _ReadyObserver:
         if world.trace is not None:
             is_uncommitted = view.effective_index > view.committed_index
             position = f"at {view.effective_index}" + (", not committed" if is_uncommitted else "")
-            world.note(node.node_id, "has the members {}, {}", described(view.effective), position)
+            world.note(node.node_id, "has membership {}, {}", described(view.effective), position)
         if node.core.role is Role.LEADER and view.effective_index != before.effective_index:
             world.counts["changes_appended"] += 1
             node.world.critical_moment(node)
@@ -148,7 +146,7 @@ class WatchedLog(LogStore):
         has_mark = any(append.snapshot is not None for append in appends)
         if has_mark:
             node.maybe_cut_power()
-        with node.doing("mark" if has_mark else "write"):
+        with node.disk_activity("mark" if has_mark else "write"):
             super().write(appends)
         self._report_durable(appends)
         if has_mark:
@@ -183,11 +181,11 @@ class WatchedLog(LogStore):
         node, cluster = self.node, self.node.world.cluster
         node.check(cluster.compaction_requested, node.node_id, index)
         node.maybe_cut_power()
-        with node.doing("compaction"):
+        with node.disk_activity("compaction"):
             first_index = super().compact(index)
         node.check(cluster.compaction_durable, node.node_id, first_index)
         node.world.counts["compactions"] += 1
-        node.world.note(node.node_id, "drops its log before {}", first_index)
+        node.world.note(node.node_id, "compacts its log; first index is now {}", first_index)
         node.maybe_kill("compaction")
         return first_index
 
@@ -208,7 +206,7 @@ class WatchedLog(LogStore):
             if append.done != queued.done or append.entries != queued.entries:
                 raise Violation(
                     "written_as_asked",
-                    f"node {self.node.node_id} writes {append.done}, the next one asked for is {queued.done}",
+                    f"node {self.node.node_id} writes {append.done}, but {queued.done} is next in the queue",
                 )
 
     def _check_durable(self, append: StorageAppend) -> None:
@@ -220,7 +218,7 @@ class WatchedLog(LogStore):
                 raise Violation("published_is_durable", f"node {node_id} publishes {append.done}")
             cluster.append_durable(node_id, [append])
         elif any(queued.done is append.done for queued in pending):
-            raise Violation("published_is_durable", f"node {node_id} publishes {append.done} out of turn")
+            raise Violation("published_is_durable", f"node {node_id} publishes {append.done} out of order")
 
 
 class Boxed(NamedTuple):
@@ -316,8 +314,7 @@ class _WatchedMachine:
             self._node.check(self._node.machine.close)
 
     def _check_input(self, commands: Sequence[Command], applied_index: LogIndex) -> Sequence[Entry]:
-        """Check that the machine receives the next committed entries without gaps, and return those
-        entries."""
+        """Check that the machine receives the next committed entries without gaps, and return them."""
         node, cluster = self._node, self._node.world.cluster
         record = cluster.nodes[node.node_id]
         low = node.machine.applied_index
@@ -366,9 +363,9 @@ class _WatchedSnapshotMachine(_WatchedMachine):
         world.cluster.state_restored(node_id, index)
         self.inner.restore(sink, index)
         if (at := self.applied_index) != index:
-            raise Violation("restored_index", f"node {node_id} is at {at} by a snapshot of {index}")
+            raise Violation("restored_index", f"node {node_id} is at {at} after restoring snapshot {index}")
         world.application.check_state(node_id, self.inner, "a restored state")
-        world.note(node_id, "has the state of {} now", index)
+        world.note(node_id, "restores the snapshot at {}", index)
 
 
 class _WatchedSource:
@@ -413,7 +410,7 @@ class _WatchedSink:
             node.maybe_kill("note")
         was_lost = cluster.nodes[node.node_id].is_state_lost
         node.check(self.inner.commit)
-        node.world.counts["states_mended"] += was_lost
+        node.world.counts["states_repaired"] += was_lost
         index = cluster.nodes[node.node_id].offered_index
         node.check(cluster.state_flushed, node.node_id, index, is_installing=intent is not None)
         node.maybe_kill("commit")

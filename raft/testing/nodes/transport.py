@@ -211,7 +211,7 @@ class VirtualTransport:
         except StorageError as error:
             self.handler.on_fatal(error)
         except IncarnationMismatch:
-            # The message is from an earlier life. The member is refused when it next connects.
+            # The message is from an earlier run. The member is refused when it next connects.
             return
 
     def _report(self, unsent: list[Message], lost: list[NodeId]) -> None:

@@ -32,7 +32,7 @@ class VirtualClock:
 
     def call_later(self, delay: Time, action: Callable[..., None], *args: Any) -> None:
         """Run `action(*args)` after `delay` microticks. Actions cannot be cancelled, so an action that may be
-        stale must check for that itself (a node compares its `life`)."""
+        stale must check for that itself (a node compares its `generation`)."""
         if delay < 0:
             raise ValueError(f"negative delay {delay}")
         self._sequence += 1

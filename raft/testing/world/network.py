@@ -25,7 +25,7 @@ class VirtualNetwork:
     """Carries messages from `send` to `deliver` through virtual time.
 
     The link (a, b) is separate from (b, a), and a partition may cut either. An in-flight message survives
-    crashes at both ends and may reach the receiver's next life, like a message in a socket buffer or on a
+    crashes at both ends and may reach the restarted receiver, like a message in a socket buffer or on a
     retried stream.
     """
 

@@ -30,7 +30,7 @@ def profile_of(seed: int, *kinds: str, voters: int = 5) -> Profile:
 def test_a_healthy_quorum_serves(kind: str, seed: int) -> None:
     result = Simulation(seed, steps=450, profile=profile_of(seed, kind)).run()
     assert (result.violation, result.detail) == ("", "")
-    assert 1 <= result.counts[f"calm_but_{kind}"] <= 2
+    assert 1 <= result.counts[f"permanent_{kind}"] <= 2
 
 
 @pytest.mark.parametrize("voters", [1, 2, 3, 4, 5])
@@ -102,7 +102,7 @@ def test_a_joining_voter_that_catches_up_counts_as_progress() -> None:
     simulation = Simulation(1, steps=600, profile=profile_of(1, voters=2))
     assert not simulation.run().violation
     cluster = simulation.cluster
-    joiner, leader = sorted(cluster.nodes.values(), key=lambda record: record.leader_in)
+    joiner, leader = sorted(cluster.nodes.values(), key=lambda record: record.leader_term)
     alone = replace(cluster.configurations.newest, voters=frozenset({leader.node_id}))
     cluster.configurations = ConfigurationHistory(alone)
     entry = joiner.log.pop()
@@ -116,7 +116,7 @@ def test_a_process_may_end_because_its_disk_hangs_for_ever() -> None:
     simulation = Simulation(1, steps=10, profile=profile_of(1))
     node = simulation.nodes[1]
     assert not node._is_expected(LogStalled("/node", 20.0))
-    simulation.counts["calm_but_stalled"] += 1
+    simulation.counts["permanent_stalled"] += 1
     assert node._is_expected(LogStalled("/node", 20.0))
 
 

@@ -100,7 +100,7 @@ def test_a_missing_guard_of_follower_commit_is_found(name: str) -> None:
 
     def run(seed: int, bug: PlantedBug = OFFER_BUGS[name]) -> Result:
         profile = leaders_change_often(Simulation(seed).profile, Random(seed))
-        profile = replace(profile, cut_at_moment=0.02, write_delay_max=2 * TICK, timeout_ticks=20.0)
+        profile = replace(profile, cut_after_event=0.02, write_delay_max=2 * TICK, timeout_ticks=20.0)
         return Simulation(seed, bug=bug, profile=profile).run()
 
     result = first_violation(run)

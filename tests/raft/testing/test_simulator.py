@@ -59,7 +59,7 @@ def test_a_run_does_not_depend_on_the_hash_seed(seed: str) -> None:
 @pytest.mark.slow
 def test_runs_meet_everything_that_is_counted() -> None:
     """Except for the lasting faults, each of which test_liveness_phase.py asks for."""
-    run_until_counted(run_seed, *(name for name in REACHED if not name.startswith("calm_but_")))
+    run_until_counted(run_seed, *(name for name in REACHED if not name.startswith("permanent_")))
 
 
 @pytest.mark.slow

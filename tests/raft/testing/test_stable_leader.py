@@ -72,9 +72,9 @@ class Watched:
 
     def leader(self) -> int:
         """Return the leader of the newest term."""
-        return max((record.leader_in, node_id) for node_id, record in self.simulation.cluster.nodes.items())[
-            1
-        ]
+        return max(
+            (record.leader_term, node_id) for node_id, record in self.simulation.cluster.nodes.items()
+        )[1]
 
 
 SEEDS = (0, 1)
@@ -161,7 +161,7 @@ def test_a_leader_that_reaches_only_a_minority_steps_down() -> None:
     few = {old, old % 5 + 1}
     watched.cut([(a, b) for a in IDS for b in IDS if (a in few) != (b in few)])
     watched.run(SETTLES)
-    assert watched.simulation.cluster.nodes[old].leader_in == 0
+    assert watched.simulation.cluster.nodes[old].leader_term == 0
     assert watched.leader() not in few
     assert watched.run(LASTS)[0] == 0
     watched.cut([])

@@ -220,7 +220,7 @@ def policies_and_members_change(profile: Profile, random: Random) -> Profile:
     profile = members_change_often(profile, random)
     membership = replace(profile.membership, change_ticks=6.0, explicit=0.8)
     acks = AckFaults(change_ticks=2.0, is_permanent=True)
-    return replace(profile, membership=membership, acks=acks, crash_ticks=0.0, cut_at_moment=0.0, clients=4)
+    return replace(profile, membership=membership, acks=acks, crash_ticks=0.0, cut_after_event=0.0, clients=4)
 
 
 def policies_and_lost_data(profile: Profile, random: Random) -> Profile:

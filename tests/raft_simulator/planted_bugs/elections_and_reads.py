@@ -280,7 +280,7 @@ def replies_are_late(profile: Profile, random: Random) -> Profile:
         network=network,
         membership=MembershipSettings(),
         crash_ticks=0.0,
-        crash_at_moment=0.0,
+        crash_after_event=0.0,
         pause_ticks=0.0,
         disk_error_ticks=0.0,
         partition_ticks=20.0,

@@ -189,4 +189,4 @@ def snapshots_overtake_messages(profile: Profile, random: Random) -> Profile:
     """Messages are slow and snapshots fast, so that a snapshot often ends in the middle of a log."""
     profile = with_diverging_logs(without_parts(profile, PARTS), random)
     network = replace(profile.network, delay_max=20, slow=0.8, slow_max=3 * TICK)
-    return replace(profile, voters=3, network=network, cut_at_moment=0.05, timeout_ticks=1.5)
+    return replace(profile, voters=3, network=network, cut_after_event=0.05, timeout_ticks=1.5)

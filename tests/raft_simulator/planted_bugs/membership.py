@@ -159,7 +159,7 @@ def members_change_often(profile: Profile, random: Random) -> Profile:
         write_delay_max=TICK // 4,
         crash_ticks=20.0,
         down_ticks_max=2.0,
-        cut_at_moment=0.1,
+        cut_after_event=0.1,
         partition_length_ticks=30.0,
         clients=2,
         think_ticks_max=1.0,
