@@ -11,7 +11,7 @@ from quorumlog.http import HttpClient, Reply
 from quorumlog.tls import TlsFiles
 from quorumlog.tries import TRY_TIMEOUT_S
 from quorumlog.workflows.journal.connection import HttpTransport
-from quorumlog.workflows.service import PATIENCE_S
+from quorumlog.workflows.service import HEARTBEAT_TIMEOUT_S
 from quorumlog.workflows.worker.worker import HEARTBEAT_INTERVAL_S
 from quorumlog.xa import REGISTRATION_TIMEOUT_S
 from tests.support.coordinator.world import virtually
@@ -53,9 +53,9 @@ async def test_a_branch_of_xa_registers_while_its_initiator_still_waits(silent) 
 
 @virtually
 async def test_a_heartbeat_arrives_before_the_lease_of_its_worker_expires(silent) -> None:
-    transport = HttpTransport(URLS, "", PATIENCE_S, TlsFiles())
+    transport = HttpTransport(URLS, "", HEARTBEAT_TIMEOUT_S, TlsFiles())
     await transport.post("poll", "{}")
     silent.add(URLS[0])
-    async with asyncio.timeout(PATIENCE_S - HEARTBEAT_INTERVAL_S):
+    async with asyncio.timeout(HEARTBEAT_TIMEOUT_S - HEARTBEAT_INTERVAL_S):
         assert (await transport.post("poll", "{}")).status == 200
     await transport.close()

@@ -93,7 +93,7 @@ async def check_replays(simulation):
     client = worker.context.run(ServiceClient, SERVICE, None, CLUSTER, Context())
     client.connection.command = lambda gid, *_, **__: asyncio.ensure_future(answer(gid))
     client.wait = _forever
-    worker.flows._worker = worker.client._opened[asyncio.get_running_loop()] = client
+    worker.flows._worker = worker.client._clients[asyncio.get_running_loop()] = client
     interpreter, world = Interpreter(history, shop, worker.workflow), World(shop, Threads(shop))
     replays, tasks = [], []
     for gid, record in history.records.items():

@@ -123,7 +123,7 @@ def test_who_waits_for_another_workflow_ends_with_its_own(url: str, kind: str) -
         waits.clear()
         result = outer.submit(f"closed-{kind}")
         assert waits.wait(30)
-    with pytest.raises(RuntimeError, match="do not run"):
+    with pytest.raises(RuntimeError, match="is not running"):
         result.result(timeout=30)
     with flows:
         inner.send(f"closed-{kind}-inner", "go", 3)
@@ -302,7 +302,7 @@ def test_who_uses_the_wrong_form_learns_it_at_once(url: str) -> None:
         @flows.workflow
         async def order(run: SyncRun) -> None: ...
 
-    with pytest.raises(TypeError, match=r"`async def order\(run, ...\)`. SyncWorkflows takes `def`"):
+    with pytest.raises(TypeError, match=r"`async def order\(run, ...\)`; for `def`, use SyncWorkflows"):
 
         @Workflows("d").workflow
         def order(run: SyncRun) -> None: ...
@@ -331,9 +331,9 @@ async def test_who_opens_workflows_a_second_time_does_not_disturb_them(url: str)
 
     # One of both is refused, and the other one closes its connections.
     results = await asyncio.gather(use(), use(), return_exceptions=True)
-    assert sorted(map(str, results)) == ["2", "the workflows of o run already"]
+    assert sorted(map(str, results)) == ["2", "the worker for o is already running"]
     async with flows:
-        with pytest.raises(RuntimeError, match="the workflows of o run already"):
+        with pytest.raises(RuntimeError, match="the worker for o is already running"):
             await use()
         assert await order.run("after-that") == 2
 

@@ -392,7 +392,7 @@ async def test_running_a_child_twice_in_one_round_is_logged(world: World, caplog
             await run.step(child.run, "a")
 
         await outcome(world, order)
-    assert "workflow 1 runs the child a again" in caplog.text
+    assert "workflow 1 ran child a again" in caplog.text
 
 
 @pytest.mark.parametrize("how", WAYS)

@@ -227,7 +227,9 @@ async def test_only_the_function_itself_may_continue_and_with_valid_arguments(wo
     async def order(run: Run, number: int) -> None:
         with pytest.raises(TypeError):
             await run.continue_as_new()
-        with pytest.raises(RuntimeError, match="not one of its branches"):
+        with pytest.raises(
+            RuntimeError, match="continue_as_new from the workflow function, not from a branch"
+        ):
             await run.gather(lambda run: run.continue_as_new(1))
 
     assert await outcome(world, order, 0) is None

@@ -61,7 +61,7 @@ async def test_who_waits_for_another_process_asks_seldom_also_after_a_second_sta
         async with Process(world, flows):
             waiting = asyncio.create_task(same.run("1"))
             await asyncio.sleep(5)
-        with pytest.raises(RuntimeError, match="shop do not run"):
+        with pytest.raises(RuntimeError, match="shop is not running"):
             await waiting
         async with Process(world, flows):
             assert await same.run("1") == "done"

@@ -393,7 +393,7 @@ async def test_a_workflow_without_a_journal(world: World, diary: Diary, recorded
 async def test_bad_uses(world: World) -> None:
     async def order(run: Run) -> None:
         for name in ("", "two words", "x" * 65, "a\n"):
-            with pytest.raises(ValueError, match="the name of a patch"):
+            with pytest.raises(ValueError, match="a patch name must be"):
                 await run.patched(name)
         await run.step(lambda: run.patched("inside"))
 

@@ -84,7 +84,7 @@ async def test_who_begins_a_workflow_while_the_process_ends_is_told_so(world: Wo
         begun = [asyncio.create_task(method("1")) for method in (order.start, order.run)]
         await asyncio.sleep(1)
     for task in begun:
-        with pytest.raises(RuntimeError, match="shop do not run"):
+        with pytest.raises(RuntimeError, match="shop is not running"):
             await task
 
 
@@ -133,10 +133,10 @@ def test_what_is_no_workflow_is_refused_at_once() -> None:
 
     flows = Workflows("shop")
     for function in (order, empty, partial(good)):
-        with pytest.raises(TypeError, match="a workflow is defined as `async def"):
+        with pytest.raises(TypeError, match="define a workflow as `async def"):
             flows.workflow(function)
     flows.workflow(good)
-    with pytest.raises(ValueError, match="shop has two workflows called good"):
+    with pytest.raises(ValueError, match="shop already has a workflow named good"):
         flows.workflow(good)
 
 

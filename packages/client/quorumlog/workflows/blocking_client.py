@@ -110,7 +110,7 @@ class SyncWorkflowClient(Transactional):
         if timeout_s is None:
             return _call(lambda: self._client.result(gid, returns=returns), awaits_workflow=True)
         if not timeout_s > 0:
-            raise ValueError("timeout_s must be a positive number of seconds. `status` asks without waiting")
+            raise ValueError("timeout_s must be a positive number of seconds; use `status` to avoid waiting")
         background.check_no_loop()
         future = background.submit(self._client.result(gid, returns=returns))
         try:

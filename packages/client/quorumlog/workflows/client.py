@@ -196,7 +196,7 @@ class Transactional:
 
 def _check_size(text: str, subject: str) -> None:
     if (size := len(text.encode())) > DATA_BYTES_MAX:
-        raise ValueError(f"{subject} may have {DATA_BYTES_MAX} bytes as JSON, and not {size}")
+        raise ValueError(f"{subject} must not exceed {DATA_BYTES_MAX} bytes as JSON, got {size}")
 
 
 class WorkflowClient(Transactional):
@@ -234,17 +234,17 @@ class WorkflowClient(Transactional):
         self.name = name
         self._cluster = urls
         self._transport: Transport = HttpTransport(urls, token, TIMEOUT_S, TlsFiles(cacert, cert, key))
-        self._opened: dict[asyncio.AbstractEventLoop, ServiceClient] = {}
+        self._clients: dict[asyncio.AbstractEventLoop, ServiceClient] = {}
 
     @property
     def client(self) -> ServiceClient:
         """Internal: the client for the running event loop. Flask, for example, uses one loop per view."""
         loop = asyncio.get_running_loop()
-        if loop not in self._opened:
-            for ended in filter(lambda other: other.is_closed(), [*self._opened]):
-                self._opened.pop(ended, None)
-            self._opened[loop] = ServiceClient(self.name, self._transport, self._cluster, Context())
-        return self._opened[loop]
+        if loop not in self._clients:
+            for ended in filter(lambda other: other.is_closed(), [*self._clients]):
+                self._clients.pop(ended, None)
+            self._clients[loop] = ServiceClient(self.name, self._transport, self._cluster, Context())
+        return self._clients[loop]
 
     async def __aenter__(self) -> Self:
         return self
@@ -255,8 +255,8 @@ class WorkflowClient(Transactional):
 
     async def close(self) -> None:
         """Close the connections. Pending calls raise RuntimeError, and their workflows keep running."""
-        if opened := self._opened.pop(asyncio.get_running_loop(), None):
-            await opened.close()
+        if client := self._clients.pop(asyncio.get_running_loop(), None):
+            await client.close()
         await self._transport.close()
 
     @overload

@@ -53,9 +53,9 @@ class Retry:
 
     def __post_init__(self) -> None:
         if self.attempts is not None and self.attempts not in range(1, 1_001):
-            raise ValueError("attempts must be from 1 to 1,000, or None for no limit")
+            raise ValueError("attempts must be between 1 and 1,000, or None for no limit")
         if not (0 <= self.first_s < inf and 0 <= (self.max_s or 0) < inf):
-            raise ValueError("first_s and max_s must be numbers of seconds, and not negative")
+            raise ValueError("first_s and max_s must be finite, non-negative numbers of seconds")
 
     def backoff_s(self, retries: int) -> float:
         """Internal: return how long to wait after this many retries."""
@@ -79,7 +79,7 @@ class StepOptions(NamedTuple):
         if timeout_s is not None and not 0 < timeout_s <= SECONDS_MAX:
             raise ValueError("timeout_s must be a positive number of seconds")
         if not isinstance(retry, Retry):
-            raise TypeError("retry must be a policy, such as Retry(attempts=3)")
+            raise TypeError("retry must be a Retry instance, such as Retry(attempts=3)")
         if name:
             check_name(name, "the name of a step")
         return cls(timeout_s, retry, name)

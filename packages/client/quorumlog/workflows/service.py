@@ -30,9 +30,9 @@ from .runtime.environment import RealEnvironment
 from .serialization.arguments import HasFunction, encode_arguments
 from .worker.worker import GRACE_S, HEARTBEAT_INTERVAL_S, RUNNING_MAX, SUSPEND_AFTER_S, Settings, Worker
 
-PATIENCE_S: Final = 5.0
+HEARTBEAT_TIMEOUT_S: Final = 5.0
 ATTEMPTS_MAX: Final = 6
-"""With their backoff, these attempts take 8 to 16 seconds."""
+"""Consecutive failures of a step before its workflow is flagged: 8 to 16 seconds, including backoff."""
 
 
 class Workflow[**Parameters, Result](HasFunction):
@@ -241,7 +241,7 @@ class Workflows:
         cacert: File = None,
         cert: File = None,
         key: File = None,
-        patience_s: float = PATIENCE_S,
+        patience_s: float = HEARTBEAT_TIMEOUT_S,
         attempts_max: int = ATTEMPTS_MAX,
         signing_secret: Secrets = None,
         headers: Headers | None = None,
@@ -266,8 +266,8 @@ class Workflows:
             headers: HTTP headers for `run.post` by URL prefix, which are never stored or logged. For example
                 `{"https://stock.example": {"Authorization": "Bearer ..."}}`. None by default.
             grace_s: How long running steps have to finish when the worker shuts down. Defaults to 3 seconds.
-            running_max: While this many of its workflows are working, and not just waiting, the worker takes
-                no more from the cluster. It still runs those that it starts itself. Defaults to 1,000.
+            running_max: The worker stops claiming workflows from the cluster while this many are active (not
+                just waiting). It still runs those that it starts itself. Defaults to 1,000.
             suspend_after_s: A workflow that has been waiting for this long is evicted from the worker's
                 memory, and replayed when its wait ends. Defaults to 10 seconds; `math.inf` disables this.
             hide_values: True hides the arguments, results, messages and error messages of this service's
@@ -279,10 +279,10 @@ class Workflows:
         """
         if patience_s < 2 * HEARTBEAT_INTERVAL_S:
             raise ValueError(
-                f"patience_s must be at least {2 * HEARTBEAT_INTERVAL_S:g}: heartbeats come every second"
+                f"patience_s must be at least {2 * HEARTBEAT_INTERVAL_S:g}: heartbeats are sent every second"
             )
         if not (grace_s >= 0 and running_max >= 1 and suspend_after_s > 0):
-            raise ValueError("running_max and suspend_after_s must be positive, and grace_s not negative")
+            raise ValueError("running_max and suspend_after_s must be positive, and grace_s non-negative")
         self._functions: dict[str, Definition] = {}
         self._hide_values: dict[str, bool] = {}
         self._settings = Settings(
@@ -359,10 +359,10 @@ class Workflows:
         name = getattr(function, "__name__", "")
         if not (name and inspect.iscoroutinefunction(function) and signature_of(function).parameters):
             raise TypeError(
-                f"a workflow is defined as `async def {name or 'order'}(run, ...)`. SyncWorkflows takes `def`"
+                f"define a workflow as `async def {name or 'order'}(run, ...)`; for `def`, use SyncWorkflows"
             )
         if name in self._functions:
-            raise ValueError(f"{self._settings.service} has two workflows called {name}")
+            raise ValueError(f"{self._settings.service} already has a workflow named {name}")
         self._set_hidden(name, self._hide_values.get("") if hide_values is None else hide_values)
         self._functions[name] = Definition(function, limits, may_suspend, self._headers)
         return Workflow(self, function, limits)
@@ -419,7 +419,7 @@ class Workflows:
     async def open(self, transport: Transport, environment: Environment) -> None:
         """Internal: start the worker with a given transport and environment, which `close` closes."""
         if self._transport is not None:
-            raise RuntimeError(f"the workflows of {self._settings.service} run already")
+            raise RuntimeError(f"the worker for {self._settings.service} is already running")
         self._transport, self._close_lock = transport, asyncio.Lock()
         worker = Worker(self._settings, transport, environment, copy_context())
         try:

@@ -42,13 +42,13 @@ from .requests import Call
 type Verb = Literal["start", "run", "result", "send", "cancel"]
 type Request = Callable[[Caller], Awaitable[Ended | None]]
 
-_SKIPPED: Final = (
+_ID_REUSED: Final = (
     "an earlier round has already used the id {gid} for a workflow that has ended, so this round would skip"
     " its work. Put the round into the id, or read the old outcome with `result`"
 )
 _RESENT: Final = (
-    "workflow %s: a retry of the step %s sends a message without an id, which is dropped if an earlier"
-    " attempt has sent an equal one. If the step resumes where it failed, pass `message_id=` with each"
+    "workflow %s: a retry of step %s is sending a message without an id. It is dropped if an earlier attempt"
+    " sent an identical one. If the step resumes where it failed, pass `message_id=` with every message"
 )
 
 logger = logging.getLogger("quorumlog.workflows")
@@ -102,7 +102,7 @@ class ChildCall:
         self._key = ""
         """The key that identifies the call in a replay."""
         self._inputs: Inputs | None = None
-        """The data passed, if the function itself makes the call."""
+        """The inputs of the call, if the workflow function makes it directly."""
 
     async def start(self, call: Call) -> None:
         async def request(caller: Caller) -> None:
@@ -332,7 +332,7 @@ class ChildCall:
         )
         is_repeated = answer["is"] == "ended" and starter.repeats(answer.get("started_by", ""))
         if is_repeated and self._gid not in self._children.inherited:
-            execution.fail(Halted(_SKIPPED.format(gid=self._gid)))
+            execution.fail(Halted(_ID_REUSED.format(gid=self._gid)))
         return answer
 
     def _request_result(self, parent: str) -> Awaitable[Answer]:
@@ -345,7 +345,7 @@ class ChildCall:
                     raise NeedsAttention(self._gid, answer["trouble"])
                 self._flag_attention("")
                 if self._is_same_cluster:
-                    self._children.announce(self._gid, _begin_awaiting_step(caller))
+                    self._children.report_wait(self._gid, _begin_awaiting_step(caller))
                 if ended := await caller.wait_for_child(self._dispatch(self._client.wait(self._gid))):
                     return ended
         return Ended.of(answer)
@@ -358,8 +358,8 @@ def _warn_about_resend(caller: Attempts) -> None:
     """Warn that a retry sends a message without an id, unless the step is only `send_message`."""
     step, function = caller.operation.entry, caller.operation.function
     if function and (caller.is_undo or not is_workflow_call(step)):
-        place = identify(function), caller.is_undo
-        warn_once(logger, place, _RESENT, caller.execution.gid, step.undo if caller.is_undo else step.name)
+        key = identify(function), caller.is_undo
+        warn_once(logger, key, _RESENT, caller.execution.gid, step.undo if caller.is_undo else step.name)
 
 
 def _compensates_unfinished_step(caller: Caller) -> bool:

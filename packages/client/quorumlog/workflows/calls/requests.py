@@ -11,9 +11,7 @@ from ..._protocol import fingerprints
 from ..._protocol.commands import read_tags
 from ..._protocol.errors import BadRequest
 from ..._protocol.fields import Fields
-from ...errors import (
-    Rejected,
-)
+from ...errors import Rejected
 from ...values import NotStorable, parameters_of, to_json
 from ..options import Limits
 from ..serialization.arguments import (

@@ -49,7 +49,7 @@ Status = Literal["running", "needs attention", "succeeded", "rolled back", "stop
 means that the workflow is halted, has a step that keeps failing, or would wait forever."""
 
 WATCHED_MAX: Final = 1_000
-"""The most workflows per request. Any excess is polled in rotation."""
+"""The maximum number of workflows per poll. Any more are polled in rotation."""
 RECENT_S: Final = 2.0
 RECENT_POLL_S: Final = 0.05
 POLL_S: Final = 1.0
@@ -90,7 +90,7 @@ class ServiceClient:
         return False
 
     def _accept(self, gid: str, answer: Answer) -> None:
-        """Run a workflow if the response to its start is a claim."""
+        """Run a workflow if the response to its start assigns it to this worker."""
 
     def refresh(self, gid: str) -> None:
         """Fetch the new entries of a workflow if it runs here, without waiting for a hint."""
@@ -105,11 +105,9 @@ class ServiceClient:
         return read_ack((await self.request_start(call)).get("ack"), call.gid)
 
     async def run(self, call: Call, returns: Any) -> Any:
-        """Start a workflow unless it exists, and return its result."""
         return _decode_result(call.gid, await self.outcome(call), returns)
 
     async def result(self, gid: str, returns: Any) -> Any:
-        """Wait for a workflow to finish, and return its result."""
         with self._slots.lend(gid):
             if child := self._child_call(gid):
                 ended = await child.result()
@@ -280,7 +278,7 @@ class ServiceClient:
 
 
 def not_running(service: str) -> RuntimeError:
-    return RuntimeError(f"the workflows of {service} do not run: use them inside their `with` block")
+    return RuntimeError(f"the worker or client for {service} is not running: use it inside its `with` block")
 
 
 def _resolve(future: asyncio.Future[Any], result: object) -> None:

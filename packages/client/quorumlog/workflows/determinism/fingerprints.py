@@ -1,4 +1,4 @@
-"""Fingerprints: the hashes of a step's inputs (see `inputs.py`) that a journal stores, salted with its id.
+"""Fingerprints: the hashes of a step's inputs (see `inputs.py`) stored in a journal, salted per workflow.
 
 One hash over all the data shows whether a replay passes the same inputs to the step. If it does not, the
 other hashes show which values differ. Hashing every value separately would let anyone who reads the journal
@@ -137,7 +137,7 @@ class Inputs:
         values = {self.hash_value(value) for value in parts.values if not self.is_private(value)}
         return Fingerprint(
             data,
-            self.hash([("", data), *(("", place) for place in sorted(parts.locations))])
+            self.hash([("", data), *(("", name) for name in sorted(parts.locations))])
             if parts.locations
             else "",
             self.hash(scalars) if len(scalars) < len(parts.data) else "",

@@ -138,7 +138,7 @@ class Description:
         A field is omitted only if it has its default value.
         """
         self.data: dict[str, str] = {}
-        """The text of each input, by its key."""
+        """The canonical text of each input, by its key."""
         self.locations: list[str] = []
         self.hidden: dict[str, list[Any]] = {}
         """The hidden values, by the name of their input."""

@@ -31,7 +31,7 @@ PAUSE_FACTOR: Final = 4
 """A `MutationWatch` pauses whenever the workflow function runs. Each pause is longer by this factor."""
 
 type AwaitedFutures = dict[asyncio.Future[Any], object]
-"""The future that each of the function's tasks is awaiting. A task that awaits another one has run since."""
+"""The future that each of the function's tasks is awaiting. If it changes, the task has run since."""
 
 MARK: Final = "withheld: "
 LOST: Final = "lost"
@@ -163,7 +163,7 @@ class MutationWatch:
 
 
 class UnusableResults:
-    """Tracks the steps whose results must be withheld from the workflow function."""
+    """Tracks the steps whose results the workflow function must not receive."""
 
     def __init__(self, gid: str) -> None:
         self._gid = gid

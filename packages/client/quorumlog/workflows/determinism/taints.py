@@ -18,7 +18,7 @@ from ..replay.identity import step_name
 from .fingerprints import Fingerprint, Inputs
 from .inputs import Value
 
-PART_CHARACTERS_MIN: Final = 4
+SUBSTRING_LENGTH_MIN: Final = 4
 """The minimum length for substring matches. Shorter values would occur in unrelated text by chance."""
 
 _ID_SUFFIX: Final = re.compile(r"(?=[A-Za-z]{0,11}\d)[0-9A-Za-z]{12}(?![0-9A-Za-z])")
@@ -98,9 +98,9 @@ class Taints:
         self._lost |= {(_reorder_group(step), digest): step for digest in difference.lost}
 
     def taint(self, step: Entry, difference: Difference, inputs: Inputs) -> None:
-        is_one_private = sum(map(inputs.is_private, difference.gained)) < 2
+        is_sole_private = sum(map(inputs.is_private, difference.gained)) < 2
         for value in difference.gained:
-            taint = Taint(step, value, inputs, is_one_private or not inputs.is_private(value))
+            taint = Taint(step, value, inputs, is_sole_private or not inputs.is_private(value))
             self._tainted |= dict.fromkeys((value.text, *_new_id_suffixes(value.text, inputs)), taint)
 
     def find_steps_that_lost(self, step: Entry, inputs: Inputs) -> Iterator[Entry]:
@@ -145,7 +145,7 @@ class _TextIndex:
 
     def has(self, text: str) -> bool:
         """Return whether any string equals `text` or contains it as a whole word."""
-        if text in self.whole or len(text) < PART_CHARACTERS_MIN or text not in self._joined:
+        if text in self.whole or len(text) < SUBSTRING_LENGTH_MIN or text not in self._joined:
             return text in self.whole
         return len(text) > 100 or bool(re.search(f"(?<![a-z]){re.escape(text)}(?![a-z])", self._joined))
 

@@ -69,7 +69,7 @@ class Attempts:
     ) -> None:
         """Start the task. With `undo`, it executes `undo` as the step's compensation.
 
-        With `is_late`, it makes a single unrecorded attempt during the rollback.
+        With `is_late`, it makes one unrecorded attempt during a rollback, to get the result for the undo.
         """
         work = undo or operation.work
         assert work is not None
@@ -201,7 +201,7 @@ class Attempts:
             except Halted as error:
                 if isinstance(error, ResultLost):
                     self.execution.append(Entry("attempt", operation.id, attempts=attempts, error=LOST))
-                # Report it, since an operator can complete only work that appears in the history.
+                # Report it: an operator can only complete work that appears in the history.
                 if isinstance(error, ResultLost) or self.is_undo:
                     self._report(error, began, None)
                 raise

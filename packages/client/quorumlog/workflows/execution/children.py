@@ -92,7 +92,7 @@ class Children:
             execution.journal.append(entry)
         elif entry.type == "run" and self._has_outcome(gid):
             logger.warning(
-                "workflow %s runs the child %s again, and gets its earlier result", execution.gid, gid
+                "workflow %s ran child %s again and will get its earlier result", execution.gid, gid
             )
         self._link(entry)
         await execution.until(lambda: self.ids[gid], unless_halted=False)
@@ -164,7 +164,7 @@ class Children:
                 if not self._execution.is_stopping and self._reported_waits.pop(gid, None) is not None:
                     self._execution.journal.set_awaited(self._reported_waits, is_urgent=False)
 
-    def announce(self, gid: str, step_id: str) -> None:
+    def report_wait(self, gid: str, step_id: str) -> None:
         """Report a wait, so that the coordinator can detect deadlocks and complete the step `step_id`."""
         if gid not in self._reported_waits or (step_id and not self._reported_waits[gid]):
             self._reported_waits[gid] = step_id

@@ -54,7 +54,7 @@ _IRREVERSIBLE: Final = (
     "it has failed after its point of no return, and cannot be rolled back. Let the function handle this, run"
     " it again from a later step, or stop it. The reason: {reason}"
 )
-_DROPPED: Final = "workflow %s had returned when a task asked for its %s %s, which never ran. Await all tasks"
+_DROPPED: Final = "workflow %s returned before a task requested %s %s, which never ran. Await all tasks"
 
 logger = logging.getLogger("quorumlog.workflows")
 
@@ -292,7 +292,7 @@ class Execution(ExecutionState):
         is_bug = not isinstance(error, Halted)
         text = describe_bug(error) if is_bug else text_of(error)
         logger.error(
-            "workflow %s stops, and needs attention: %s", self.gid, text, exc_info=error if is_bug else None
+            "workflow %s halted and needs attention: %s", self.gid, text, exc_info=error if is_bug else None
         )
         self._stop_function()
         for attempts in self.running.values():
@@ -315,7 +315,7 @@ class Execution(ExecutionState):
         raise NeedsAttention(self.gid, text) from error.__cause__
 
     def leave(self) -> None:
-        """Start no further step, because the worker is shutting down."""
+        """Stop starting steps, because the worker is shutting down."""
         self.is_stopping = True
         self._pause()
 

@@ -22,7 +22,7 @@ class Health:
     """The reasons why an execution needs attention. Each is cleared when its cause is resolved."""
 
     def __init__(self, journal: Journal, attention: str, expiries: int) -> None:
-        """`attention` is the previous worker's reason, and `expiries` counts the workers that have died."""
+        """Start with the previous worker's reason, `attention`. `expiries` counts workers that have died."""
         self.on_healthy: Callable[[], None] = lambda: None
         self._journal = journal
         self._reasons = {_INHERITED: attention} if attention else {}
@@ -32,7 +32,7 @@ class Health:
 
     @property
     def is_flagged(self) -> bool:
-        """Whether any reason prevents suspension. `WENT_ON` (lost steps) does not, since it persists."""
+        """Whether a flag prevents suspension. `WENT_ON` (lost steps) does not, since it persists."""
         return any(cause != WENT_ON for cause in self._reasons)
 
     def flag(self, cause: str, attention: str) -> None:

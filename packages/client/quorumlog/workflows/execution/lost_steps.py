@@ -38,7 +38,7 @@ from .operator_actions import OperatorActions, release_command
 from .redeliveries import WITH_BARRIER, WITHOUT_BARRIER
 
 LISTED_STEPS_MAX: Final = 12
-"""The most lost steps named in a reason for attention. The rest are only counted."""
+"""The maximum number of lost steps named in a "needs attention" message. The rest are only counted."""
 
 _RUN_SUFFIX: Final = re.compile(r"(?:-r(\d+))?(?:=[0-9a-f]+)?$")
 """Matches a branch id's suffixes: `-rN` marks a rerun, and `=TAG` avoids a clash with another step's id."""
@@ -113,7 +113,7 @@ class LostSteps:
 
     async def look_up(self, step: Operation, call: Callable[[], Awaitable[Any]]) -> None:
         """Make a side-effect-free call to discover the rows of a step's barrier."""
-        await (self._call_barrier(step, call, is_look_up=True) if self._before_unix_s else call())
+        await (self._call_barrier(step, call, is_lookup=True) if self._before_unix_s else call())
 
     async def _call_barrier(
         self,
@@ -121,7 +121,7 @@ class LostSteps:
         call: Callable[[], Awaitable[Any]],
         *,
         is_undo: bool = False,
-        is_look_up: bool = False,
+        is_lookup: bool = False,
     ) -> Any:
         """Call a step that has a barrier, and ask the barrier for its rows from before the restore.
 
@@ -129,7 +129,7 @@ class LostSteps:
         """
         if step.entry.earlier_digest:  # only a lookup of work done with other arguments (`redeliveries.py`)
             return await call()
-        is_action = not (is_undo or is_look_up)
+        is_action = not (is_undo or is_lookup)
         listing = {step_rows.LIST_PARAMETER: str(self._before_unix_s)}
         if is_action and self._lost_rows() and not self._find_own_row(step, self._rows.values()):
             listing[step_rows.ONLY_LIST_PARAMETER] = "1"
