@@ -27,7 +27,7 @@ def check_first_start(data_dir: str, etcd_data_dir: str) -> list[str]:
     """
     return [
         f"{path} has etcd's data, which quorumlog cannot read: this member would start without its keys and "
-        f"users. What to do: {HOW_TO_MIGRATE}. For an empty store, give another --data-dir"
+        f"users. What to do: {HOW_TO_MIGRATE}. For an empty store, use another --data-dir"
         for path in dict.fromkeys((data_dir, etcd_data_dir))
         if has_etcd_data(path)
     ]

@@ -26,6 +26,6 @@ def interruption(data_dir: str) -> str | None:
     if unfinished(data_dir) is None:
         return None
     return (
-        f"{data_dir}: force-new-cluster was interrupted here. What to do: run it again, by quorumlog "
+        f"{data_dir}: force-new-cluster was interrupted here. What to do: run it again with quorumlog "
         f"force-new-cluster --data-dir {data_dir}"
     )

@@ -75,7 +75,7 @@ class PartFile:
         self.file.flush()
         sync_file(self.file.fileno())
         if not replaces and os.path.lexists(self.path):
-            raise FileExistsError(f"{self.path} is there already")
+            raise FileExistsError(f"{self.path} already exists")
         os.rename(self.part_path, self.path)
         self._is_committed = True
         sync_path(os.path.dirname(os.path.abspath(self.path)))

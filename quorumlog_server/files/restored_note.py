@@ -1,6 +1,6 @@
-"""Reads and writes restored.json, the *note* that records which backup a cluster was restored from.
+"""Reads and writes restored.json, the restore note, which records the backup that a cluster came from.
 
-Its *base*, the backup's digest and the revision bump, is an input to the cluster id (backup/restore.py).
+The backup's digest and the revision bump form the *base*, an input to the cluster id (backup/restore.py).
 """
 
 from __future__ import annotations

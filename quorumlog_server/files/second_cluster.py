@@ -26,11 +26,10 @@ def forget(data_dir: str) -> None:
 
 
 def check(data_dir: str) -> None:
-    """Raise SecondCluster if the file exists."""
     if (path := Path(data_dir, NAME)).exists():
         raise SecondCluster(
-            f"{data_dir} belongs to a cluster that was founded twice. Keep it: it may be either one that "
-            "has the real data. What to do: if the other one has the data "
-            "that you need, rename this directory, and join it (`quorumlog manual members`). If this one has "
-            f"it, stop the members of the other one for good, and delete the file {path}"
+            f"{data_dir} belongs to a cluster that was founded twice. Do not delete it: either cluster may "
+            "have the real data. What to do: if the other cluster has the data you need, rename this "
+            "directory and join that cluster (`quorumlog manual members`). If this one has it, permanently "
+            f"stop the other cluster's members and delete the file {path}"
         )

@@ -31,9 +31,9 @@ class Volume:
             await asyncio.sleep(POLL_INTERVAL_S)
             is_shadowed = await asyncio.to_thread(self._is_shadowed)
         return StorageError(
-            f"another data directory has appeared at {self._path} while this member ran, as when a volume is "
-            "mounted late. What to do: start the member again, which then uses that one. What it has stored "
-            "until now stays in the former directory, beneath the mount"
+            f"another data directory has appeared at {self._path} while this member was running, probably "
+            "because a volume was mounted late. What to do: restart the member to use the new directory. The "
+            "data written so far remains in the old directory, hidden under the mount"
         )
 
     def _is_shadowed(self) -> bool:

@@ -37,14 +37,14 @@ async def open_directory(
     """
     waiting = Waiting(ended, on_wait)
     while (directory := await _open_or_create(config, waiting)) is None and not ended.is_set():
-        logger.info("another directory has appeared at %s, as when a volume is mounted late", config.data_dir)
+        logger.info("another directory has appeared at %s, probably a late volume mount", config.data_dir)
     return directory
 
 
 async def _open_or_create(config: ServeConfig, waiting: Waiting) -> DataDirectory | None:
     if set_aside.is_unfinished(config.data_dir):
         with bootstrap.locked(config.data_dir):
-            logger.warning("has finished setting its old data aside, in %s", set_aside.move(config.data_dir))
+            logger.warning("finished moving the old data to %s", set_aside.move(config.data_dir))
     directory = _open_existing(config)
     if directory is not None:
         with ExitStack() as stack:
@@ -91,13 +91,13 @@ def _open_existing(config: ServeConfig) -> DataDirectory | None:
     if not config.is_cluster_given or directory.is_joined:
         return directory
     if config.is_joining or _matches_config(config, directory):
-        _warn_of_other_cluster(config, directory)
+        _warn_if_other_cluster(config, directory)
         return directory
     directory.close()
     if directory.members[directory.identity.node_id].name == config.name:
         raise WrongIdentity(
             f"{config.data_dir} was created or restored with another --initial-cluster-token. What to do: "
-            "start with the token that it had then, or without one if it had none. If it has just been "
+            "start with its original token, or without one if it had none. If it has just been "
             "restored, you can instead restore all members again with this token"
         )
     return None  # the caller reopens it with the configured id, which raises an error naming its owner
@@ -108,7 +108,7 @@ def _warn_if_root(data_dir: str) -> None:
     owner = os.stat(os.path.join(data_dir, IDENTITY)).st_uid
     if owner and os.geteuid() == 0:
         logger.warning(
-            "%s belongs to user %d, who cannot read what root writes there. What to do: stop this member, "
+            "%s belongs to user %d, who cannot read files written by root. What to do: stop this member, "
             "run `chown -R %d %s`, and start it as that user",
             data_dir,
             owner,
@@ -126,7 +126,7 @@ def _matches_config(config: ServeConfig, directory: DataDirectory) -> bool:
     return node_id == config.node_id or (stored.name == config.name and node_id in ids)
 
 
-def _warn_of_other_cluster(config: ServeConfig, directory: DataDirectory) -> None:
+def _warn_if_other_cluster(config: ServeConfig, directory: DataDirectory) -> None:
     """Warn if the directory may belong to another cluster.
 
     Two clusters may have members with the same name, and the same token if none was chosen.
@@ -134,14 +134,14 @@ def _warn_of_other_cluster(config: ServeConfig, directory: DataDirectory) -> Non
     initial = {url for member in directory.members.values() for url in member.peer_urls}
     if initial.isdisjoint(url for member in config.members.values() for url in member.peer_urls):
         logger.warning(
-            "%s began with other addresses (%s) than --initial-cluster names. If it is the right directory, "
-            "and all members have moved, leave that setting out",
+            "%s was created with addresses (%s) that are not in --initial-cluster. If this is the right "
+            "directory and all members have moved, omit that flag",
             config.data_dir,
             format_member_urls(member.peer_urls for member in directory.members.values()),
         )
 
 
-def warn_of_outdated_initial_cluster(config: ServeConfig, directory: DataDirectory) -> None:
+def warn_if_initial_cluster_changed(config: ServeConfig, directory: DataDirectory) -> None:
     """Warn if --initial-cluster was corrected after the first start. Call this while the cluster has not
     formed, because with an outdated list it never will."""
     initial, configured = (
@@ -150,9 +150,9 @@ def warn_of_outdated_initial_cluster(config: ServeConfig, directory: DataDirecto
     )
     if config.is_cluster_given and initial != configured:
         logger.warning(
-            "%s was made for a cluster of %s, and keeps to that, whatever --initial-cluster says now. What "
-            "to do: if that list is wrong, keep this directory aside and start with an empty one, or restore "
-            "the backup again",
+            "%s was created for a cluster of %s, so the current --initial-cluster is ignored. What to do: if "
+            "that list is wrong, move this directory aside and start with an empty one, or restore the "
+            "backup again",
             config.data_dir,
             initial,
         )

@@ -53,7 +53,7 @@ REJECTION_GRACE_S: Final = 5.0
 """How long to retry after a rejection, since a lagging peer may not know yet that this member was added."""
 
 _NO_MAJORITY: Final = (
-    ". An existing cluster admits nobody without a majority. If it has lost its majority for good, "
+    ". An existing cluster needs a majority to admit members. If it has permanently lost its majority, "
     "see `quorumlog manual backup`"
 )
 
@@ -63,10 +63,9 @@ LOG_INTERVAL_S: Final = 10.0
 
 
 class Waiting:
-    """Paces a member's attempts to join, and reports why it is waiting. Setting `ended` ends the wait."""
+    """Paces a member's attempts to join, until `ended` is set. Reports why it is waiting to `on_wait`."""
 
     def __init__(self, ended: asyncio.Event, on_wait: Callable[[str], None]) -> None:
-        """Report each reason for waiting to `on_wait`, which exposes it to health probes."""
         self.ended = ended
         self._on_wait = on_wait
         self._logged = ""
@@ -147,7 +146,7 @@ async def create_directory(config: ServeConfig, waiting: Waiting) -> DataDirecto
     if isinstance(outcome, bootstrap.Place):
         return adopt_identity(config, outcome, discovery.incarnation)
     logger.info(
-        "no data in %s: this member begins a new, empty cluster with the others. If they have lost data, "
+        "no data in %s: this member is forming a new, empty cluster with the others. If they have lost data, "
         "stop them all, and restore a backup (`quorumlog manual backup`)",
         config.data_dir,
     )
@@ -213,7 +212,7 @@ async def _discover(
                 raise error
         advice = _NO_MAJORITY if config.auto_join and outcome.step is bootstrap.Step.WAIT else ""
         await waiting.pause(
-            outcome.reason and f"cannot join the cluster yet, and keeps trying: {outcome.reason}{advice}"
+            outcome.reason and f"cannot join the cluster yet, retrying: {outcome.reason}{advice}"
         )
     return None
 
@@ -222,12 +221,12 @@ def _refusal(config: ServeConfig, decision: bootstrap.Decision) -> ConfigError |
     """Return the error that aborts startup, or None to keep waiting."""
     name, urls = shlex.quote(config.name), config.advertise_peer_urls
     flag = f"--peer-urls {','.join(map(shown_with_tls, urls) if config.peer_tls else urls)}"
-    add = f"add it first (quorumlog member add {name} {flag}), or give all members --auto-join"
+    add = f"add it first (quorumlog member add {name} {flag}), or set --auto-join on all members"
     if decision.step is bootstrap.Step.REFUSE_USED_ID:
         text = (
             f"the cluster refuses this member: {decision.reason} than {config.data_dir}. Its votes and "
-            "acknowledged writes are in that one, so start it there. If that is lost, remove and add the "
-            f"member in one step, by `quorumlog member replace {name} {name} {flag}`, and start it with the "
+            "acknowledged writes are in that directory, so start it there. If that directory is lost, "
+            f"replace the member with `quorumlog member replace {name} {name} {flag}`, and start it with the "
             "same settings. If the others have no majority, see `quorumlog manual backup`"
         )
         return ConfigError([text]) if config.is_joining else IdentityRefused(text)
@@ -249,8 +248,8 @@ def adopt_identity(config: ServeConfig, place: bootstrap.Place, incarnation: int
             write_base(config.data_dir, cluster.application)
         except ValueError as error:
             raise StorageError(
-                f"cluster {cluster.cluster_id:x} says that it was restored, in a way that this version "
-                f"does not know ({error}): use the version of its members"
+                f"cluster {cluster.cluster_id:x} was restored in a format that this version "
+                f"does not recognize ({error}): run the same version as its members"
             ) from error
     else:
         forget_base(config.data_dir)
@@ -269,5 +268,5 @@ def adopt_identity(config: ServeConfig, place: bootstrap.Place, incarnation: int
     )
     is_learner = any(m.is_learner for m in cluster.members if m.node_id == node_id)
     role = "learner" if is_learner else "voter"
-    logger.info("joins cluster %x as member %x (%s)", cluster.cluster_id, node_id, role)
+    logger.info("joining cluster %x as member %x (%s)", cluster.cluster_id, node_id, role)
     return directory

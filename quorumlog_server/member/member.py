@@ -107,7 +107,7 @@ class Member:
     async def _wait_for_space(self, cause: Cause) -> None:
         """Log why this member stopped serving, and wait until it should restart (out_of_space.py)."""
         logger.warning(
-            "this member has stepped aside: %s. It returns by itself when it has room, or when the others "
+            "this member has stepped aside: %s. It will restart once it has space, or when the others "
             "need it. What to do: remove other files from the disk of %s, or enlarge it",
             cause.text,
             self._config.data_dir,
@@ -134,7 +134,7 @@ class Member:
             needed = f"{self._reserve.start_bytes >> 20} MiB"
             logger.warning(
                 "the disk of %s is full, and this member only serves reads. What to do: free %s there, by "
-                "removing other files or enlarging the disk. Then it resumes by itself",
+                "removing other files or enlarging the disk. It will then resume automatically",
                 config.data_dir,
                 needed,
             )

@@ -51,7 +51,6 @@ busy. If the member gives up, their clients never learn whether the writes were 
 
 
 async def start_node(run: Run, directory: DataDirectory) -> tuple[Node, Store]:
-    """Open the state, and start the node that drives it."""
     config, reserve, loop = run.config, run.reserve, asyncio.get_running_loop()
     base = read_base(config.data_dir)
     store = await _open_store(run, directory, base)
@@ -117,7 +116,7 @@ async def _open_store(run: Run, directory: DataDirectory, base: bytes) -> Store:
     try:
         return await asyncio.get_running_loop().run_in_executor(None, open_store)
     except StateWorkStopped as stopped:
-        logger.info("%s; it starts over at the next start", stopped)
+        logger.info("%s; it will start over on the next startup", stopped)
         raise EndedEarly from None
 
 

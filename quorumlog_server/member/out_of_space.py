@@ -181,7 +181,7 @@ async def wait_for_space(
                 if step is Step.REPLACE_STATE:
                     await asyncio.to_thread(_discard_state, directory)
                 if step is not Step.WAIT:
-                    logger.info("this member returns")
+                    logger.info("this member is restarting")
                     return step
             elif now_s() - leader_seen_s >= limit_s:
                 logger.warning("the other members have no leader, and may need this one")
@@ -202,7 +202,7 @@ def _measure(directory: DataDirectory, inspection: Inspection, reserve: DiskRese
 
 def _discard_state(directory: DataDirectory) -> None:
     logger.warning(
-        "discarding the state in %s: a majority has a newer one, which fits on this disk only in its place",
+        "discarding the state in %s: a majority has a newer one, and this disk has no room for both",
         directory.state_path,
     )
     wipe(directory.state_path)
@@ -275,5 +275,5 @@ def _scratch_parent(data_dir: str) -> str:
     device = os.stat(data_dir).st_dev
     others = [directory for directory in _temporary_directories() if os.stat(directory).st_dev != device]
     if not others:
-        raise OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)}, neither in memory nor elsewhere", data_dir)
+        raise OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)}, in memory or on another disk", data_dir)
     return max(others, key=free_bytes)

@@ -42,7 +42,7 @@ from quorumlog_server.faults.client import COMPACT_TIMEOUT_S, SOCKET_NAME
 from quorumlog_server.faults.control import FaultControl, FaultSocket, MemberName, observe
 from quorumlog_server.files.volume import Volume
 from quorumlog_server.member.certificates import check_certificates
-from quorumlog_server.member.data_directory import open_directory, warn_of_outdated_initial_cluster
+from quorumlog_server.member.data_directory import open_directory, warn_if_initial_cluster_changed
 from quorumlog_server.member.join import StoreJoinPolicy
 from quorumlog_server.member.node import LOW_SPACE_LOG_DIVISOR, catch_up, start_node
 from quorumlog_server.member.out_of_space import remove_stale_scratch, report_state_size
@@ -83,7 +83,7 @@ async def start_parts(run: Run) -> None:
     if run.faults is not None:
         await start_fault_injection(run, run.faults, node, store)
     if node.status().missing:
-        warn_of_outdated_initial_cluster(config, directory)
+        warn_if_initial_cluster_changed(config, directory)
     await catch_up(run, node, store)
     run.stack.enter_context(run.host.watching_loop())
     monitor = await serve_clients(run, node, store, probes)
@@ -153,7 +153,7 @@ async def start_fault_injection(run: Run, faults: FaultyTransport, node: Node, s
     await faults_socket.start()
     run.stack.push_async_callback(faults_socket.stop)
     logger.warning(
-        "fault injection is enabled: whoever may write to %s can cut this member off",
+        "fault injection is enabled: anyone with write access to %s can isolate this member",
         os.path.join(run.config.data_dir, SOCKET_NAME),
     )
 
@@ -245,7 +245,7 @@ async def run_coordinator(run: Run, settings: CoordinatorConfig, monitor: Monito
 
 async def publish(run: Run, context: ApiContext, space: SpaceMonitor) -> None:
     """Publish this member's addresses, report it as ready, and start the tasks that need a majority."""
-    notify("STATUS=waiting until a majority of the members runs")
+    notify("STATUS=waiting for a majority of the members to start")
     config = run.config
     listen_urls = config.coordinator.listen_urls if config.coordinator else ()
     coordinator_urls = reachable_urls(listen_urls, config.advertise_client_urls[0])

@@ -146,7 +146,7 @@ class MemberProcess(Host):
     def _on_signal(self, number: int) -> None:
         name = signal.Signals(number).name
         if self._is_signalled:
-            logger.warning("%s again: leaving at once", name)
+            logger.warning("%s again: exiting immediately", name)
             _exit_now(EXIT_FATAL)
         logger.info("%s: stopping", name)
         self._is_signalled = True
@@ -161,8 +161,8 @@ class MemberProcess(Host):
         """
         _force_exit_after(LAST_MESSAGE_S_MAX)
         self._report_error(
-            f"the event loop of the member in {self._config.data_dir} has stood still for {hung_s:.3g} s: "
-            "most likely the disk hangs. Acknowledged writes are on disk; writes that were not answered "
+            f"the event loop of the member in {self._config.data_dir} has been blocked for {hung_s:.3g} s: "
+            "the disk is probably hung. Acknowledged writes are on disk; writes that were not answered "
             "may or may not have been applied. What to do: repair the disk, then start the member again",
         )
         _exit_now(EXIT_FATAL)

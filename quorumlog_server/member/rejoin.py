@@ -83,18 +83,18 @@ async def rejoin(config: ServeConfig, error: Exception, waiting: Waiting) -> Non
             on_dialled=rejoining.learn,
             text=set_aside.WAITS_TO_REJOIN,
         ):
-            place = await _wait_for_place(rejoining, error, volumes, waiting)
+            place = await _wait_for_admission(rejoining, error, volumes, waiting)
         if place is None:
             return
         is_outdated = rejoining.was_evicted and isinstance(error, MemberRemoved) and not owner.is_damaged
         kept = set_aside.move(data_dir, place.node_id if is_outdated else None)
     logger.warning(
-        "member %x is replaced, and its data is set aside in %s, because %s. The cluster has all "
+        "member %x was replaced, and its data is set aside in %s, because %s. The cluster has all "
         "acknowledged writes. %s",
         owner.identity.node_id,
         kept,
         _cause(error),
-        "That directory is deleted once this member has caught up"
+        "That directory will be deleted once this member has caught up"
         if is_outdated
         else "What to do: check this disk, and delete that directory",
     )
@@ -113,7 +113,7 @@ async def delete_outdated(node: Node) -> None:
             except OSError as error:
                 logger.warning("cannot delete the outdated data in %s: %s", path, error)
             else:
-                logger.info("this member has caught up, and has deleted the outdated data in %s", path)
+                logger.info("this member has caught up and deleted the outdated data in %s", path)
 
 
 async def _catch_up(node: Node) -> None:
@@ -155,7 +155,7 @@ def _owner_to_replace(data_dir: str, error: Exception) -> bootstrap.Owner | None
     return owner
 
 
-async def _wait_for_place(
+async def _wait_for_admission(
     rejoining: bootstrap.Rejoining, error: Exception, volumes: Sequence[Volume], waiting: Waiting
 ) -> bootstrap.Place | None:
     while not waiting.ended.is_set():
@@ -167,7 +167,7 @@ async def _wait_for_place(
         if outcome.step is bootstrap.Step.REFUSE_NOT_ADDED:
             raise error
         await waiting.pause(
-            f"cannot use its data directory, because {_cause(error)}. It keeps the directory as it is, and "
+            f"cannot use its data directory, because {_cause(error)}. It leaves the directory unchanged and "
             f"waits to rejoin: {outcome.reason}",
             logging.WARNING,
         )
@@ -177,7 +177,7 @@ async def _wait_for_place(
 def _cause(error: Exception) -> str:
     """Describe the error without its advice, which is for members that do not rejoin."""
     if isinstance(error, MemberRemoved):
-        return "the cluster has replaced that member since"
+        return "the cluster has since replaced that member"
     return str(error).partition(". What to do: ")[0]
 
 
@@ -186,7 +186,7 @@ def _disk_problem(data_dir: str, needed_bytes: int) -> str | None:
     kept = sorted({*set_aside.directories(data_dir)} - {*set_aside.outdated(data_dir).values()})
     if len(kept) >= SET_ASIDE_MAX:
         return (
-            f"it has done so {len(kept)} times, so its disk may be failing. What to do: replace the disk, or "
+            f"it has rejoined {len(kept)} times, so its disk may be failing. What to do: replace the disk or "
             f"delete one of {', '.join(kept)}"
         )
     try:

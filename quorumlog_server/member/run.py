@@ -115,7 +115,7 @@ class Run:
                 async with asyncio.timeout(STOP_S_MAX):
                     await self.stack.aclose()
             except TimeoutError:
-                logger.error("the stop took longer than %g s and was given up", STOP_S_MAX)
+                logger.error("shutdown timed out after %g s", STOP_S_MAX)
                 self.host.abort(self.fatal)
         if isinstance(self.fatal, LogStalled):
             # A normal exit would wait for Python's and LevelDB's threads, which are blocked on the disk.

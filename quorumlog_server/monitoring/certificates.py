@@ -75,7 +75,7 @@ class Certificates:
 
         from quorumlog_server.monitoring.metrics import gauge
 
-        text = "Unix time at which a certificate of this port expires, or one of its CAs."
+        text = "Unix time at which this port's certificate or one of its CAs expires."
         family = GaugeMetricFamily(EXPIRY_METRIC, text, labels=["port", "role", "common_name"])
         expiry_s: dict[Port, float] = {}
         for port, role, certificate in self.expiring():

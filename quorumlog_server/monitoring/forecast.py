@@ -67,7 +67,7 @@ class SpaceForecast:
     def metric(self) -> Metric:
         from prometheus_client.core import GaugeMetricFamily  # imported late: it takes 2 MB of memory
 
-        text = "Time until this member's disk or quota is full at the present growth. Missing without growth."
+        text = "Estimated time until this member's disk or quota is full. Absent if usage is not growing."
         family = GaugeMetricFamily(SPACE_LEFT_METRIC, text, labels=["limit"])
         for limit, left_s in self.left_s().items():
             family.add_metric([limit], round(left_s))

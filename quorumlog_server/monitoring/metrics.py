@@ -44,11 +44,11 @@ OUTSIDER_LABELS: Final = ("kind", "member_id", "address")
 
 _ACK_PREFIX: Final = "quorumlog_ack_"
 _ACK_COUNTERS: Final = {
-    "yes_tx": "Writes that met the ack policy, or their own request. Those that shared an entry count once.",
-    "no_tx": "Writes that did not meet the ack policy, or their own request.",
+    "yes_tx": "Writes that met the ack policy or their requested level. Batched writes count once.",
+    "no_tx": "Writes that did not meet the ack policy or their requested level.",
     "policy_failed_tx": "Applied writes whose clients got an error for lack of acknowledgements.",
     "tx_waits": "Writes that had to wait for acknowledgements after they were applied.",
-    "net_waits": "Reports of the members' progress that arrived while a write waited.",
+    "net_waits": "Replication progress reports received while a write was waiting.",
     "wait_timeouts": "Waits for acknowledgements that timed out.",
     "wait_pos_backtraverse": "Acknowledgements that arrived out of order.",
     "timefunc_failures": "Times that the monotonic clock went backwards.",
@@ -85,7 +85,7 @@ class Metrics:
             ),
             gauge("etcd_server_health_failures", "Number of failed /health checks.", self._health.failures),
             *_health_checks(self._health, checked),
-            gauge(MISSING_METRIC, "Compiled modules that this member runs without.", len(missing_modules())),
+            gauge(MISSING_METRIC, "Compiled modules missing on this member.", len(missing_modules())),
             gauge(
                 "quorumlog_last_backup_timestamp_seconds",
                 "Unix time of the newest complete backup that this member has sent since it started, or 0.",
@@ -93,7 +93,7 @@ class Metrics:
             ),
             gauge(
                 "quorumlog_last_archived_timestamp_seconds",
-                "Unix time when a continuous backup last told this member that it is up to date, or 0.",
+                "Unix time when a continuous backup last reported being up to date to this member, or 0.",
                 self._context.last_archived_unix_s,
             ),
             lost_log_lines(),
@@ -122,7 +122,7 @@ def as_text(metrics: Sequence[Metric]) -> str:
 def _raft(node: Node, version: str) -> Iterator[Metric]:
     status, stats = node.status(), node.stats
     prefix = "etcd_server_"
-    yield gauge(prefix + "has_leader", "Whether this member knows a leader.", status.leader != 0)
+    yield gauge(prefix + "has_leader", "Whether this member has a leader.", status.leader != 0)
     yield gauge(prefix + "is_leader", "Whether this member is the leader.", status.leader == status.node_id)
     yield gauge(
         prefix + "is_learner", "Whether this member is a learner (a non-voting member).", node.is_learner
@@ -143,7 +143,7 @@ def _raft(node: Node, version: str) -> Iterator[Metric]:
     yield gauge(prefix + "proposals_pending", "Proposals without a result yet.", node.proposals_pending)
     yield counter(
         prefix + "proposals_failed",
-        "Writes that timed out with an unknown outcome. Those that shared an entry count once.",
+        "Writes that timed out with an unknown outcome. Batched writes count once.",
         stats.proposals_expired,
     )
     yield counter(prefix + "read_indexes_failed", "Reads that timed out.", stats.reads_expired)
@@ -158,12 +158,10 @@ def _raft(node: Node, version: str) -> Iterator[Metric]:
         "Time from the commit of a write until it is applied. Sampled every half second.",
         times.applied,
     )
-    yield gauge(
-        "quorumlog_log_stalled", "Whether a write of the log or the state is hanging.", status.is_log_stalled
-    )
+    yield gauge("quorumlog_log_stalled", "Whether a log or state write is stalled.", status.is_log_stalled)
     yield gauge(
         "quorumlog_recovering",
-        "Whether this member lost data, and has no vote until it has caught up.",
+        "Whether this member lost data and cannot vote until it has caught up.",
         status.is_recovering,
     )
     member = node.members.get(status.node_id)
@@ -174,8 +172,8 @@ def _raft(node: Node, version: str) -> Iterator[Metric]:
     )
     yield gauge("quorumlog_target_voters", "--target-voters of this member.", node.config.target_voters)
     total, last_unix_s = node.dead_member_removals
-    yield counter("quorumlog_dead_members_removed", "Dead members removed by this one as the leader.", total)
-    yield gauge("quorumlog_dead_member_removed_timestamp_seconds", "When it last removed one.", last_unix_s)
+    yield counter("quorumlog_dead_members_removed", "Dead members that this one removed as leader.", total)
+    yield gauge("quorumlog_dead_member_removed_timestamp_seconds", "Time of the last removal.", last_unix_s)
 
 
 def _disks(node: Node, store: Store) -> Iterator[Metric]:
@@ -194,7 +192,7 @@ def _disks(node: Node, store: Store) -> Iterator[Metric]:
     yield gauge("etcd_mvcc_db_total_size_in_bytes", "Size of the state on disk.", size)
     yield gauge(
         "etcd_mvcc_db_total_size_in_use_in_bytes",
-        "Size of the state on disk without its garbage. The quota applies to this.",
+        "Size of the state on disk, excluding garbage. The quota applies to this.",
         min(store.usage().in_use_bytes, size),
     )
     yield gauge("etcd_debugging_mvcc_current_revision", "Current revision of the store.", store.revision)
@@ -202,16 +200,14 @@ def _disks(node: Node, store: Store) -> Iterator[Metric]:
         "etcd_debugging_mvcc_compact_revision", "Revision of the last compaction.", store.compact_revision
     )
     damage = store.damage
-    yield gauge(
-        "quorumlog_state_damaged_values", "Damaged values that are not repaired yet.", len(damage.values)
-    )
+    yield gauge("quorumlog_state_damaged_values", "Damaged values not yet repaired.", len(damage.values))
     yield gauge(
         "quorumlog_state_corrupt", "1 if the scrub has found a corrupt table.", bool(damage.table_corruption)
     )
     yield counter("quorumlog_state_repaired_values", "Values repaired from other members.", damage.repaired)
     yield gauge(
         "quorumlog_state_last_scrub_timestamp_seconds",
-        "When the scrub last finished reading the whole state; 0 if it has not since the start.",
+        "When the scrub last finished reading the whole state; 0 if it has not since startup.",
         damage.scrubbed_unix_s,
     )
 
@@ -281,7 +277,7 @@ def _network(node: Node) -> Iterator[Metric]:
 def _unreachable_voters(node: Node) -> Metric:
     status = node.status()
     family = GaugeMetricFamily(
-        "quorumlog_voter_unreachable", "Whether this member cannot send to that voter.", labels=["member_id"]
+        "quorumlog_voter_unreachable", "Whether this member cannot reach the voter.", labels=["member_id"]
     )
     for peer, member in node.members.items():
         if peer != node.node_id and not member.is_learner:
@@ -364,7 +360,7 @@ def _buckets(durations: Durations) -> list[tuple[str, float]]:
 def outsider_metrics(stats: TransportStats) -> Iterator[Metric]:
     recent = GaugeMetricFamily(
         OUTSIDER,
-        "A copy of a member, or a member of another cluster, that this member has met lately.",
+        "A duplicate member, or a member of another cluster, recently seen by this member.",
         labels=OUTSIDER_LABELS,
     )
     for outsider in stats.outsiders.recent():
@@ -372,7 +368,7 @@ def outsider_metrics(stats: TransportStats) -> Iterator[Metric]:
     yield recent
     handshakes = CounterMetricFamily(
         "quorumlog_peer_outsider_handshakes",
-        "Handshakes with copies of members, and with members of other clusters.",
+        "Handshakes with duplicate members and members of other clusters.",
         labels=["kind"],
     )
     for kind in OutsiderKind:
@@ -385,7 +381,7 @@ def ack_metrics(context: ApiContext) -> Iterator[Metric]:
     yield gauge(_ACK_PREFIX + "policy_enabled", "Whether an ack policy is on.", stats.status is not None)
     yield gauge(
         _ACK_PREFIX + "policy_suspended",
-        "Whether a recovery has suspended the ack policy, and no operator has decided on it since.",
+        "Whether a recovery has suspended the ack policy, pending an operator's decision.",
         bool(ack_status.suspended_policy(context)),
     )
     if stats.status is not None:
@@ -402,10 +398,10 @@ def _ack_policy(stats: AckStats, names: Mapping[int, str]) -> Iterator[Metric]:
     if health.is_met is None:
         return
     yield gauge(_ACK_PREFIX + "policy_met", "Whether a write would meet the ack policy now.", health.is_met)
-    yield gauge(_ACK_PREFIX + "clients", "Replicas that are up, and count towards the policy.", stats.clients)
+    yield gauge(_ACK_PREFIX + "clients", "Replicas that are up and count towards the policy.", stats.clients)
     blocks = {member: member in health.absent | health.slow for member in names}
     yield _by_member(
-        _ACK_PREFIX + "policy_blocked", "Whether a member keeps the policy unmet.", blocks, names
+        _ACK_PREFIX + "policy_blocked", "Whether a member is blocking the policy.", blocks, names
     )
 
 
@@ -416,7 +412,7 @@ def _ack_waits(stats: AckStats) -> Iterator[Metric]:
     yield counter(_ACK_PREFIX + "no_times", "Times that the ack policy has degraded.", stats.no_times)
     yield counter(
         _ACK_PREFIX + "net_wait_seconds",
-        "Time spent waiting for reports of the members' progress.",
+        "Time spent waiting for replication progress reports.",
         counters.net_wait_time_us / 1e6,
     )
     yield gauge(_ACK_PREFIX + "wait_sessions", "Applied writes that are waiting now.", stats.wait_sessions)
@@ -436,7 +432,7 @@ def _lags(stats: AckStats, names: Mapping[int, str]) -> Iterator[Metric]:
     delays = {member: delay_s for member, delay_s in stats.health.delays_s.items() if member in lags}
     yield _by_member(prefix + "entries", "Entries of the leader's log that a member lacks.", entries, names)
     yield _by_member(prefix + "bytes", "Bytes of the leader's log that a member lacks.", sizes, names)
-    yield _by_member(prefix + "seconds", "How long after a majority a member has a write.", delays, names)
+    yield _by_member(prefix + "seconds", "A member's write delay behind the majority.", delays, names)
 
 
 def _by_member(name: str, text: str, values: Mapping[int, float], names: Mapping[int, str]) -> Metric:

@@ -139,7 +139,7 @@ def listening(server: StoreHttpServer, urls: Iterable[str], tls: ssl.SSLContext 
             try:
                 sockets = listening_sockets(address, reuses_port=False)
             except OSError as error:
-                raise ListenError(f"cannot listen on {address} for monitors: {error.strerror}") from error
+                raise ListenError(f"cannot listen on {address} for metrics: {error.strerror}") from error
             listeners += [
                 Listener(
                     listening,

@@ -51,9 +51,7 @@ def transaction_metrics(stats: Statistics, unix_ms: int) -> Iterator[Metric]:
         "Whether all transactions are paused after a restore from a backup.",
         state.is_paused,
     )
-    yield gauge(
-        _PREFIX + "halted", "Whether transactions wait because no node executes them.", stats.is_halted
-    )
+    yield gauge(_PREFIX + "halted", "Whether no node is executing transactions.", stats.is_halted)
     yield from _unreadable(stats.unreadable)
     yield from _counters(stats.metrics)
     yield from _participants(state.participants, unix_ms)
@@ -63,7 +61,7 @@ def transaction_metrics(stats: Statistics, unix_ms: int) -> Iterator[Metric]:
 def closed_metric(is_closed: bool) -> Metric:
     return gauge(
         "quorumlog_coordinator_closed",
-        "Whether the coordinator refuses its clients for lack of a token file.",
+        "Whether the coordinator rejects clients because it has no token file.",
         is_closed,
     )
 
@@ -71,7 +69,7 @@ def closed_metric(is_closed: bool) -> Metric:
 def _unreadable(problems: Mapping[str, str]) -> Iterator[Metric]:
     yield gauge(_PREFIX + "unreadable_records", "Records that this member has failed to read.", len(problems))
     named = dict.fromkeys(islice(problems.items(), RECORDS_MAX), 1)
-    text = "1 for each of the first of those records."
+    text = "1 for each unreadable record, up to a limit."
     yield gauges(_PREFIX + "unreadable_record", text, ["key", "problem"], named)
 
 
@@ -125,7 +123,7 @@ def workflow_metrics(workers: Mapping[str, int], functions: Sequence[FunctionLoa
     yield gauges(_WORKFLOW_PREFIX + "workers", "Live workers.", ["service"], by_service)
     yield gauge(
         UNSERVED_FUNCTIONS,
-        "Functions that workflows or schedules need, and no live worker defines.",
+        "Functions that workflows or schedules need but no live worker defines.",
         sum(load.is_unserved for load in functions),
     )
     labels = ["service", "function"]

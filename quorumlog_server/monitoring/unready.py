@@ -57,7 +57,7 @@ class Cause(Enum):
     def text(self) -> str:
         return {
             Cause.FULL_DISK: "its disk is nearly full",
-            Cause.NO_ROOM_FOR_SNAPSHOT: "it needs a snapshot, for which its disk has no room",
+            Cause.NO_ROOM_FOR_SNAPSHOT: "its disk has no room for the snapshot that it needs",
             Cause.UNUSABLE_DIRECTORY: "it cannot use its data directory, and waits to rejoin",
         }[self]
 
@@ -96,10 +96,10 @@ class UnreadyStatus:
         by_cause = {(cause.value,): cause is self.cause for cause in Cause}
         return [
             gauges(ASIDE_METRIC, "Whether this member has stepped aside.", ["cause"], by_cause),
-            counter(STEPS_METRIC, "How often this member has stepped aside.", self.steps),
+            counter(STEPS_METRIC, "Times that this member has stepped aside.", self.steps),
             counter(
                 "quorumlog_states_discarded",
-                "How often this member has discarded its state, to make room for a snapshot.",
+                "Times that this member has discarded its state to make room for a snapshot.",
                 self.states_discarded,
             ),
         ]

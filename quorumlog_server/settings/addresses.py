@@ -122,7 +122,7 @@ class Addresses:
         self._check_loopback(
             "listen-client-urls",
             [url for url in urls if not (is_https(url) and verifies_clients)],
-            "clients need no certificate there; they do at https URLs with --trusted-ca-file",
+            "client certificates are required only at https URLs with --trusted-ca-file",
         )
         if self._for_clients.needs_certificate and not (verifies_clients and any(map(is_https, urls))):
             self._reject_options(CLIENT_OPTIONS, "https in --listen-client-urls, and --trusted-ca-file")
@@ -179,11 +179,11 @@ class Addresses:
             if not values["coordinator-token-file"]:
                 self._errors.append(
                     f"--listen-coordinator-urls {url} is not on loopback: without --coordinator-token-file, "
-                    "or https with client certificates, whoever reaches this address could start and stop "
+                    "or https with client certificates, anyone who can reach it could start and stop "
                     "transactions (--insecure allows that)"
                 )
             elif url not in secure:
-                self.warnings.append(f"no TLS at {url}: the coordinator's tokens travel unencrypted")
+                self.warnings.append(f"no TLS at {url}: the coordinator's tokens are sent unencrypted")
         return urls, files if secure else None
 
     def bypasses_store_certificate(
@@ -235,7 +235,7 @@ class Addresses:
         for member, urls in member_urls.items():
             for url in urls:
                 if url in seen:
-                    self._errors.append(f"--initial-cluster: {url} is given twice")
+                    self._errors.append(f"--initial-cluster: {url} is listed twice")
                 seen.add(url)
             if urls:
                 members[member_id(tuple(urls), token)] = InitialMember(member, tuple(sorted(urls)))
@@ -247,8 +247,8 @@ class Addresses:
             self._errors.append(f"--initial-cluster has no member called {name} (the value of --name)")
         elif sorted(member_urls[name]) != sorted(advertised):
             self._errors.append(
-                f"--initial-cluster gives {name} the URLs {','.join(member_urls[name])}, but "
-                f"--initial-advertise-peer-urls are {','.join(advertised)}"
+                f"--initial-cluster lists {name} at {','.join(member_urls[name])}, but "
+                f"--initial-advertise-peer-urls is {','.join(advertised)}"
             )
         return members
 
@@ -309,14 +309,14 @@ class Addresses:
             return parse(f"--{name}", self._values[name])
         for url in listen:
             if _is_wildcard(url):
-                self._errors.append(f"--{name} must be given, since --{listen_name} {url} is a wildcard")
+                self._errors.append(f"--{name} is required, since --{listen_name} {url} is a wildcard")
         return listen
 
     def _check_loopback(self, name: str, urls: Iterable[str], reason: str) -> None:
         for url in urls:
             if not self._is_insecure and not is_loopback(url):
                 self._errors.append(
-                    f"--{name} {url} is not on loopback: {reason}, so whoever reaches this address could "
+                    f"--{name} {url} is not on loopback: {reason}, so anyone who can reach it could "
                     "read and write everything (--insecure allows that)"
                 )
 

@@ -37,14 +37,14 @@ _REMOVED_VARIABLES: Final = (ENV_PREFIX + "UPGRADE_FINISHED", ENV_PREFIX + "UPGR
 of these may expect it to hold back an irreversible step."""
 
 _FILE_BYTES_MAX: Final = 1024 * 1024
-"""A file with every setting has a few kilobytes. A wrong path may name a backup, or an endless device."""
+"""The size limit, in case the path names a backup or /dev/zero. Real files take a few kilobytes."""
 
 _DEEP_KEY: Final = re.compile(
     r"""(?m)(?:^|[\[{,])(?:[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+\.){128}"""
 )
 """A dotted key with more parts than even a host name can have. tomllib parses it in quadratic time."""
 
-_TOML_PLACE: Final = re.compile(r"\(at line ([0-9]+), column ([0-9]+)\)")
+_TOML_POSITION: Final = re.compile(r"\(at line ([0-9]+), column ([0-9]+)\)")
 
 
 class Option(NamedTuple):
@@ -152,7 +152,7 @@ def read_file(path: str, setting: str, errors: list[str]) -> ConfigFile | None:
             data = file.read(_FILE_BYTES_MAX + 1)
         if len(data) <= _FILE_BYTES_MAX:
             return ConfigFile(path, source, files.decoded(data))
-        errors.append(f"{source}: too large for a settings file, whose limit is {_FILE_BYTES_MAX >> 20} MiB")
+        errors.append(f"{source}: too large for a settings file (the limit is {_FILE_BYTES_MAX >> 20} MiB)")
     except OSError as error:
         errors.append(f"{source}: {error.strerror or error}")
     except ValueError as error:
@@ -170,7 +170,7 @@ def own_settings(
     """Return the text of each setting that a flag, a QUORUMLOG_* variable or the TOML file provides."""
     from_file = _read_toml(file, options, errors) if file else {}
     errors += [
-        f"{name}: this setting was removed, since new features switch on by themselves. What to do: unset it"
+        f"{name}: this setting was removed; new features are enabled automatically. What to do: unset it"
         for name in _REMOVED_VARIABLES
         if read_variable(environ, name)
     ]
@@ -192,7 +192,7 @@ def with_defaults(
     values = {option.name: provided.get(option.name, option.default) for option in options}
     invalid = [option for option, text in values.items() if not _is_text(text)]
     if invalid:
-        errors += [f"--{option} {values[option]!r}: must be UTF-8 without a zero byte" for option in invalid]
+        errors += [f"--{option} {values[option]!r}: must be UTF-8 without NUL bytes" for option in invalid]
         raise ConfigError(errors)
     return values
 
@@ -207,9 +207,9 @@ def _read_toml(file: ConfigFile, options: Sequence[Option], errors: list[str]) -
     values = {}
     for key, value in content.items():
         if key not in known:
-            errors.append(f"{file.source}: no setting is called {key}{did_you_mean(key, known)}")
+            errors.append(f"{file.source}: unknown setting {key}{did_you_mean(key, known)}")
         elif (setting := as_text(value)) is None:
-            errors.append(f"{file.source}: {key} must be a text, a number or a list of texts")
+            errors.append(f"{file.source}: {key} must be a string, a number or a list of strings")
         else:
             values[key] = setting
     return values
@@ -217,10 +217,10 @@ def _read_toml(file: ConfigFile, options: Sequence[Option], errors: list[str]) -
 
 def _quotes_hint(text: str, error: str) -> str:
     """Return a correction hint if there are typographic quotes at the error's location."""
-    place = _TOML_PLACE.search(error)
-    if place is None:
+    position = _TOML_POSITION.search(error)
+    if position is None:
         return ""
-    meant = intended_quoting(text.splitlines()[int(place[1]) - 1][int(place[2]) - 1 :])
+    meant = intended_quoting(text.splitlines()[int(position[1]) - 1][int(position[2]) - 1 :])
     return f": typographic quotes; did you mean {meant}?" if meant else ""
 
 

@@ -135,7 +135,7 @@ class EtcdView:
         """Return the current view (`coordinator.cluster.Observer`). Raises NotFound if access is denied."""
         refusals = [error for error in self._errors.values() if isinstance(error, RequestRefused)]
         if refusals and not self.statuses:
-            raise NotFound(f"etcd does not tell this process the state of its members: {refusals[0].message}")
+            raise NotFound(f"etcd denies this process access to its members' status: {refusals[0].message}")
         statuses = {status.header.member_id: status for status in self.statuses.values()}
         term = max((status.raft_term for status in statuses.values()), default=0)
         leader = max((status.leader for status in statuses.values() if status.raft_term == term), default=0)

@@ -317,7 +317,7 @@ async def test_wrong_settings_for_the_cluster_are_refused_at_the_first_start(
     cluster.start(new, initial_cluster=nobody)
 
     async def waits() -> bool:
-        return "cannot join the cluster yet, and keeps trying: 127.0.0.1:1" in member.log_tail()
+        return "cannot join the cluster yet, retrying: 127.0.0.1:1" in member.log_tail()
 
     await wait_until(waits, "it says that it waits")
     assert await cluster.stop(new) == 0

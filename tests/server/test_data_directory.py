@@ -49,7 +49,7 @@ async def test_a_directory_that_may_be_another_clusters_is_named(
     await opened_by(config(tmp_path, "n3", URL["moved"]))
     assert not caplog.records
     await opened_by(config(tmp_path, "n3", URL["moved"], f"n3={URL['moved']}"))
-    assert f"{tmp_path} began with other addresses ({URL['n1']}, " in caplog.text
+    assert f"{tmp_path} was created with addresses ({URL['n1']}, " in caplog.text
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="this is about root")
@@ -80,7 +80,7 @@ async def test_the_data_of_another_member_are_refused(tmp_path: Path, name: str,
 async def test_a_partly_made_new_cluster_must_be_completed(tmp_path: Path) -> None:
     (tmp_path / "old-cluster-1" / "new").mkdir(parents=True)
     (tmp_path / "old-cluster-1" / "identity.json").touch()
-    with pytest.raises(StorageError, match="by quorumlog force-new-cluster"):
+    with pytest.raises(StorageError, match="with quorumlog force-new-cluster"):
         await opened_by(config(tmp_path, "n3", URL["n3"]))
 
 
@@ -91,7 +91,7 @@ async def test_an_interrupted_join_does_not_make_a_founder_look_restored(tmp_pat
 
 
 def test_at_the_first_start_the_list_must_fit(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="--initial-advertise-peer-urls are"):
+    with pytest.raises(ConfigError, match="--initial-advertise-peer-urls is"):
         config(tmp_path, "n3", URL["moved"])
     with pytest.raises(ConfigError, match="has no member called n4"):
         config(tmp_path, "n4", URL["n3"])
@@ -119,7 +119,7 @@ async def test_a_list_that_was_corrected_after_the_first_start(
             )
             async with running(config_for(tmp_path, *flags)):
                 await until(lambda: "listens for clients" in caplog.text, "it has started")
-        assert (f"{tmp_path} was made for a cluster of " in caplog.text) == is_outdated
+        assert (f"{tmp_path} was created for a cluster of " in caplog.text) == is_outdated
 
 
 def test_each_member_of_a_restored_cluster_bounds_the_revisions_of_the_backup(tmp_path: Path) -> None:

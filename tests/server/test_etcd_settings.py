@@ -163,7 +163,7 @@ def test_the_yaml_file(name: str) -> None:
     config = from_yaml(text, name=name)
     assert quiet(config) == settings(*as_flags(MEMBER), *more, "--client-cert-allowed-cn=d")
     assert config.client_tls.restrictions.common_names == ("d",)
-    assert f"debug in {name} is unknown, and has no effect" in config.warnings
+    assert f"debug in {name} is unknown and has no effect" in config.warnings
     assert settings(env={"ETCD_CONFIG_FILE": name}) == config
 
 
@@ -178,7 +178,7 @@ def test_the_yaml_file(name: str) -> None:
         ("client-transport-security: yes", "must be a mapping"),
         ("peer-transport-security: {auto-tls: true}", "peer-transport-security.auto-tls in e.yml is not sup"),
         ("discovery-srv: example.com", "--initial-cluster"),
-        ("name: [[a]]", "must be a text"),
+        ("name: [[a]]", "must be a string"),
         ("name: a\n b: [", "not YAML: mapping values are not allowed here (at line 2)"),
         ("name: 2020-13-45", "not YAML"),
         ("name: !!python/name:os.getcwd", "not YAML"),
@@ -281,7 +281,7 @@ def test_a_member_that_was_restored_alone_is_named_although_its_cluster_is_said_
 ) -> None:
     start(settings("--data-dir=from-variables"))
     start(settings(env=VARIABLES | {"ETCD_INITIAL_CLUSTER_STATE": "existing"}))
-    assert "began with other addresses (http://localhost:2380)" in caplog.text
+    assert "was created with addresses (http://localhost:2380)" in caplog.text
 
 
 # Members without the marker ----------------------------------------------------------------------------

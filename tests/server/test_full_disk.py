@@ -110,5 +110,5 @@ def test_there_may_be_no_place_for_temporary_files(tmp_path: Path, monkeypatch: 
     monkeypatch.setattr(tempfile, "_candidate_tempdir_list", list)
     monkeypatch.setattr(out_of_space, "_SHARED_MEMORY_DIR", str(tmp_path / "missing"))
     out_of_space.remove_stale_scratch(str(tmp_path))
-    with pytest.raises(OSError, match="neither in memory nor elsewhere"):
+    with pytest.raises(OSError, match="in memory or on another disk"):
         out_of_space._scratch_parent(str(tmp_path))

@@ -437,7 +437,7 @@ async def test_a_disk_that_keeps_damaging_files_is_left_to_an_operator(pods: Pod
         (data_dir / name).write_text("damaged")
         pods.start("n3")
         if number == 3:
-            await pods.logs("it has done so 3 times")
+            await pods.logs("it has rejoined 3 times")
             shutil.rmtree(data_dir / "set-aside-2")
         await pods.ready("n3")
         await assert_has_data(pods, "n3")
@@ -454,7 +454,7 @@ async def test_a_volume_that_returns_after_its_member_was_replaced_rejoins(pods:
     volume.rename(pods.path / "n3")
     await pods.serve("n3")
     await assert_has_data(pods, "n3")
-    assert "the cluster has replaced that member since" in pods.log
+    assert "the cluster has since replaced that member" in pods.log
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])

@@ -244,6 +244,6 @@ async def test_a_member_without_a_state_waits_until_a_snapshot_fits(trio: Trio) 
             await client.put(f"k/{number}", os.urandom(MIB // 8))
     trio.disk_bytes["n3"] = 30 * MIB
     await trio.stacks["n3"].enter_async_context(running(trio.configs["n3"]))
-    await trio.shows("n3", "/readyz", "it needs a snapshot, for which its disk has no room")
+    await trio.shows("n3", "/readyz", "its disk has no room for the snapshot that it needs")
     trio.disk_bytes["n3"] = 60 * MIB
     await trio.shows("n3", "/readyz", "200 OK")

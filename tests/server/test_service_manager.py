@@ -47,7 +47,7 @@ async def test_a_member_is_ready_once_it_serves_and_not_before(
     publish = parts.publish_member
 
     async def publish_and_look(*arguments: Any, **more: Any) -> None:
-        assert await told(manager) == ["STATUS=waiting until a majority of the members runs"]
+        assert await told(manager) == ["STATUS=waiting for a majority of the members to start"]
         await publish(*arguments, **more)
         with pytest.raises(BlockingIOError):
             manager.recv(1000)

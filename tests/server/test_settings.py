@@ -79,7 +79,7 @@ def test_the_target_number_of_voters() -> None:
 
 def test_a_successor_may_be_listed_at_the_address_of_its_predecessor() -> None:
     successor = [*THREE, "--listen-peer-urls=http://localhost:4", "--auto-join"]
-    assert "--initial-cluster gives n1 the URLs" in faults(*successor)[0]
+    assert "--initial-cluster lists n1 at" in faults(*successor)[0]
     assert not settings(*successor, "--target-voters=3").node_id
     assert settings(*THREE, "--auto-join", "--target-voters=3").node_id == settings(*THREE).node_id
 
@@ -299,7 +299,7 @@ def test_a_mistyped_key_in_a_file_gets_a_suggestion(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text('data_dir = "d"\n')
     (fault,) = faults("--config-file", str(file))
-    assert fault.endswith("no setting is called data_dir: did you mean 'data-dir'?")
+    assert fault.endswith("unknown setting data_dir: did you mean 'data-dir'?")
 
 
 def test_typographic_quotes_in_a_file_are_named(tmp_path: Path) -> None:
@@ -408,7 +408,7 @@ def test_all_errors_are_reported_at_once(tmp_path: Path) -> None:
     )
     text = "\n".join(found)
     for part in (
-        "no setting is called nmae",
+        "unknown setting nmae",
         "insecure must be",
         "--name 'a,b'",
         "--listen-client-urls: bad URL '127.0.0.1:1'",
@@ -432,7 +432,7 @@ def test_all_errors_are_reported_at_once(tmp_path: Path) -> None:
         (["--listen-client-urls", "http://0.0.0.0:2379"], "not on loopback"),
         (["--listen-peer-urls", "http://10.1.2.3:2380"], "not on loopback"),
         (["--listen-client-urls", "http://example.org:2379"], "not on loopback"),
-        (["--insecure", "--listen-client-urls", "http://[::]:2379"], "--advertise-client-urls must be given"),
+        (["--insecure", "--listen-client-urls", "http://[::]:2379"], "--advertise-client-urls is required"),
         (
             ["--listen-client-urls", "https://127.0.0.1:1", "--key-file", "k"],
             "needs --cert-file and --key-file",
@@ -444,13 +444,13 @@ def test_all_errors_are_reported_at_once(tmp_path: Path) -> None:
             [*THREE, "--listen-peer-urls", "https://127.0.0.1:2380", *PEERS],
             "some peer URLs are https and some http",
         ),
-        (["--listen-client-urls", "https://10.0.0.1:1", *CERTIFICATE], "clients need no certificate there"),
-        (["--listen-client-urls", "http://10.0.0.1:1", *CLIENTS_TOO], "clients need no certificate there"),
+        (["--listen-client-urls", "https://10.0.0.1:1", *CERTIFICATE], "certificates are required only"),
+        (["--listen-client-urls", "http://10.0.0.1:1", *CLIENTS_TOO], "certificates are required only"),
         (["--listen-client-urls", " , "], "--listen-client-urls is empty"),
         (["--election-timeout", "400"], "at least 5 times"),
         (["--initial-cluster", "other=http://localhost:2380"], "no member called default"),
-        (["--name", "n1", "--initial-cluster", f"n1={N1}"], "--initial-advertise-peer-urls are"),
-        ([*THREE, "--initial-cluster", f"n1={N1},n2={N1}"], "is given twice"),
+        (["--name", "n1", "--initial-cluster", f"n1={N1}"], "--initial-advertise-peer-urls is"),
+        ([*THREE, "--initial-cluster", f"n1={N1},n2={N1}"], "is listed twice"),
         (["--config-file", "/nonexistent.toml"], "No such file"),
         (["--max-request-bytes", "99999999"], "--max-request-bytes"),
         (["--max-txn-ops", "-1"], "--max-txn-ops"),

@@ -107,8 +107,8 @@ coordinator.warn_if_limit_low = lambda: [coordinator.logger.warning("x" * 70_000
     [
         ("raise OSError('the disk failed')", "quorumlog serve: the disk failed"),
         ("self.abort(OSError('the disk hangs'))", "quorumlog serve: the disk hangs"),
-        ("self._exit_on_stall(60)", "has stood still for 60 s"),
-        ("self._on_signal(15); self._on_signal(15)", "SIGTERM again: leaving at once"),
+        ("self._exit_on_stall(60)", "has been blocked for 60 s"),
+        ("self._on_signal(15); self._on_signal(15)", "SIGTERM again: exiting immediately"),
         ("raise KeyError('a bug')", "KeyError: 'a bug'"),
     ],
 )

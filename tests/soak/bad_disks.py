@@ -48,7 +48,7 @@ async def befall(cluster: LocalCluster, load: Workload, index: int, fault: Fault
     if fault == HANGS:
         await _hang(cluster, load, index)
     elif fault == STANDS:
-        await hang(cluster, index, "write", state_logs(cluster.members[index]), "has stood still for")
+        await hang(cluster, index, "write", state_logs(cluster.members[index]), "has been blocked for")
         cluster.start(index)
     else:
         await (strike(cluster, index, fault) if isinstance(fault, Fault) else cut_short(cluster, index))
@@ -81,7 +81,7 @@ async def _stop_hanging(cluster: LocalCluster, index: int) -> None:
         os.kill(member.pid, signal.SIGTERM)
 
         async def has_given_up() -> bool:
-            return b"was given up" in member.log_path.read_bytes()
+            return b"shutdown timed out" in member.log_path.read_bytes()
 
         await wait_until(has_given_up, "it gives the stop up", 30.0)
     status = await cluster.wait_exit(index)

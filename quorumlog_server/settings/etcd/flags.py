@@ -38,11 +38,11 @@ _BBOLT: Final = NoEffect("the state is in LevelDB")
 _BBOLT_SWITCH: Final = _BBOLT._replace(is_switch=True)
 _TIMING: Final = NoEffect("this timing is fixed")
 _SOCKET: Final = NoEffect("socket options are fixed", is_switch=True)
-_STDERR: Final = NoEffect("the log is text on standard error")
+_STDERR: Final = NoEffect("logs are always written to standard error as text")
 _V2: Final = NoEffect("there is no v2 API, and its clients will fail")
 _UNUSED: Final = NoEffect("it belongs to a feature that quorumlog does not have")
 _UNUSED_SWITCH: Final = _UNUSED._replace(is_switch=True)
-_HASHES: Final = NoEffect("members compare their states at every --corrupt-check-time")
+_HASHES: Final = NoEffect("members compare their states every --corrupt-check-time")
 _LEASES: Final = NoEffect("the remaining time of leases is always replicated", is_switch=True)
 _LOOPBACK_CLIENT: Final = NoEffect("the JSON gateway needs no certificate of its own")
 _DISCOVERY: Final = Refused("there is no discovery; list the members in --initial-cluster")
@@ -69,7 +69,7 @@ FLAGS: Final[Mapping[str, Treatment]] = {
     "name": _SAME,
     "data-dir": _SAME,
     "wal-dir": Refused(
-        f"the Raft log is in the directory `log` of --data-dir, where you may mount a disk. If etcd has "
+        f"the Raft log is in the `log` subdirectory of --data-dir, where you can mount a disk. If etcd has "
         f"data, {HOW_TO_MIGRATE}"
     ),
     "snapshot-count": _LOG,
@@ -82,7 +82,7 @@ FLAGS: Final[Mapping[str, Treatment]] = {
     "listen-peer-urls": _SAME,
     "listen-client-urls": _SAME,
     "listen-client-http-urls": Refused(
-        "--listen-client-urls always serve both gRPC and HTTP; for monitors there is --listen-metrics-urls"
+        "--listen-client-urls always serve both gRPC and HTTP; use --listen-metrics-urls for monitoring"
     ),
     "quota-backend-bytes": _SAME,
     "backend-bbolt-freelist-type": _BBOLT,
@@ -140,7 +140,7 @@ FLAGS: Final[Mapping[str, Treatment]] = {
     "client-crl-file": _SAME,
     "client-cert-allowed-hostname": _SAME,
     "trusted-ca-file": _SAME,
-    "auto-tls": _only_false("no certificates are generated; give --cert-file and --key-file"),
+    "auto-tls": _only_false("no certificates are generated; set --cert-file and --key-file"),
     "peer-cert-file": _SAME,
     "peer-key-file": _SAME,
     "peer-client-cert-auth": _SAME,
@@ -148,7 +148,7 @@ FLAGS: Final[Mapping[str, Treatment]] = {
     "peer-cert-allowed-cn": _SAME,
     "peer-cert-allowed-hostname": _SAME,
     "peer-auto-tls": _only_false(
-        "no certificates are generated; give --peer-cert-file, --peer-key-file and --peer-trusted-ca-file"
+        "no certificates are generated; set --peer-cert-file, --peer-key-file and --peer-trusted-ca-file"
     ),
     "peer-client-cert-file": _ONE_CERTIFICATE,
     "peer-client-key-file": _ONE_CERTIFICATE,
@@ -164,18 +164,18 @@ FLAGS: Final[Mapping[str, Treatment]] = {
     "cipher-suites": _SAME,
     "tls-min-version": _SAME,
     "tls-max-version": _SAME,
-    "cors": Refused("no CORS headers are sent, to any origin; a reverse proxy can add them", ("*",)),
+    "cors": Refused("no CORS headers are sent to any origin; a reverse proxy can add them", ("*",)),
     "host-whitelist": Refused(
-        "the header Host is not checked; use https with --trusted-ca-file, or a reverse proxy", ("*",)
+        "the Host header is not checked; use https with --trusted-ca-file, or a reverse proxy", ("*",)
     ),
     # Authentication
     "auth-token": Refused(
-        "tokens are always signed with the cluster's own key, and valid at all members; --auth-token-ttl "
-        "says for how long",
+        "tokens are always signed with the cluster's own key and are valid on all members; --auth-token-ttl "
+        "sets their lifetime",
         ("simple",),
     ),
     "bcrypt-cost": Refused(
-        "new passwords are hashed with the cost 10, and no more", tuple(str(cost) for cost in range(4, 11))
+        "new passwords are always hashed with a cost of 10", tuple(str(cost) for cost in range(4, 11))
     ),
     "auth-token-ttl": _SAME,
     # Monitoring, logging and tracing
@@ -199,7 +199,7 @@ FLAGS: Final[Mapping[str, Treatment]] = {
     "enable-v2": _V2._replace(is_switch=True),
     "experimental-enable-v2v3": _V2,
     "v2-deprecation": _UNUSED,
-    "proxy": Refused("a member cannot be a proxy; run `etcd grpc-proxy` before it", ("off", "false")),
+    "proxy": Refused("a member cannot be a proxy; run `etcd grpc-proxy` in front of it", ("off", "false")),
     "proxy-failure-wait": _UNUSED,
     "proxy-refresh-interval": _UNUSED,
     "proxy-dial-timeout": _UNUSED,

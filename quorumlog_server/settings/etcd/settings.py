@@ -169,18 +169,18 @@ def _from_environment(
     )
     if variables and ignores_variables(native_dir):
         findings.warnings.append(
-            f"{_sources(variables)}: ignored, because {native_dir} was made by a release that did not read "
-            f"them. To use them, create the file {os.path.join(native_dir, MARKER_NAME)}: see {_MANUAL}"
+            f"{_sources(variables)}: ignored, because {native_dir} was created by a release that did not "
+            f"read them. To use them, create {os.path.join(native_dir, MARKER_NAME)}: see {_MANUAL}"
         )
         if is_moved and has_member(etcd_dir) and not ignores_variables(etcd_dir):
             findings.errors.append(
-                f"{native_dir} has a member that ignores etcd's variables, but they name another, in "
+                f"{native_dir} has a member that ignores etcd's variables, but they point to another in "
                 f"{etcd_dir}. What to do: choose one with --data-dir"
             )
         return {}
     if is_moved:
         local.warnings.append(
-            f"etcd's variables name {etcd_dir}, so the member in {native_dir} is not started"
+            f"etcd's variables point to {etcd_dir}, so the member in {native_dir} is not started"
         )
     findings.errors.extend(local.errors)
     findings.warnings.extend(local.warnings)
@@ -228,8 +228,8 @@ def read_yaml(file: ConfigFile, own_names: Collection[str], findings: Findings) 
         content = yaml.safe_load(file.text)
     except (yaml.YAMLError, ValueError, RecursionError) as error:
         mark = getattr(error, "problem_mark", None)
-        place = f": {getattr(error, 'problem', '')} (at line {mark.line + 1})" if mark else ""
-        findings.errors.append(f"{file.source}: not YAML{place}")
+        position = f": {getattr(error, 'problem', '')} (at line {mark.line + 1})" if mark else ""
+        findings.errors.append(f"{file.source}: not YAML{position}")
         return {}
     if not isinstance(content, dict | None):
         findings.errors.append(f"{file.source}: not a mapping of settings")
@@ -240,7 +240,7 @@ def read_yaml(file: ConfigFile, own_names: Collection[str], findings: Findings) 
             value = f"{value / 1e9:.9f}s"
         text = as_text(value)
         if text is None:
-            findings.errors.append(f"{file.source}: {key} must be a text, a number or a list of texts")
+            findings.errors.append(f"{file.source}: {key} must be a string, a number or a list of strings")
         elif text:
             settings[flag] = SourcedValue(text, f"{key} in {file.path}")
     return settings
@@ -280,6 +280,6 @@ def _report_unknown(file: ConfigFile, key: str, findings: Findings) -> None:
 
     nearest = difflib.get_close_matches(key.lower(), [*FLAGS, *_SECTIONS], n=1, cutoff=0.8)
     if nearest and not isinstance(FLAGS.get(nearest[0], Implemented()), NoEffect):
-        findings.errors.append(f"{file.source}: no setting is called {key}: did you mean '{nearest[0]}'?")
+        findings.errors.append(f"{file.source}: unknown setting {key}: did you mean '{nearest[0]}'?")
     else:
-        findings.warnings.append(f"{key} in {file.path} is unknown, and has no effect")
+        findings.warnings.append(f"{key} in {file.path} is unknown and has no effect")
