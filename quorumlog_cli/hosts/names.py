@@ -66,7 +66,7 @@ def normalize_address(text: str) -> str:
         ip = ipaddress.ip_address(text.removeprefix("[").removesuffix("]"))
     except ValueError:
         raise ValueError(
-            f"{text!r} is not a host name or an IP address: give each host as an argument of its own, "
+            f"{text!r} is not a host name or an IP address: pass each host as a separate argument, "
             "without a scheme, user or port"
         ) from None
     if ip.is_unspecified or ip.is_multicast or "%" in text:

@@ -196,13 +196,13 @@ class LocalCluster:
     async def _start(self) -> None:
         directory = self._directory or self._resources.enter_context(scratch_directory())
         if (directory / "n1").exists():
-            raise ValueError(f"{directory} has the files of another cluster")
+            raise ValueError(f"{directory} contains another cluster's files")
         disk.check_space(directory, self._size, self._flags)
         self._processes = self._resources.enter_context(Nodes(directory, self._size))
         members = self._processes.members
         self.nodes = tuple(map(LocalNode, members))
         for node in self.nodes:
-            on_loss = partial(self._note, f"a response of {node} was lost")
+            on_loss = partial(self._note, f"a response from {node} was lost")
             ports = node.direct.client_port, node.direct.coordinator_port
             self._client_links[node] = [
                 ClientLink(port + _PROXY_PORT_OFFSET, port, on_loss, lambda: self._interceptor)
@@ -264,7 +264,7 @@ class LocalCluster:
     def participant_url(self, url: str) -> str:
         """Put the HTTP service at `url` behind a proxy, and return the URL to use in transactions instead.
 
-        The search for faults then injects faults into calls to that service. Otherwise the proxy only
+        The fault search then injects faults into calls to that service. Otherwise the proxy only
         forwards. The path is kept, and the service need not be running yet.
         """
         self._validate_nodes()
@@ -345,7 +345,7 @@ class LocalCluster:
         self._validate_nodes(*named)
         sides = [side for side in (*sides, [node for node in self.nodes if node not in named]) if side]
         if len(sides) < 2 or len(set(named)) < len(named):
-            raise ValueError(f"a partition needs at least two groups without a common node, not {sides}")
+            raise ValueError(f"a partition needs at least two disjoint groups, not {sides}")
         self._note("partition " + " | ".join(" ".join(map(str, side)) for side in sides))
         self._peer_links.inject(faults.partition([self._members(*side) for side in sides]))
 
@@ -366,7 +366,7 @@ class LocalCluster:
     def flaky(self, node: LocalNode, loss_percent: float) -> None:
         """Drop a random share of the messages between a node and the others. 0 removes the loss."""
         percent = f"{loss_percent:g}%"
-        self._inject(f"drop {percent} of the messages of {node}", faults.flaky, *self._members(node), percent)
+        self._inject(f"drop {percent} of {node}'s messages", faults.flaky, *self._members(node), percent)
 
     def force_snapshot(self, node: LocalNode, **options: Any) -> None:
         """Isolate a node until `heal`, and make the others compact their logs, so that it needs a snapshot to
@@ -419,7 +419,7 @@ class LocalCluster:
             raise ValueError(f"operation must be one of {', '.join(OPERATIONS)}, not {operation!r}")
         key = None if key is None else to_bytes("key", key)
         loss = Loss(to_bytes("containing", containing), operation, key, hang, repeat)
-        self._log_action(f"lose {'every' if repeat else 'the next'} response of", *nodes)
+        self._log_action(f"lose {'every' if repeat else 'the next'} response from", *nodes)
         self._change_client_links(nodes, lambda link: link.lose(loss))
         self._losses.append((loss, extract_stack(limit=2)[0]))
         return loss.happened
@@ -458,7 +458,7 @@ class LocalCluster:
                 self.restart(node)
 
     def without_faults(self) -> WithoutFaults:
-        """Exempt a test's setup or checks from the search for faults: `with cluster.without_faults():`.
+        """Exempt a test's setup or checks from the fault search: `with cluster.without_faults():`.
 
         Entering waits for any fault that the search injected to end, so use `async with` in a coroutine. A
         partition heals at that point. Within the block, no client's requests are faulted; only watches and
@@ -488,14 +488,13 @@ class LocalCluster:
             warnings.warn(StaleRead(stale_reads), stacklevel=2)
 
     def _warn_of_missed_faults(self) -> None:
-        """Warn about each `lose_response` call that had no effect."""
         __tracebackhide__ = True
         losses, self._losses = self._losses, []
         for loss, caller in losses:
             if not loss.happened.is_set():
-                text = "lose_response lost no response, because no request matched"
+                text = "lose_response had no effect, because no request matched"
                 if loss.pattern:
-                    text += ". `containing` finds no keys in JSON and no methods in gRPC: "
+                    text += ". `containing` cannot match JSON keys or gRPC methods: "
                     text += "use `key` and `operation`"
                 FaultNotInjected(text).warn_at(caller.filename, caller.lineno or 0)
 

@@ -74,7 +74,7 @@ class Piece(NamedTuple):
 class Received(NamedTuple):
     """The result of parsing a chunk of bytes from the server."""
 
-    begun: list[Sent]
+    started: list[Sent]
     """The requests whose responses start in this chunk."""
     completed: list[tuple[Sent, Response]]
     """The messages that end in this chunk, each with its request."""
@@ -272,7 +272,7 @@ class _Http2:
                 headers.update(self._server_headers.feed(frame))
             is_last = frame.kind == _HEADERS and frame.flags & _END_STREAM
             if (frame.kind == _DATA or is_last) and (stream := self.streams.get(frame.stream)):
-                result.begun.extend(stream.unanswered)
+                result.started.extend(stream.unanswered)
                 stream.unanswered = []
                 if not is_last:
                     stream.received += frame.content

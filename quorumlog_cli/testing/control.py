@@ -82,7 +82,7 @@ async def wait_until_caught_up(nodes: Sequence[Node]) -> None:
     running = [node for node in nodes if node.state == "running"]
     for number, answer in (await probe.query_all(running, TIMEOUT_S, linearizable=True)).items():
         if isinstance(answer, probe.NotServing):
-            raise ClusterError(f"n{number} does not serve: {answer.reason}")
+            raise ClusterError(f"n{number} is not serving: {answer.reason}")
 
 
 async def empty_store(nodes: Sequence[Node]) -> int:
@@ -113,7 +113,7 @@ async def move_leader(nodes: Sequence[Node], target: Node, options: dict[str, An
                         raise ClusterError(f"cannot move leadership to {target.name}: {error}") from error
             return leader == target
 
-        await wait_until(try_transfer, f"{target.name} leads", TIMEOUT_S)
+        await wait_until(try_transfer, f"{target.name} is the leader", TIMEOUT_S)
 
 
 async def compact_logs(nodes: Sequence[Node], lagging: Node, options: dict[str, Any]) -> None:
@@ -143,6 +143,6 @@ async def _observe(nodes: Sequence[Node], name: str) -> list[int]:
     for node in nodes:
         answer = answers.get(node)
         if not isinstance(answer, dict) or not answer.get("ok"):
-            raise ClusterError(f"{node.name} does not report its state: {answer}")
+            raise ClusterError(f"{node.name} did not report its state: {answer}")
         values.append(answer["raft"][name])
     return values

@@ -44,7 +44,7 @@ class Inconclusive(AssertionError):
     """The history could not be checked, so it may or may not be linearizable."""
 
     def __str__(self) -> str:
-        return f"cannot judge whether the history is linearizable: {super().__str__()}"
+        return f"cannot determine whether the history is linearizable: {super().__str__()}"
 
 
 async def check(recorder: Recorder, client: Client) -> str | None:
@@ -67,7 +67,7 @@ async def check(recorder: Recorder, client: Client) -> str | None:
     if recorder.omissions:
         raise Inconclusive(f"the checker does not support {', or '.join(sorted(recorder.omissions))}")
     if not any(call.outcome == "ok" for call in calls):
-        raise Inconclusive("no call succeeded. Only those of `client()` and `async_client()` are recorded")
+        raise Inconclusive("no call succeeded. Only `client()` and `async_client()` calls are recorded")
     await asyncio.to_thread(judge, calls, final_reads, changes, live_leases, recorder.start_revision)
     current = [call for call in calls if call.id not in recorder.historical_reads]
     return await asyncio.to_thread(describe_stale_reads, current, changes or {})
@@ -122,8 +122,8 @@ def judge(
         raise Inconclusive(f"the store has compacted the revisions that might explain this:\n{text}")
     if violations[0].kind == "gap":
         raise Inconclusive(
-            "either a client that is not recorded wrote to the same keys, or a write was applied twice, or "
-            f"although it was refused:\n{text}"
+            "either an unrecorded client wrote to the same keys, or a write was applied twice, or "
+            f"a refused write was applied:\n{text}"
         )
     raise NotLinearizable(f"the history is not linearizable:\n{text}")
 

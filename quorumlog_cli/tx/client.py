@@ -113,7 +113,7 @@ class CoordinatorClient:
         parsed = (_parse_address(number, url) for number, url in enumerate(split_list(urls), 1))
         self._addresses = self._configured = [*dict.fromkeys(parsed)]
         if not self._addresses:
-            raise UsageError("no address of a coordinator is given")
+            raise UsageError("no coordinator address was specified")
         self._token = token
         self._tls = _client_tls(tls_files) if any(address.is_tls for address in self._addresses) else None
         self._timeout_s = timeout_s
@@ -133,7 +133,6 @@ class CoordinatorClient:
         return self._request("GET", _path(gid) + "?payloads=true" * with_payloads, expects="gid")
 
     def history(self, gid: str, query: Query) -> Json:
-        """Return a workflow's history."""
         return self._request("GET", f"{_path(gid)}/story?{urlencode(list(query))}", expects="steps")
 
     def transactions(self, query: Query) -> Json:
@@ -204,7 +203,9 @@ class CoordinatorClient:
                 for line in _lines(response):
                     yield self._parse(line, expects="gid")
             except (OSError, HTTPException) as error:
-                raise RequestError(f"the export broke off: {_reason(error)}", Exit.UNAVAILABLE) from None
+                raise RequestError(
+                    f"the export was interrupted: {_reason(error)}", Exit.UNAVAILABLE
+                ) from None
 
     def _request(
         self, method: str, path: str, *, expects: str, body: bytes | None = None, is_idempotent: bool = True
@@ -267,7 +268,9 @@ class CoordinatorClient:
                         retriable.add(address)
                     elif not isinstance(error, _UnknownRoute):
                         if is_change and (ambiguous or in_flight) and error.exit_status is Exit.REFUSED:
-                            unknown = _outcome_unknown(f"an attempt got no answer, and the next was {error}")
+                            unknown = _outcome_unknown(
+                                f"one attempt got no response, and the next was {error}"
+                            )
                             raise _RetryRejected(str(unknown), Exit.UNKNOWN) from None
                         raise
                 if ambiguous and not is_idempotent:
@@ -319,10 +322,10 @@ class CoordinatorClient:
         payload = self._read(response, method, expects="error")
         text = short(str(payload["error"]))
         if response.status == 401:
-            hint = "--token-file or QUORUMLOG_COORDINATOR_TOKEN gives a token"
+            hint = "pass --token-file, or set QUORUMLOG_COORDINATOR_TOKEN"
             return RequestError(f"refused: {text} ({hint})", Exit.REFUSED)
         if (response.status, text) == (404, "404: Not Found"):
-            reason = f"the release of {self.address} does not have this feature: upgrade the nodes"
+            reason = f"{self.address} runs a release without this feature: upgrade the nodes"
             return _UnknownRoute(f"refused: {reason}", Exit.REFUSED)
         if response.status == 404:
             return UnknownTransaction(f"refused: {text}", Exit.REFUSED)
@@ -340,7 +343,7 @@ class CoordinatorClient:
         try:
             body = response.read(_RESPONSE_BYTES_MAX)
         except (OSError, HTTPException) as error:
-            text = f"the answer of {self.address} broke off: {_reason(error)}"
+            text = f"the response from {self.address} was cut short: {_reason(error)}"
             raise (
                 RequestError(text, Exit.UNAVAILABLE) if method == "GET" else _outcome_unknown(text)
             ) from None
@@ -383,7 +386,7 @@ def _parse_address(number: int, url: str) -> _Address:
         is_text = url.isprintable() and token.isascii() and token.isprintable()
         if parts.scheme in ("http", "https") and parts.hostname and is_text and not has_more:
             return _Address(parts.hostname, parts.port or DEFAULT_PORT, parts.scheme == "https", token)
-    raise UsageError(f"address {number} is not the address of a coordinator: give e.g. {_EXAMPLE}")
+    raise UsageError(f"address {number} is not a valid coordinator address: expected a URL like {_EXAMPLE}")
 
 
 def _resolve(address: _Address) -> list[_Address]:
@@ -426,9 +429,9 @@ def _date(response: HTTPResponse) -> datetime:
 
 def _reason(error: Exception, timeout_s: float = 0) -> str:
     if isinstance(error, TimeoutError):
-        return f"no answer within {duration(timeout_s)}" if timeout_s else "no more came in time"
+        return f"no answer within {duration(timeout_s)}" if timeout_s else "timed out waiting for more data"
     if isinstance(error, RemoteDisconnected):
-        return "the connection was closed without an answer"
+        return "the connection was closed without a response"
     if isinstance(error, OSError):
         return (error.strerror or str(error)).lower()
     return short(str(error)) or type(error).__name__
@@ -444,9 +447,9 @@ def _no_answer(error: Exception, timeout_s: float, *, was_sent: bool) -> _NoAnsw
 
 
 def _unreachable(failures: Mapping[_Address, _NoAnswer]) -> RequestError:
-    hint = "is a coordinator running there? (--coordinator names another)"
+    hint = "is a coordinator running there? (use --coordinator for another address)"
     if any(isinstance(error, _TlsFailure) for error in failures.values()):
-        hint = "nothing was changed (--cacert names the CA, --cert and --key your certificate)"
+        hint = "nothing was changed (pass --cacert for the CA, and --cert and --key for your certificate)"
     reasons = dict.fromkeys(f"{address}: {error}" for address, error in failures.items())
     return RequestError(f"no answer from {'; '.join(reasons)}; {hint}", Exit.UNAVAILABLE)
 
@@ -457,4 +460,4 @@ def _outcome_unknown(text: str) -> RequestError:
 
 def _not_a_coordinator_error(address: _Address) -> RequestError:
     text = f"the server at {address} is not a coordinator: is the port right?"
-    return RequestError(f"{text} (usual: {DEFAULT_PORT})", Exit.REFUSED)
+    return RequestError(f"{text} (default: {DEFAULT_PORT})", Exit.REFUSED)

@@ -21,7 +21,7 @@ Row = Sequence[str]
 LIST_HEADER: Final = ("ID", "TYPE", "STATUS", "BEGUN", "NEXT")
 TIMELINE_HEADER: Final = ("TIME", "TOOK", "STEP", "RESULT", "NODE", "DETAIL")
 
-UNEXPLAINED: Final = "this member has an older release: its statuses are DTM's, and it explains nothing"
+UNEXPLAINED: Final = "this member runs an older release, which reports DTM's statuses without explanations"
 _NO_RECORDS: Final = "No steps are recorded: there were none, or their records have been removed."
 PARTICIPANTS_HEADER: Final = ("PARTICIPANT", "ROUTE", "CALLS", "WAITING", "STATE")
 
@@ -180,7 +180,7 @@ def timeline(transaction: Json, now: datetime) -> Iterator[str]:
     """List every attempt, and which node took over."""
     rows = list(timeline_rows(transaction, now))
     is_workflow = transaction["type"] == "workflow"  # a worker reports a step only after it completes
-    empty_text = "No step has ended yet." if is_workflow else "Nothing has been called yet."
+    empty_text = "No step has finished yet." if is_workflow else "Nothing has been called yet."
     empty_text = _NO_RECORDS if has_ended(transaction) else empty_text
     yield from columns([TIMELINE_HEADER, *rows]) if rows else [empty_text]
 
@@ -196,7 +196,7 @@ def timeline_rows(transaction: Json, now: datetime) -> Iterator[Row]:
             yield (f"-- {day} --",)
         missing = entry["number"] - number - 1
         if missing > running:
-            yield (f"-- {missing} attempts in between are not kept --",)
+            yield (f"-- {missing} attempts in between were not kept --",)
         number = entry["number"]
         if entry["branch"]:
             if node not in (None, entry["node"]):
@@ -234,7 +234,7 @@ def retry_warning(transaction: Json) -> Iterator[str]:
         yield f"{short(transaction['gid'])} skips its backoff, and retries:"
         yield from columns([(f"  {printable(step['name'])}", short(step["url"])) for step in waiting])
     elif "explanation" in transaction:
-        yield f"{short(transaction['gid'])} has no call that waits for its next attempt."
+        yield f"{short(transaction['gid'])} has no calls waiting to be retried."
     else:
         yield f"{short(transaction['gid'])}: {retry_effect(transaction)}."
 
@@ -250,7 +250,7 @@ def rollback_warning(transaction: Json) -> Iterator[str]:
     if "explanation" not in transaction:
         return
     if steps := transaction["explanation"]["compensations"]:
-        yield "These compensations are called:"
+        yield "These compensations will be called:"
         no_url = "none: this step has no compensation"
         yield from columns([(f"  {printable(step['name'])}", short(step["url"]) or no_url) for step in steps])
     else:
@@ -263,24 +263,24 @@ def stop_effect(transaction: Json) -> str:
 
 def stop_warning(transaction: Json) -> Iterator[str]:
     """Explain the consequences of forcibly stopping an unfinished transaction."""
-    yield f"{short(transaction['gid'])} will be stopped. Nothing more is called, and nothing compensated."
+    yield f"{short(transaction['gid'])} will be stopped. No further calls or compensations will run."
     if "explanation" not in transaction:
-        yield "What was done stays as it is, and somebody has to clean it up by hand."
+        yield "Completed work stays in place, and must be cleaned up manually."
     elif steps := transaction["explanation"]["left_standing"]:
-        yield "This stays as it is, and somebody has to clean it up by hand:"
+        yield "These steps stay in effect, and must be cleaned up manually:"
         yield from columns(
             [(f"  {printable(step['name'])}", printable(step["state"]), short(step["url"])) for step in steps]
         )
     else:
-        yield "No recorded step stands, so there is nothing to clean up so far."
+        yield "No recorded step is still in effect, so there is nothing to clean up so far."
 
 
 AFTER_RESTORE: Final = (
-    "Workflows have lost what came after the backup: their steps, messages, events and cancels.",
-    "One is held if its databases or an outbox show that it went on, and before it is rolled back. Otherwise"
+    "Workflows have lost all steps, messages, events and cancellations since the backup.",
+    "A workflow is held before any rollback, or if its databases or an outbox show later progress. Otherwise"
     " its steps without a barrier run again.",
-    "Once workers and relays run, decide on each workflow in `quorumlog tx list --attention`:"
-    " `quorumlog tx show ID` says how.",
+    "Once workers and relays are running, resolve each workflow in `quorumlog tx list --attention`:"
+    " `quorumlog tx show ID` explains how.",
 )
 
 
@@ -288,7 +288,7 @@ def resume_warning(cluster: Json, *, may_have_workflows: bool) -> Iterator[str]:
     """Explain the consequences of resuming after a restore."""
     yield f"The state was restored from a backup. {cluster['unfinished']} transactions in it are unfinished."
     yield "Their participants will be called, even if they were already called after the backup was made."
-    yield "If the cluster that the backup comes from still runs, everything is done twice."
+    yield "If the original cluster is still running, everything will be done twice."
     if may_have_workflows:
         yield from AFTER_RESTORE
 

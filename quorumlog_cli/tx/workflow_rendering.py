@@ -29,7 +29,7 @@ _START_OF_MEMBER: Final = re.compile(r"[^\s,:]")
 
 
 def summary(history: Json, now: datetime) -> Iterator[tuple[str, str]]:
-    """Yield the lines of a workflow's summary, each as a label and a text."""
+    """Yield the lines of a workflow's summary, each as a (label, text) pair."""
     if history["function"]:
         service = f" of {short(history['service'])}" if history["service"] else ""
         yield "function", f"{short(history['function'])}{service}"
@@ -55,7 +55,7 @@ def _rows(label: str, texts: Sequence[str], total: int) -> Iterator[tuple[str, s
     if total > len(shown):
         yield (
             "",
-            "and more, which -o json lists" if label == "waits for" else f"and {total - len(shown)} more",
+            "and more (see -o json)" if label == "waits for" else f"and {total - len(shown)} more",
         )
 
 
@@ -122,19 +122,19 @@ def steps(history: Json, now: datetime) -> Iterator[str]:
     if shown:
         yield from columns([_STEPS_HEADER, *(_row(step, now) for step in shown)])
     elif not total:
-        yield "No step has ended yet."
+        yield "No step has finished yet."
     if len(shown) < total:
         part = f"Steps {first + 1} to {first + len(shown)}" if shown else "None"
-        yield f"{part} of {total}. --offset and --limit show others."
+        yield f"{part} of {total}. Use --offset and --limit to see others."
     if history["failures"]:
-        yield from ("", "The function itself has raised an exception:")
+        yield from ("", "The function itself raised an exception:")
         yield from _failures(history["failures"], now)
     failing = sorted((step for step in shown if step["failures"]), key=lambda step: step["state"] == "done")
     for step in failing[:_FAILING_SHOWN_MAX]:
         yield ""
         yield from _step_failures(step, now)
     if len(failing) > _FAILING_SHOWN_MAX:
-        yield from ("", "--step shows the failed attempts of the other steps.")
+        yield from ("", "Use --step to see the failed attempts of the other steps.")
 
 
 def step_details(history: Json, now: datetime) -> Iterator[str]:

@@ -78,9 +78,7 @@ class Access:
         given = request.headers.get("authorization", "")
         if not (given.isascii() and secrets.compare_digest(given, f"Bearer {self._secret}")):
             command = f"{self._cluster.program} ui"
-            text = Text(
-                f"open the whole address that `{command}` has printed", f"请打开 `{command}` 输出的完整地址"
-            )
+            text = Text(f"open the full URL that `{command}` printed", f"请打开 `{command}` 输出的完整地址")
             raise HttpError(HTTPStatus.UNAUTHORIZED, text)
 
     async def check_login(self, states: Iterable[NodeState]) -> None:
@@ -104,7 +102,7 @@ class Access:
                 f"实时视图需要一个能读取所有键的用户，请用 --user 指定：{error}",
             )
         except ClientError as error:
-            text = Text(f"cannot log in now: {error}", f"暂时无法登录：{error}")
+            text = Text(f"cannot log in right now: {error}", f"暂时无法登录：{error}")
             raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, text) from None
         else:
             self._has_logged_in = True

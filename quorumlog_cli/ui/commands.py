@@ -58,7 +58,7 @@ async def run(cluster: Cluster, arguments: Sequence[str]) -> Json:
         )
     except OSError as error:
         text = Text(
-            f"The command could not be started, and has changed nothing: {error}",
+            f"The command could not be started, so nothing was changed: {error}",
             f"命令无法启动，没有做任何修改：{error}",
         )
         return {"command": line, "is_ok": False, "output": text, "output_zh": text.chinese}
@@ -75,14 +75,14 @@ def _append_exit_reason(output: str, status: int) -> Text:
     """Append the exit status or signal if the command could not report its own failure."""
     if status < 0:
         ending = Text(
-            f"was ended by signal {-status} ({signal.strsignal(-status)})", f"被信号 {-status} 终止"
+            f"was terminated by signal {-status} ({signal.strsignal(-status)})", f"被信号 {-status} 终止"
         )
     elif status and not output:
-        ending = Text(f"ended with status {status}, and printed nothing", f"以状态 {status} 退出，没有输出")
+        ending = Text(f"exited with status {status} and no output", f"以状态 {status} 退出，没有输出")
     else:
         return Text(output, output)
     return Text(
-        f"{output}\nThe command {ending}. Whether it has taken effect is unknown.".lstrip(),
+        f"{output}\nThe command {ending}. It may or may not have taken effect.".lstrip(),
         f"{output}\n命令{ending.chinese}，无法确定是否已经生效。".lstrip(),
     )
 
@@ -93,6 +93,6 @@ async def run_checked(cluster: Cluster, arguments: Sequence[str]) -> Json:
     if not result["is_ok"]:
         line = result["command"]
         raise ClusterError(
-            Text(f"`{line}` has failed: {result['output']}", f"`{line}` 失败：{result['output_zh']}")
+            Text(f"`{line}` failed: {result['output']}", f"`{line}` 失败：{result['output_zh']}")
         )
     return result

@@ -26,7 +26,7 @@ from quorumlog_cli.ui.commands import command_line
 from quorumlog_cli.ui.language import Text
 from quorumlog_cli.ui.states import Json
 
-ASK_TIMEOUT_S: Final = 3.0
+REQUEST_TIMEOUT_S: Final = 3.0
 
 _first_port: Final = cache(port_block)
 
@@ -134,8 +134,8 @@ class GuidedSaga:
         except RequestError as error:
             if error.exit_status is Exit.REFUSED and not isinstance(error, UnknownTransaction):
                 text = Text(
-                    f"this saga needs a token with the role operate, in {TOKEN_VARIABLE} when the live view "
-                    f"starts. The coordinator has {error}",
+                    f"this saga needs a token with the operate role: set {TOKEN_VARIABLE} before the live "
+                    f"view starts. The coordinator has {error}",
                     f"这个 saga 需要角色为 operate 的令牌，请在启动实时视图前设置 {TOKEN_VARIABLE}",
                 )
                 raise ClusterError(text) from None
@@ -149,7 +149,7 @@ class GuidedSaga:
 
     def _client(self) -> CoordinatorClient:
         token = plain(os.environ.get(TOKEN_VARIABLE, ""))
-        return CoordinatorClient(self._urls(), token=token, timeout_s=ASK_TIMEOUT_S)
+        return CoordinatorClient(self._urls(), token=token, timeout_s=REQUEST_TIMEOUT_S)
 
 
 def _failures(transaction: Mapping[str, Any]) -> int:

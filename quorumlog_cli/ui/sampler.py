@@ -24,8 +24,8 @@ IDLE_AFTER_S: Final = 10.0
 
 
 class _Poll(NamedTuple):
-    answer: asyncio.Task[Report]
-    asked_s: float
+    task: asyncio.Task[Report]
+    sent_s: float
 
 
 class Sampler:
@@ -64,7 +64,7 @@ class Sampler:
                 self.timeline.interrupt()
         finally:
             for poll in self._polls.values():
-                poll.answer.cancel()
+                poll.task.cancel()
             self._threads.shutdown(wait=False)
 
     async def _sample(self, timeout_s: float) -> None:
@@ -74,8 +74,8 @@ class Sampler:
             if node not in self._polls and node.state == "running":
                 observation = observe(node, nodes, self.timeline.tails[node.name].commit_index, self._threads)
                 self._polls[node] = _Poll(asyncio.create_task(observation), now_s)
-        if answers := [poll.answer for poll in self._polls.values() if poll.asked_s == now_s]:
-            await asyncio.wait(answers, timeout=timeout_s)
+        if tasks := [poll.task for poll in self._polls.values() if poll.sent_s == now_s]:
+            await asyncio.wait(tasks, timeout=timeout_s)
         received = {node: self._take_report(node) for node in nodes}
         states = {node.name: self._state(node, report) for node, report in received.items()}
         reports = [report for report in received.values() if report is not None]
@@ -95,11 +95,11 @@ class Sampler:
     def _take_report(self, node: Node) -> Report | None:
         """Return the node's report, if it has arrived."""
         poll = self._polls.get(node)
-        if poll is None or not poll.answer.done():
+        if poll is None or not poll.task.done():
             return None
         del self._polls[node]
         try:
-            report = poll.answer.result()
+            report = poll.task.result()
         except AskError as error:
             self._problems[node] = str(error)
             return None

@@ -69,7 +69,7 @@ class TemporaryPolicy:
             line = commands.command_line(self._cluster, _command(self._original))
             complain(
                 self._cluster.name,
-                f"a scenario changes the ack policy until it ends. If it cannot restore it, run: {line}",
+                f"a scenario changes the ack policy until it ends. If it is not restored, run: {line}",
             )
         requested = _flags(
             AckSettings(
@@ -102,7 +102,7 @@ class TemporaryPolicy:
         node = next((node for node in self._cluster.nodes if node.state == "running"), None)
         if node is None:
             raise ClusterError(
-                Text("the ack policy cannot be read: no node is running", "无法读取确认策略：没有节点在运行")
+                Text("cannot read the ack policy: no node is running", "无法读取确认策略：没有节点在运行")
             )
         try:
             async with Client(node.client_url, user=login.user, password=login.password) as client:
@@ -110,7 +110,7 @@ class TemporaryPolicy:
                 await client.range("any", count_only=True, timeout_s=READ_TIMEOUT_S)
                 return (await client.ack_status(client.endpoints[0])).settings
         except ClientError as error:
-            text = Text(f"the ack policy cannot be read: {error}", f"无法读取确认策略：{error}")
+            text = Text(f"cannot read the ack policy: {error}", f"无法读取确认策略：{error}")
             raise ClusterError(text) from None
 
 

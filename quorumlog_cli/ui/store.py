@@ -71,7 +71,7 @@ async def _isolate(cluster: Cluster, node: Node) -> None:
     if not any(isinstance(answer, dict) and answer.get("ok") for answer in answers.values()):
         raise ClusterError(
             Text(
-                f"{node.name} could not be isolated: no node has accepted the fault",
+                f"{node.name} could not be isolated: no node accepted the fault",
                 f"无法隔离 {node.name}：没有节点接受这个故障",
             )
         )

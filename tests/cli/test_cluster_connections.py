@@ -57,8 +57,8 @@ def test_http2_only_the_response_on_the_stream_of_a_request(chunk_bytes, respons
     hay, found = send(data, chunk_bytes, connection)
     assert found.request == Request("", "/s/Put", b"a needle")
     others = frame(SETTINGS, 0) + frame(PING, 0, bytes(8)) + frame(DATA, 1, b"x") + frame(HEADERS, 3, flags=4)
-    assert connection.from_server(others + response[:-1]).begun == [hay]
-    assert connection.from_server(response[-1:]).begun == [found]
+    assert connection.from_server(others + response[:-1]).started == [hay]
+    assert connection.from_server(response[-1:]).started == [found]
 
 
 def test_http2_with_padding_priority_continuation_and_compression():
@@ -84,9 +84,9 @@ def test_http1_the_final_response(chunk_bytes):
     send(b"POST /submit?x HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n", chunk_bytes, connection)
     [sent] = send(b"2\r\n{}\r\n0\r\n\r\n", chunk_bytes, connection)
     assert sent.request == Request("POST", "/submit", b"{}")
-    assert connection.from_server(b"HTTP/1.1 100 Continue\r\n\r\n").begun == []
-    assert connection.from_server(b"HTTP/1.1 200 OK\r\n").begun == [sent]
-    assert connection.from_server(b"the body").begun == []
+    assert connection.from_server(b"HTTP/1.1 100 Continue\r\n\r\n").started == []
+    assert connection.from_server(b"HTTP/1.1 200 OK\r\n").started == [sent]
+    assert connection.from_server(b"the body").started == []
 
 
 def told(connection, data, chunk_bytes):

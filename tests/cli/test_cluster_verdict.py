@@ -41,7 +41,7 @@ def check(steps, changes, live_leases=()):
 def test_a_deletion_is_the_end_of_a_lease_only_if_the_lease_is_gone():
     steps, changes = [put(b"a", 2, 7), (Delete(b"a"), "fail"), read(3)], {3: [deleted(b"a", 7)]}
     check(steps, changes)
-    with pytest.raises(Inconclusive, match="although it was refused"):
+    with pytest.raises(Inconclusive, match="a refused write was applied"):
         check(steps, changes, live_leases={7})
 
 

@@ -182,8 +182,8 @@ def test_each_node_and_each_zone_is_cut_off_once(size, zones, sides):
     assert cases[2:] == [f"put:1:partition-of-{side}" for side in sides.split()]
 
 
-def test_unseen_services_and_untried_partitions_are_named_but_fail_no_strict_test():
-    fields = {"has_transactions": True, "unseen_services": {"wallet:80"}}
+def test_unproxied_services_and_untried_partitions_are_named_but_fail_no_strict_test():
+    fields = {"has_transactions": True, "unproxied_services": {"wallet:80"}}
     search, _, cases = searched(fields=fields, faults="all")
     summary = "\n".join(search.summary(verbose=False))
     assert "participant_url(): wallet:80" in summary and "partitions=True" in summary

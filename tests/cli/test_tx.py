@@ -187,7 +187,7 @@ def test_a_member_that_explains_nothing_is_shown_by_its_facts(run: Run, fake: Fa
 def test_a_node_of_an_old_release_says_so_or_is_passed_over(run: Run, fake: FakeCoordinator) -> None:
     send = ("send", "w", "--event", "ok", "--reason", "why")
     fake.failures["/v1/transactions/w/send"] = 404, {"error": "404: Not Found", "applied": "no"}
-    assert_one_line(run(*send, at=fake), 1, "does not have this feature", "upgrade")
+    assert_one_line(run(*send, at=fake), 1, "a release without this feature", "upgrade")
     with FakeCoordinator() as upgraded:
         upgraded.add(transaction("w", type="workflow"))
         assert ok(run(*send, at=f"{fake.url},{upgraded.url}")) == "w: sent\n"
@@ -318,7 +318,7 @@ def test_the_token_is_sent_and_never_shown(run: Run, tmp_path: Path, monkeypatch
     file = tmp_path / "token"
     file.write_text("s3cret\n")
     with FakeCoordinator(token="s3cret") as fake:
-        assert_one_line(run("list", at=fake), 1, "a token is needed (--token-file or ")
+        assert_one_line(run("list", at=fake), 1, "a token is needed (pass --token-file, or ")
         ok(run("list", "--token-file", str(file), at=fake))
         monkeypatch.setenv(TOKEN_VARIABLE, "s3cret")
         ok(run("list", at=fake))
@@ -361,7 +361,7 @@ def test_timeline(run: Run, fake: FakeCoordinator) -> None:
         "23:59:59.000  12 ms  01/action  done        n1    HTTP 200",
         "-- 2026-12-20 --",
         "03:07:00.020  3 s    02/action  timeout     n1",
-        "-- 57 attempts in between are not kept --",
+        "-- 57 attempts in between were not kept --",
     ]
     plain = ok(run("timeline", "order-4711", "-o", "simple", at=fake))
     assert "\n03:10:00.000, , operator, retry, n3, by night shift\n" in plain
@@ -485,8 +485,8 @@ class Terminal:
 
 
 STOP_WARNING = """\
-order-4711 will be stopped. Nothing more is called, and nothing compensated.
-This stays as it is, and somebody has to clean it up by hand:
+order-4711 will be stopped. No further calls or compensations will run.
+These steps stay in effect, and must be cleaned up manually:
   01/action  done                  http://127.0.0.1:8081/pay
   02/action  called, perhaps done  http://127.0.0.1:8082/ship
 Continue? [y/N] """
@@ -526,7 +526,7 @@ def test_stop_in_a_script(run: Run, fake: FakeCoordinator) -> None:
 UNDELIVERED = explanation(no_rollback="it cannot be rolled back: it must be delivered")
 ROLLBACK_WARNING = """\
 order-4711 will be rolled back.
-These compensations are called:
+These compensations will be called:
   02/compensate  http://127.0.0.1:8082/return
   01/compensate  http://127.0.0.1:8081/refund
 """
@@ -634,7 +634,7 @@ def test_resume(run: Run, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
         fake.status = cluster_status(is_paused=True)
         terminal = Terminal(monkeypatch, typed)
         run("resume", at=fake)
-        assert "everything is done twice" in terminal.shown()
+        assert "everything will be done twice" in terminal.shown()
         assert fake.status["is_paused"] is is_paused
 
 
@@ -667,7 +667,7 @@ def test_resume_warns_of_workflows_unless_none_can_be_affected(
     terminal = Terminal(monkeypatch, "yes\n")
     assert run("resume", at=fake).status == 0
     shown = terminal.shown()
-    assert "everything is done twice" in shown
+    assert "everything will be done twice" in shown
     assert ("workflow" in shown) == warns
 
 
@@ -678,7 +678,7 @@ def test_export(run: Run, fake: FakeCoordinator) -> None:
     assert [json.loads(line)["gid"] for line in exported.splitlines()] == ["order-4711", HOSTILE]
     fake.export_breaks = True
     outcome = run("export", at=fake)
-    assert_one_line(outcome, 3, "the export broke off")
+    assert_one_line(outcome, 3, "the export was interrupted")
     assert json.loads(outcome.stdout) == stuck_saga()
 
 

@@ -246,7 +246,7 @@ def test_no_verdict_is_no_pass(quorumlog_cluster):
     client.put("a", "1")
     with SyncClient(cluster.endpoints(), timeout_s=TIMEOUT_S) as unrecorded:
         unrecorded.put("a", "1")
-    is_inconclusive("not recorded wrote to the same keys, or a write was applied twice")
+    is_inconclusive("an unrecorded client wrote to the same keys, or a write was applied twice")
     client.compact(client.put("a", "2").header.revision)
     is_inconclusive("compacted")
     client.txn(Txn().then(Txn().then(Put("a", "3"))))

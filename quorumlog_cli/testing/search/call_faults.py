@@ -81,7 +81,7 @@ class CallFault(Fault):
 
 
 class LostReply(CallFault):
-    remark: str | None = "lost the response to a call that was not repeated within half of timeout_s"
+    remark: str | None = "lost the response to a call that was not retried within half of timeout_s"
 
     async def _fail(self, forward: Forward) -> Reply:
         await forward()

@@ -123,7 +123,7 @@ class Case(NamedTuple):
             if side := re.fullmatch(r"partition-of-(n[1-9](?:-n[1-9])*)", match[4]):
                 return cls(*position, "partition", tuple(side[1].split("-")))
         raise ValueError(
-            f"{text!r} is not a case. One is an operation, optionally a key, a number and a fault, such "
+            f"{text!r} is not a valid case. Expected OPERATION[:KEY]:NUMBER:FAULT, such "
             f"as txn:balance:2:lost-response. The faults are {', '.join(KINDS_BY_NAME)}, "
             "and partitions such as partition-of-n1"
         )
@@ -138,7 +138,7 @@ def explain_no_cases(kind: Kind) -> str:
     """Return why a run has no event at which this kind of fault can be injected."""
     match _SOURCES.get(kind):
         case ("watch event",):
-            return "no watch had an event"
+            return "no watch received an event"
         case ("call",):
             return f"no {'action or try' if kind in ACTION_KINDS else 'call'} went through participant_url()"
         case ("renewal",):
@@ -223,7 +223,7 @@ def _slow_call_skip_reason(event: Event) -> str | None:
     call = event.request
     assert isinstance(call, Call)
     if call.op == "try" or (call.trans_type, call.op) == ("xa", "action"):
-        return "an initiator does not repeat its call"
+        return "an initiator does not retry its call"
     return "the step has a check-back" if call.op == "action" and event.step.has_check_back else None
 
 

@@ -61,7 +61,6 @@ class Injector(Interceptor):
         """The number of requests to services outside any transaction. No faults are injected into them."""
         self.injected_at: Event | None = None
         self.skip_reason: str | None = None
-        """The reason why the fault could not be injected."""
         self.fault: Fault | None = None
         self.has_lasting_effects = False
         """Whether the run changed state that emptying the store does not reset."""

@@ -1,4 +1,4 @@
-"""The fault "late request": a request is held until the leases of its client have expired.
+"""The "late request" fault: a request is held until the leases of its client have expired.
 
 A client's leases are the ones that its gRPC connection has referred to. If there are none, or if the client
 uses JSON, whose connections do not identify it, all leases are treated as the client's.
@@ -9,7 +9,7 @@ the oldest key, which is the lock holder's, so the next waiter keeps its lease l
 After an expiry, the request is delivered at the worst possible moment: just after another write to one of its
 keys. If no such write occurs, it is delivered `GRACE_S` after the last expiry.
 
-The fault "expired lease" holds a renewal instead, until that one lease has expired. The store may keep a
+The "expired lease" fault holds a renewal instead, until that one lease has expired. The store may keep a
 lease for up to a second beyond its TTL, which could mask a bug, so the fault revokes it when the TTL elapses.
 """
 
@@ -148,7 +148,7 @@ class ExpiredLease(LateRequest):
             await super().run()
         finally:
             if self._is_revoked or not self._expired:
-                self.remark = "let no lease expire, since it was revoked or the test ended first"
+                self.remark = "expired no lease: it was revoked, or the test ended first"
 
     async def before_request(self, exchange: Exchange) -> None:
         request = exchange.request

@@ -1,4 +1,4 @@
-"""The faults "partition" and "isolated leader", which cut links between nodes. Clients reach all nodes."""
+"""The "partition" and "isolated leader" faults, which cut links between nodes. Clients reach all nodes."""
 
 from __future__ import annotations
 

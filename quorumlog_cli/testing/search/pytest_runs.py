@@ -38,13 +38,13 @@ _INTERRUPT: Final = signal.SIGVTALRM
 """The interrupt signal. SIGALRM is taken by pytest-timeout."""
 
 _HINT: Final = (
-    "If the test's own setup or check met the fault, put it in a fixture or in "
+    "If the test's own setup or check hit the fault, put it in a fixture or in "
     "`with quorumlog_cluster.without_faults():`. If the application may raise this error, catch it, and "
     "assert what must hold even then."
 )
 _TIMEOUTS: Final = (TimeoutError, LockTimeout, queue.Empty, subprocess.TimeoutExpired)
 _TIMEOUT_HINT: Final = (
-    "A wait has timed out, which may be a deadlock. Look in the timeline for a lock that was never released, "
+    "A wait timed out, possibly due to a deadlock. Check the timeline for a lock that was never released, "
     "an event that never came, or a request that was not retried at another node."
 )
 _STALL_HINT: Final = (
@@ -93,8 +93,6 @@ class SharedCluster:
 
 @dataclass
 class _RunState:
-    """The state of the current run."""
-
     case: Case | None = None
     stalls_s: Sequence[float] = ()
     injector: Injector | None = None
@@ -145,7 +143,6 @@ class PytestRuns:
         return reports
 
     def cluster(self, start: Callable[[], AbstractContextManager[LocalCluster]]) -> LocalCluster:
-        """Return the cluster for this run."""
         cluster, current = self._nodes.take(start), self._current
         current.injector = Injector(cluster, self._nodes.store, current.case, self._options, current.stalls_s)
         cluster._interceptor = current.injector
@@ -153,11 +150,11 @@ class PytestRuns:
 
     @contextmanager
     def calling(self) -> Iterator[None]:
-        """Wrap the call of the test function."""
+        """Enable fault injection and the time limit while the test function runs."""
         injector = self._current.injector
         if injector is None:
             pytest.fail(
-                "quorumlog_everywhere needs the plugin's own fixture quorumlog_cluster", pytrace=False
+                "quorumlog_everywhere needs the plugin's own quorumlog_cluster fixture", pytrace=False
             )
         injector.is_armed = True
         try:
@@ -214,7 +211,7 @@ class PytestRuns:
             delay_s=injector.fault.delay_s if injector.fault else 0,
             zones=injector.cluster._zones or (),
             has_transactions=injector.transactions.has_any or bool(proxies),
-            unseen_services=injector.transactions.services - proxies,
+            unproxied_services=injector.transactions.services - proxies,
             plain_requests=injector.plain_requests,
         )
 
@@ -230,7 +227,7 @@ class PytestRuns:
             __tracebackhide__ = True
             if not has_ended.is_set():
                 self._current.has_timed_out = True
-                pytest.fail(f"the test did not end within timeout_s={limit_s:g}")
+                pytest.fail(f"the test did not finish within timeout_s={limit_s:g}")
 
         def watch(main: int) -> None:
             wait_s = min(limit_s, threading.TIMEOUT_MAX)

@@ -37,8 +37,8 @@ _NOT_REACHED: Final = "the fault did not occur, since the requests differed from
 _AFTER_FAILURE: Final = "an earlier case had failed"
 _STALLED: Final = "`with without_faults()` blocked the event loop, which fails the test even without a fault"
 _UNCHECKABLE: Final = "assert_linearizable needed the history that the fault had compacted"
-_NOT_REPEATED: Final = "the test ended before a retry of the call had a result"
-_DELAY_ALONE_FAILS: Final = "the delay alone fails the test, with the calls in order and one at a time"
+_NOT_REPEATED: Final = "the test ended before a retry of the call returned a result"
+_DELAY_ALONE_FAILS: Final = "the delay alone fails the test, even with the calls made sequentially"
 _REMEDIES: Final = {
     _NO_BUDGET: "raise budget_s, or shorten the test",
     TTL_TOO_LONG: "use leases of a few seconds, or raise timeout_s",
@@ -52,7 +52,7 @@ _REMEDIES: Final = {
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
-    """The arguments of the marker `quorumlog_everywhere`."""
+    """The arguments of the `quorumlog_everywhere` marker."""
 
     budget_s: float = 300.0
     timeout_s: float = 60.0
@@ -81,7 +81,7 @@ class Options:
         is_list = names is not None and set(map(str, names)) <= KINDS_BY_NAME.keys()
         if self.faults not in (None, "all") and not (is_list and (names or self.partitions)):
             raise ValueError(
-                f'faults must be "all" or a list with some of {", ".join(KINDS_BY_NAME)}, not {self.faults!r}'
+                f'faults must be "all" or a list drawn from {", ".join(KINDS_BY_NAME)}, not {self.faults!r}'
             )
 
     @property
@@ -122,7 +122,7 @@ class Run[Report]:
     zones: Sequence[str] = ()
     has_transactions: bool = False
     """Whether the run used the coordinator or `participant_url`."""
-    unseen_services: Collection[str] = ()
+    unproxied_services: Collection[str] = ()
     """The service addresses in the run's transactions that did not come from `participant_url`."""
     plain_requests: int = 0
     """The number of requests to services that belonged to no transaction."""
@@ -209,7 +209,7 @@ class Search[Report]:
                 self._unused_kinds.setdefault(f"the marker lacks {option}", []).append(kind)
             elif not any(event.supports(kind) for event in first.events):
                 self._unused_kinds.setdefault(explain_no_cases(kind), []).append(kind)
-        if services := [shown(address) for address in sorted(first.unseen_services)]:
+        if services := [shown(address) for address in sorted(first.unproxied_services)]:
             self._service_gaps.append(
                 "calls left out because their URLs are not from quorumlog_cluster.participant_url(): "
                 + join_truncated(services)
@@ -292,7 +292,7 @@ class Search[Report]:
             if cases := self._skipped.get(reason):
                 return f"the search left out {_cases(len(cases))}: {remedy}"
         if not self._cases_run and self._skipped.get(_NOT_REACHED):
-            return "the search injected no fault: the test did not make the requests that its cases name"
+            return "the search injected no fault: the test did not make the requests that its cases refer to"
         if not self._cases_run and self._skipped:
             return f"the search injected no fault: {next(iter(self._skipped))}"
         if not self._cases_run:

@@ -1,4 +1,4 @@
-"""The faults "slow request" and "abandoned write", which hold a request until its client gives up.
+"""The "slow request" and "abandoned write" faults, which hold a request until its client gives up.
 
 A client has given up when its call is cancelled, has passed its deadline, or has lost its connection.
 

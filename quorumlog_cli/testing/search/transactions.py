@@ -26,7 +26,7 @@ class Transactions:
     def __init__(self) -> None:
         self.has_any = False
         self.services: set[str] = set()
-        """The addresses of the services."""
+        """The host:port of each service."""
         self._steps: dict[tuple[str, str], Step] = {}
 
     def note(self, fields: Mapping[str, Any]) -> list[str]:

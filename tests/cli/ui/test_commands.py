@@ -11,17 +11,17 @@ import pytest
 from quorumlog_cli.cluster.record import Cluster
 from quorumlog_cli.ui import commands
 
-UNKNOWN = "Whether it has taken effect is unknown."
+UNKNOWN = "It may or may not have taken effect."
 
 
 @pytest.mark.parametrize(
     ("program", "output"),
     [
         ("echo n1 is not running; exit 1", "n1 is not running"),
-        ("exit 3", f"The command ended with status 3, and printed nothing. {UNKNOWN}"),
-        ("kill -9 $$", f"The command was ended by signal 9 (Killed). {UNKNOWN}"),
-        ("echo begun; kill -9 $$", f"begun\nThe command was ended by signal 9 (Killed). {UNKNOWN}"),
-        (None, "The command could not be started, and has changed nothing: [Errno 2] No such file"),
+        ("exit 3", f"The command exited with status 3 and no output. {UNKNOWN}"),
+        ("kill -9 $$", f"The command was terminated by signal 9 (Killed). {UNKNOWN}"),
+        ("echo begun; kill -9 $$", f"begun\nThe command was terminated by signal 9 (Killed). {UNKNOWN}"),
+        (None, "The command could not be started, so nothing was changed: [Errno 2] No such file"),
     ],
 )
 async def test_a_failure_has_a_reason(program, output, tmp_path: Path, monkeypatch) -> None:

@@ -82,8 +82,8 @@ def test_the_habits_of_other_tests_also_under_xdist(run, tmp_path):
         ("raises", "without_faults"),
         ("may_raise", "2 ended early with OutcomeUnknown"),
         ("not_repeatable", "fails without a fault"),
-        ("hangs", "did not end within timeout_s=10"),
-        ("awaits_forever", "did not end within timeout_s=10"),
+        ("hangs", "did not finish within timeout_s=10"),
+        ("awaits_forever", "did not finish within timeout_s=10"),
     ]:
         assert text in summary(output, test), output
     assert "FaultNotInjected: quorumlog: the search injected no fault" in output
