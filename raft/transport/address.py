@@ -21,7 +21,7 @@ def address_of(url: str, *, may_be_https: bool = False) -> str:
     """
     address = stored_address_of(url, may_be_https=may_be_https)
     if not is_host(address.rpartition(":")[0].strip("[]")):
-        raise ValueError(f"bad URL {url!r}: no host has such a name")
+        raise ValueError(f"bad URL {url!r}: invalid host name")
     return address
 
 

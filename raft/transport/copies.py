@@ -49,7 +49,7 @@ class Refusal(Enum):
     CONNECTED = "another process is still connected as this member"
 
 
-class Answer(NamedTuple):
+class ProbeReply(NamedTuple):
     """The address that responded to a probe, and the run id of the process there."""
 
     address: str
@@ -90,15 +90,15 @@ class PeerProcesses:
         if self.is_current(node_id, run_id):
             return None
         addresses = (*configured, *self._members.get(node_id, _Member()).advertised)
-        answer = await first_answer(addresses, partial(self._identify, node_id, incarnation))
+        reply = await first_reply(addresses, partial(self._identify, node_id, incarnation))
         member = self._members.get(node_id, _Member())
-        if answer is None:
+        if reply is None:
             if member.run_id == run_id:  # the same process was admitted on another stream during the probe
                 return None
             if run_id in member.copies:
                 return Refusal.COPY
             return Refusal.CONNECTED if self._is_connected(node_id) else None
-        if answer.run_id == run_id:
+        if reply.run_id == run_id:
             return None
         if run_id not in member.copies:
             member.copies.append(run_id)
@@ -134,26 +134,28 @@ class CopyCheck:
 
     async def run(self, run_id: int, identify: Callable[[str], Awaitable[int]]) -> None:
         """Raise CopyOfMember if a process other than `run_id` answers at this member's address."""
-        answer = await first_answer(self.configured(), identify)
-        if answer is not None and answer.run_id != run_id and self.listed_here is not None:
+        reply = await first_reply(self.configured(), identify)
+        if reply is not None and reply.run_id != run_id and self.listed_here is not None:
             listed = await self.listed_here()
-            if listed and answer.address not in listed:
-                answer = await first_answer(listed, identify)
-        if answer is not None and answer.run_id != run_id:
-            self.record(answer.address)
+            if listed and reply.address not in listed:
+                reply = await first_reply(listed, identify)
+        if reply is not None and reply.run_id != run_id:
+            self.record(reply.address)
             raise CopyOfMember(
-                f"this process runs with a copy of the data directory of the member at {answer.address}, "
+                f"this process runs with a copy of the data directory of the member at {reply.address}, "
                 "which is running. A copy must not take part in that cluster"
             )
 
 
-async def first_answer(addresses: Iterable[str], identify: Callable[[str], Awaitable[int]]) -> Answer | None:
+async def first_reply(
+    addresses: Iterable[str], identify: Callable[[str], Awaitable[int]]
+) -> ProbeReply | None:
     """Probe all addresses concurrently, and return the response from the first in list order that has one."""
     calls = {address: asyncio.ensure_future(identify(address)) for address in dict.fromkeys(addresses)}
     try:
         for address, call in calls.items():
             if run_id := await call:
-                return Answer(address, run_id)
+                return ProbeReply(address, run_id)
         return None
     finally:
         for call in calls.values():

@@ -91,7 +91,7 @@ class DescribeService:
 
     async def _join(self, request: JoinRequest) -> ClusterDescription | Refused:
         if self.on_join is None:
-            return Refused(pb.REFUSAL_NOT_LEADER, "it takes no requests to join")
+            return Refused(pb.REFUSAL_NOT_LEADER, "it does not accept join requests")
         try:
             return await self.on_join(request) or Refused(pb.REFUSAL_NOT_LEADER, "it does not lead")
         except JoinRefused as error:
@@ -197,7 +197,7 @@ def decode_describe_request(data: bytes) -> tuple[int, int]:
     try:
         request = pb.DescribeRequest.FromString(data)
     except DecodeError as error:
-        raise CodecError("not a request for a description") from error
+        raise CodecError("malformed Describe request") from error
     return request.protocol_version, request.cluster_id
 
 
@@ -209,7 +209,7 @@ def _decode_join_request(data: bytes) -> tuple[int, JoinRequest]:
         body = pb.JoinRequest.FromString(data)
         labels = decode_labels(body.labels) if body.HasField("labels") else None
     except (DecodeError, ValueError) as error:
-        raise CodecError("not a request to join") from error
+        raise CodecError("malformed Join request") from error
     if not body.incarnation or not 0 < len(body.name) <= NAME_CHARS_MAX:
         raise CodecError(f"joining needs an incarnation, and a name of 1 to {NAME_CHARS_MAX} characters")
     request = JoinRequest(
@@ -243,7 +243,7 @@ def decode_describe_reply(data: bytes) -> ClusterDescription | Refused:
     try:
         reply = pb.DescribeReply.FromString(data)
     except DecodeError as error:
-        raise CodecError("not a description of a cluster") from error
+        raise CodecError("malformed cluster description") from error
     if reply.refusal:
         return Refused(int(reply.refusal), reply.text)
     if not reply.HasField("cluster"):
@@ -262,7 +262,7 @@ def decode_describe_reply(data: bytes) -> ClusterDescription | Refused:
             state_bytes=cluster.state_bytes,
         )
     except ValueError as error:
-        raise CodecError(f"a bad description of a cluster: {error}") from error
+        raise CodecError(f"invalid cluster description: {error}") from error
 
 
 def _encode_members(members: Sequence[DescribedMember]) -> list[pb.DescribedMember]:

@@ -88,9 +88,11 @@ class LinkRule:
 
     def __post_init__(self) -> None:
         if not 0 <= self.delay_ms <= DELAY_MS_MAX:
-            raise ValueError(f"a delay of {self.delay_ms} ms: from 0 to {DELAY_MS_MAX}")
+            raise ValueError(
+                f"a delay of {self.delay_ms} ms is out of range: it must be from 0 to {DELAY_MS_MAX}"
+            )
         if not 0 <= self.loss_percent <= 100:
-            raise ValueError(f"a loss of {self.loss_percent:g} %: from 0 to 100")
+            raise ValueError(f"a loss of {self.loss_percent:g} % is out of range: it must be from 0 to 100")
 
     @property
     def is_none(self) -> bool:
@@ -196,7 +198,7 @@ class FaultyTransport:
         """The rules of links that have a fault."""
         self._lines: dict[Link, DelayLine] = {}
         self._pipes: set[FaultyPipe] = set()
-        self._hidden_handshakes: dict[NodeId, int] = {}
+        self._deferred_handshakes: dict[NodeId, int] = {}
         """Incarnations from handshakes on cut links, not yet reported."""
 
     # Faults
@@ -224,8 +226,8 @@ class FaultyTransport:
                 self._cut(link)
             elif not rule.delay_ms and link in self._lines:
                 self._lines.pop(link).flush()
-        for node_id in [node_id for node_id in self._hidden_handshakes if not self.is_cut(node_id)]:
-            incarnation = self._hidden_handshakes.pop(node_id)
+        for node_id in [node_id for node_id in self._deferred_handshakes if not self.is_cut(node_id)]:
+            incarnation = self._deferred_handshakes.pop(node_id)
             if self._handler is not None:
                 self._handler.on_greeted(node_id, incarnation)
 
@@ -338,7 +340,7 @@ class FaultyTransport:
 
     def defer_handshake(self, node_id: NodeId, incarnation: int) -> None:
         """Save the incarnation from a handshake on a cut link, to report once it heals."""
-        self._hidden_handshakes[node_id] = incarnation
+        self._deferred_handshakes[node_id] = incarnation
 
     @contextmanager
     def faulty(self, node_id: NodeId, inner: Pipe, *, may_cancel_sends: bool) -> Iterator[FaultyPipe]:

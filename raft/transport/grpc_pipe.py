@@ -77,7 +77,7 @@ class GrpcPipe:
                 await self._write(_END)
             await self.inbox.wait_end()
 
-    def give_up(self, cause: str) -> bool:
+    def abort(self, cause: str) -> bool:
         """Break this end with `cause`. Return whether its task may be cancelled, which is unsafe during a
         write: gRPC cannot cancel a write, and would send no status. `send` raises once the write completes.
         """
@@ -163,9 +163,9 @@ class PipeDialler:
     async def open(self, peer: Peer, handler: TransportHandler) -> AsyncIterator[Pipe]:
         if self._stopped:
             raise PipeBroken(f"no pipe to {peer}: {STOPPED}")
-        turn = self._address_cursors.get(peer.node_id, 0)
-        self._address_cursors[peer.node_id] = turn + 1
-        address = peer.addresses[turn % len(peer.addresses)]
+        cursor = self._address_cursors.get(peer.node_id, 0)
+        self._address_cursors[peer.node_id] = cursor + 1
+        address = peer.addresses[cursor % len(peer.addresses)]
         async with open_channel(address, self._options) as channel:
             dialled = _OutboundPipe(peer.node_id, channel)
             self._open.add(dialled)
@@ -231,7 +231,7 @@ async def _end(pipe: GrpcPipe, call: Call) -> None:
         async with asyncio.timeout(PIPE_END_TIMEOUT_S):
             await call.code()
     except (PipeBroken, TimeoutError) as error:
-        logger.debug("a pipe that has ended was cut off: %s", error)
+        logger.debug("a pipe broke while closing: %s", error)
 
 
 class _InboundPipe:
@@ -244,7 +244,7 @@ class _InboundPipe:
     def end(self, cause: str) -> None:
         self.cause = cause
         # Do not cancel during the handshake reply: `serve` checks `cause` afterwards.
-        if self.pipe is not None and self.pipe.give_up(cause):
+        if self.pipe is not None and self.pipe.abort(cause):
             self.task.cancel()
 
 
@@ -260,20 +260,20 @@ class PipeServer:
         """Serve a call whose handshake is accepted with `reply`."""
         task = asyncio.current_task()
         assert task is not None
-        own = _InboundPipe(hello.run_id, task)
+        inbound = _InboundPipe(hello.run_id, task)
         served = self._open.setdefault(hello.sender, [])
         if sum(other.run_id == hello.run_id for other in served) >= PIPES_PER_MEMBER_MAX:
-            text = f"{PIPES_PER_MEMBER_MAX} pipes are open already, and more are not allowed"
+            text = f"{PIPES_PER_MEMBER_MAX} pipes are open already, which is the limit"
             await context.abort(ngrpc.StatusCode.RESOURCE_EXHAUSTED, text)
-        served.append(own)
+        served.append(inbound)
         try:
             handler.on_greeted(hello.sender, hello.incarnation)
             await context.write(reply)
-            if own.cause is not None:
-                await context.abort(ngrpc.StatusCode.ABORTED, own.cause)
-            await _serve(hello.sender, own, context, handler)
+            if inbound.cause is not None:
+                await context.abort(ngrpc.StatusCode.ABORTED, inbound.cause)
+            await _serve(hello.sender, inbound, context, handler)
         finally:
-            served.remove(own)
+            served.remove(inbound)
             if not served:
                 self._open.pop(hello.sender, None)
 
@@ -295,8 +295,8 @@ class PipeServer:
             await asyncio.wait(tasks)
 
 
-async def _serve(sender: NodeId, own: _InboundPipe, context: Context, handler: TransportHandler) -> None:
-    own.pipe = pipe = GrpcPipe(context, f"from {sender:x}")
+async def _serve(sender: NodeId, inbound: _InboundPipe, context: Context, handler: TransportHandler) -> None:
+    inbound.pipe = pipe = GrpcPipe(context, f"from {sender:x}")
     status = ngrpc.StatusCode.ABORTED
     try:
         await handler.serve_pipe(sender, pipe)
@@ -310,7 +310,7 @@ async def _serve(sender: NodeId, own: _InboundPipe, context: Context, handler: T
             raise
         # Cancelled locally rather than by gRPC, so the peer must be notified.
         task.uncancel()
-        cause = own.cause or "it was aborted"
+        cause = inbound.cause or "it was aborted"
     except Exception:
         logger.exception("a pipe from %x failed", sender)
         status, cause = ngrpc.StatusCode.INTERNAL, "internal error at the other end"

@@ -24,7 +24,7 @@ After any of the first four, the sender logs the refusal once and keeps dialling
 an incompatible release, also keeps dialling.
 
 Cluster ids derive from the settings, so members that all start with empty disks bootstrap a new cluster with
-the old id. The *bootstrap fingerprint* (the field `founding`) distinguishes the two clusters. It is the
+the old id. The *bootstrap fingerprint* (the `founding` field) distinguishes the two clusters. It is the
 checksum of the first log entry, which contains the first leader's random run id. Fingerprints are compared
 only if both members know theirs.
 """
@@ -63,7 +63,7 @@ _OTHER_CLUSTER = ": they were bootstrapped with different members, tokens or bac
 OTHER_DISK = "its data directory is not the one known under its id"
 
 _OTHER_DISK_ADVICE: Final = (
-    f"{OTHER_DISK}. Either it is the wrong directory, or the others were founded anew without their data, "
+    f"{OTHER_DISK}. Either it is the wrong directory, or the others bootstrapped again without their data, "
     "and are another cluster. So keep this directory, and check that the others have your data. If they do, "
     "start the member with the directory that they know; if that is lost, remove the member and add it again"
 )
@@ -95,11 +95,11 @@ class StartIdStore:
 
     @property
     def own(self) -> int:
-        """The id of this member's current start."""
+        """This member's current start id."""
         return 0
 
     def last_known_start(self, node_id: NodeId) -> int:
-        """Return the last known start of another member, or 0."""
+        """Return the last known start id of another member, or 0."""
         return 0
 
     def check_reported_start(self, start: int) -> None:
@@ -228,7 +228,7 @@ def _refusal_error(refusal: HandshakeReply, peer: Peer, address: str) -> Excepti
             return OtherDisk(f"{peer} refuses this member: {_OTHER_DISK_ADVICE}")
         case pb.REFUSAL_REMOVED:
             return MemberRemoved(
-                f"this member was removed from the cluster, says {peer}. To have it back, keep its data "
+                f"this member was removed from the cluster, says {peer}. To bring it back, move its data "
                 "directory aside, and add it as a new member"
             )
         case pb.REFUSAL_COPY:
@@ -243,7 +243,7 @@ def _fingerprints_differ(founding: int, other: int) -> bool:
 
 
 async def read_handshake(context: Context, timeout_s: float) -> codec.Handshake:
-    """Return the handshake with which a call to this member begins. Raises CodecError, TimeoutError."""
+    """Return the opening handshake of an incoming call. Raises CodecError, TimeoutError."""
     async with asyncio.timeout(timeout_s):
         data = await context.read()
     if not isinstance(data, bytes):
@@ -255,7 +255,7 @@ async def read_handshake(context: Context, timeout_s: float) -> codec.Handshake:
         )
     frame = codec.decode_frame(data)
     if frame.handshake is None or frame.messages:
-        raise codec.CodecError("the first frame must be a handshake alone")
+        raise codec.CodecError("the first frame must contain only a handshake")
     return frame.handshake
 
 
@@ -307,11 +307,11 @@ class Admission:
             return HandshakeReply(pb.REFUSAL_REMOVED, f"{hello.sender:x} was removed from the cluster")
         if hello.sender not in self.peers:
             if hello.sender == self._own.node_id:
-                text = f"{hello.sender:x} is this member, and there can be no other"
+                text = f"{hello.sender:x} is this member's own id"
                 return HandshakeReply(pb.REFUSAL_UNKNOWN_SENDER, text)
-            fault = self._unlisted.fault(hello)
-            if fault is not None:
-                text = f"{hello.sender:x} is not a member of this cluster, {fault}"
+            reason = self._unlisted.refusal_reason(hello)
+            if reason is not None:
+                text = f"{hello.sender:x} is not a member of this cluster, {reason}"
                 return HandshakeReply(pb.REFUSAL_UNKNOWN_SENDER, text)
         sender_name, release = f"member {hello.name or format(hello.sender, 'x')}", hello.release
         if not release and hello.sender in self._outdated:
@@ -338,7 +338,7 @@ class Admission:
             raise SecondCluster(
                 f"member {hello.sender:x} of cluster {own.cluster_id:x} expects member {hello.to:x} at this "
                 "address. So there are two clusters with this id: most likely this member was replaced, and "
-                f"has founded the second one. {KEEP_BOTH_ADVICE}"
+                f"bootstrapped the second one. {KEEP_BOTH_ADVICE}"
             )
 
 
@@ -360,7 +360,7 @@ def _concise_reason(code: ngrpc.StatusCode, details: str | None) -> str:
     if code is ngrpc.StatusCode.OK:
         return "it ended the stream"
     if code is ngrpc.StatusCode.INTERNAL and details == "Internal error from Core":
-        return "the stream ended while something was being sent"  # gRPC does not report why
+        return "the stream ended during a write"  # gRPC does not report why
     text = details or ""
     if "WRONG_VERSION_NUMBER" in text:
         return "no TLS there"

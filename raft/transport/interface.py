@@ -172,7 +172,7 @@ class Peer:
 
     def __post_init__(self) -> None:
         if not self.addresses:
-            raise ValueError(f"no address of member {self.node_id:x}")
+            raise ValueError(f"member {self.node_id:x} has no address")
 
     def __str__(self) -> str:
         return f"{self.name or 'member'} ({self.node_id:x})"
@@ -196,29 +196,26 @@ class ClusterDescription:
     leader: NodeId = field(default=NO_NODE, compare=False)
     """The leader, as far as the answering member knows."""
     applied_index: int = field(default=0, compare=False)
-    """The applied index of the answering member."""
     state_bytes: int = field(default=0, compare=False)
-    """The size of that member's state on disk (`Node.report_state_bytes`); 0 if it is not known."""
+    """The size of the answering member's state on disk (`Node.report_state_bytes`); 0 if it is not known."""
 
     def __post_init__(self) -> None:
         _check_members(self.members)
         _check_members(self.initial)
         if len(self.removed) > REMOVED_MAX:
-            raise ValueError(f"{len(self.removed)} removed ids, at most {REMOVED_MAX}")
+            raise ValueError(f"{len(self.removed)} removed ids; the limit is {REMOVED_MAX}")
         if NO_NODE in self.removed:
             raise ValueError("0 is not a node id")
         if not {member.node_id for member in self.members}.isdisjoint(self.removed):
-            raise ValueError("a member that is removed")
+            raise ValueError("a current member is also listed as removed")
         if len(self.application) > APPLICATION_BYTES_MAX:
             raise ValueError(
-                f"{len(self.application)} bytes of the application, at most {APPLICATION_BYTES_MAX}"
+                f"{len(self.application)} bytes of application data; the limit is {APPLICATION_BYTES_MAX}"
             )
 
 
 @dataclass(frozen=True, slots=True)
 class DescribedMember:
-    """A member in a ClusterDescription."""
-
     node_id: NodeId
     peer_urls: tuple[str, ...]
     is_learner: bool
@@ -243,7 +240,7 @@ class JoinRequest:
 
 def _check_members(members: Sequence[DescribedMember]) -> None:
     if len(members) > MEMBERS_MAX:
-        raise ValueError(f"{len(members)} members, at most {MEMBERS_MAX}")
+        raise ValueError(f"{len(members)} members; the limit is {MEMBERS_MAX}")
     ids = {member.node_id for member in members}
     if NO_NODE in ids:
         raise ValueError("0 is not a node id")
@@ -252,7 +249,7 @@ def _check_members(members: Sequence[DescribedMember]) -> None:
     for member in members:
         if len(member.peer_urls) > ADDRESSES_MAX:
             raise ValueError(
-                f"{len(member.peer_urls)} URLs of member {member.node_id:x}, at most {ADDRESSES_MAX}"
+                f"member {member.node_id:x} has {len(member.peer_urls)} URLs; the limit is {ADDRESSES_MAX}"
             )
         if any(len(url) > URL_CHARS_MAX for url in member.peer_urls):
             raise ValueError(f"a URL of member {member.node_id:x} has more than {URL_CHARS_MAX} characters")
@@ -267,7 +264,7 @@ class IdentityRefused(RaftError):
 
 
 class OtherDisk(IdentityRefused):
-    """Another member knows this one with a different data directory. Fatal."""
+    """A peer has recorded a different data directory for this member. Fatal."""
 
     suggests_replacement = True
 
@@ -320,7 +317,7 @@ class MemberEmpty(ClusterNotReady):
 
 
 class JoinRefused(ClusterNotReady):
-    """The leader has not added an empty member, or not yet. The message says why."""
+    """The leader has refused to add an empty member, possibly only for now. The message says why."""
 
 
 class NotQuorumlog(DescribeFailed):

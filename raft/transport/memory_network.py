@@ -85,7 +85,7 @@ class MemoryNetwork:
 
     def _join(self, transport: MemoryTransport) -> None:
         if transport.node_id in self._live:
-            raise ValueError(f"{transport.node_id:x} is on the network already")
+            raise ValueError(f"{transport.node_id:x} is already on the network")
         self._live[transport.node_id] = transport
 
     def _leave(self, transport: MemoryTransport) -> None:
@@ -316,7 +316,6 @@ class MemoryPipe:
         return await self.inbox.get()
 
     def end(self) -> None:
-        """Signal a normal close to the other end."""
         self.inbox.discard()
         self.other.inbox.end()
 

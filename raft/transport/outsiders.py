@@ -25,7 +25,7 @@ class OutsiderKind(Enum):
     COPY = "copy"
     """It runs with a copy of a member's data directory."""
     OTHER_CLUSTER = "other_cluster"
-    """Its cluster has another id."""
+    """Its cluster has a different id."""
     OTHER_FOUNDING = "other_founding"
     """Its cluster has the same id, but was bootstrapped separately."""
     OTHER_RELEASE = "other_release"
@@ -76,7 +76,6 @@ class Outsiders:
         """The number of handshakes with outsiders since the start."""
 
     def recent(self) -> list[Outsider]:
-        """Return the outsiders seen recently."""
         now_s = self._clock_s()
         self._listed_until_s = {key: end_s for key, end_s in self._listed_until_s.items() if end_s > now_s}
         return list(self._listed_until_s)
@@ -88,5 +87,5 @@ class Outsiders:
         if outsider not in recent:
             if len(recent) >= OUTSIDERS_MAX:
                 return
-            logger.warning("%s: nothing is exchanged with it", outsider)
+            logger.warning("%s: not communicating with it", outsider)
         self._listed_until_s[outsider] = self._clock_s() + LISTED_S[kind]

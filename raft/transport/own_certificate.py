@@ -17,10 +17,10 @@ _WRONG_PURPOSE: Final = "unsuitable certificate purpose"
 class OwnCertificate(NamedTuple):
     """The result of testing this member's certificate."""
 
-    fault: str | None
+    problem: str | None
     """Why the certificate is unusable or would be rejected, or None. The peer URL's host is not checked."""
     expires_s: float
-    """When it expires, in Unix time; 0 if `fault` is set."""
+    """When it expires, in Unix time; 0 if `problem` is set."""
 
 
 def examine(certificate: str, key: str, authorities: str, restrictions: Restrictions) -> OwnCertificate:
@@ -28,10 +28,10 @@ def examine(certificate: str, key: str, authorities: str, restrictions: Restrict
     try:
         return _shake_hands(certificate, key, authorities, restrictions)
     except ssl.SSLCertVerificationError as error:
-        fault = error.verify_message
-        if fault == _WRONG_PURPOSE:
-            fault += ": it must be valid both for servers and for clients"
-        return OwnCertificate(fault, 0)
+        problem = error.verify_message
+        if problem == _WRONG_PURPOSE:
+            problem += ": it must be valid both for servers and for clients"
+        return OwnCertificate(problem, 0)
     except (OSError, ValueError) as error:
         return OwnCertificate(str(error), 0)
 

@@ -115,6 +115,6 @@ class Inbox:
 def check_frame(frame: bytes) -> None:
     """Raise PipeBroken if `frame` cannot be sent."""
     if not frame:
-        raise PipeBroken("an empty frame cannot be sent: it stands for the end")
+        raise PipeBroken("an empty frame cannot be sent: it marks the end of the stream")
     if len(frame) > PIPE_FRAME_BYTES_MAX:
         raise PipeBroken(f"a frame of {len(frame)} bytes; the limit is {PIPE_FRAME_BYTES_MAX}")

@@ -67,7 +67,7 @@ class SnapshotHeader:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotAccept:
-    """The receiver's first frame, unless it is a result."""
+    """The receiver's first frame if it accepts the snapshot. It says where to resume."""
 
     number: int
     """The number of the last piece that the receiver has, or 0."""
@@ -171,33 +171,33 @@ _BYTES_MAX: Final = {
 
 
 def decode(data: bytes) -> Frame:
-    """Decode a frame of a pipe. Raises CodecError."""
+    """Decode a snapshot frame. Raises CodecError."""
     if len(data) > PIPE_FRAME_BYTES_MAX:
         raise CodecError(f"a frame of {len(data)} bytes; the limit is {PIPE_FRAME_BYTES_MAX}")
     bytes_max = _BYTES_MAX.get(data[0], SMALL_FRAME_BYTES_MAX) if data else SMALL_FRAME_BYTES_MAX
     if len(data) > bytes_max:
         # Check before parsing: a large frame with many small parts would block the event loop for seconds.
-        raise CodecError(f"a frame of {len(data)} bytes, of a kind that has {bytes_max} at most")
+        raise CodecError(f"a frame of {len(data)} bytes; the limit for its kind is {bytes_max}")
     try:
         frame = pb.SnapshotFrame.FromString(data)
     except DecodeError as error:
         raise CodecError("not a frame of a snapshot") from error
     kind = frame.WhichOneof("body")
     if kind is None:
-        raise CodecError("a frame of a snapshot of a kind that this version does not know")
+        raise CodecError("unknown kind of snapshot frame")
     try:
         return _DECODERS[kind](getattr(frame, kind))
     except CodecError:
         raise
     except ValueError as error:
-        raise CodecError(f"bad {kind} of a snapshot: {error}") from error
+        raise CodecError(f"bad snapshot {kind}: {error}") from error
 
 
 def _decode_header(body: pb.SnapshotHeader) -> SnapshotHeader:
     if not 1 <= body.index <= INDEX_MAX:
-        raise CodecError(f"a snapshot at index {body.index}")
+        raise CodecError(f"snapshot index {body.index} is out of range")
     if not 1 <= body.term <= TERM_MAX:
-        raise CodecError(f"a snapshot of term {body.term}")
+        raise CodecError(f"snapshot term {body.term} is out of range")
     membership = decode_configuration(body.membership)
     meta = SnapshotMeta(body.index, body.term, membership)
     return SnapshotHeader(body.snapshot_id, meta, _decode_terms(body.terms, meta))
@@ -205,20 +205,20 @@ def _decode_header(body: pb.SnapshotHeader) -> SnapshotHeader:
 
 def _decode_terms(data: bytes, meta: SnapshotMeta) -> tuple[TermStart, ...]:
     if len(data) % _TERM_START.size or len(data) > TERMS_MAX * _TERM_START.size:
-        raise CodecError(f"terms of a snapshot in {len(data)} bytes")
+        raise CodecError(f"snapshot term history has an invalid size: {len(data)} bytes")
     starts = tuple(map(TermStart._make, _TERM_START.iter_unpack(data)))
-    before = TermStart(0, 0, 0)
+    previous = TermStart(0, 0, 0)
     for start in starts:
-        if not (before.index < start.index <= meta.index and before.term < start.term <= meta.term):
-            raise CodecError(f"term {start.term} of a snapshot begins at {start.index}")
-        before = start
+        if not (previous.index < start.index <= meta.index and previous.term < start.term <= meta.term):
+            raise CodecError(f"snapshot term history is invalid: term {start.term} begins at {start.index}")
+        previous = start
     return starts
 
 
 def _decode_accept(body: pb.SnapshotAccept) -> SnapshotAccept:
     _check_position(body.position)
     if body.position and not body.number:
-        raise CodecError("the position of no piece")
+        raise CodecError("a position without a piece number")
     return SnapshotAccept(body.number, body.position)
 
 

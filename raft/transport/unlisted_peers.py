@@ -75,10 +75,10 @@ class UnlistedPeers:
         unlisted = self._peers.get(node_id)
         return None if unlisted is None else unlisted.peer
 
-    def fault(self, hello: codec.Handshake) -> str | None:
+    def refusal_reason(self, hello: codec.Handshake) -> str | None:
         """Return why the sender of `hello` cannot be accepted, or None if it can."""
         if not hello.addresses:
-            return "and gives no address at which it could be answered"
+            return "and gives no address to reply to"
         for address in hello.addresses:
             try:
                 check_address(address)
@@ -86,12 +86,12 @@ class UnlistedPeers:
                 return f"and gives a {error}"
         is_full = len(self._peers) >= UNLISTED_PEERS_MAX and self._oldest_idle() is None
         if hello.sender not in self._peers and is_full:
-            return f"and {UNLISTED_PEERS_MAX} other unlisted members are being answered already"
+            return f"and {UNLISTED_PEERS_MAX} other unlisted members already occupy all slots"
         return None
 
     @contextmanager
     def track(self, hello: codec.Handshake) -> Iterator[None]:
-        """Keep the sender of `hello`, which `fault` has accepted, while its stream or pipe is open."""
+        """Keep the sender of `hello`, which must not have been refused, while its stream or pipe is open."""
         unlisted = self._peers.get(hello.sender)
         if unlisted is None:
             if len(self._peers) >= UNLISTED_PEERS_MAX and (idle := self._oldest_idle()) is not None:

@@ -75,4 +75,4 @@ async def test_all_ports(tmp_path: Path, without_bob: dict[str, str]) -> None:
         await describe("bob")
         with pytest.raises(ClusterUnreachable):
             await describe("ada")
-    assert not PeerTls("server.crt", "server.key", "ca.crt").examine().fault
+    assert not PeerTls("server.crt", "server.key", "ca.crt").examine().problem

@@ -16,7 +16,7 @@ from raft.runtime.membership.joining import ask_seeds, overlap
 from raft.runtime.membership.members import Members
 from raft.storage.directory import DataDirectory
 from raft.transport.address import address_of, stored_address_of
-from raft.transport.copies import first_answer
+from raft.transport.copies import first_reply
 from raft.transport.handshake import PROBE_TIMEOUT_S, Handshaker, StartIdStore
 from raft.transport.interface import TransportStats
 from raft.transport.options import LocalMember
@@ -67,7 +67,7 @@ async def reconsider_copy(config: NodeConfig, directory: DataDirectory, members:
             addresses=tuple(map(address_of, config.own_peer_urls)),
         )
         prober = Handshaker(own, config.transport, TransportStats(), lambda *_: False, StartIdStore())
-        answer = await first_answer(addresses, partial(prober.identify, node_id, incarnation))
+        answer = await first_reply(addresses, partial(prober.identify, node_id, incarnation))
     if answer is not None and answer.run_id == run_id:
         directory.record_copy(None)
         logger.info("%s is no longer marked as a copy: it is listed at %s", directory.path, answer.address)

@@ -89,7 +89,7 @@ class Refusals:
                 node_id,
                 leader.generation if leader is not None else 0,
             )
-        node.transport.missed(node_id)
+        node.transport.connection_refused(node_id)
         return True
 
     def on_leader_step(self, node_id: NodeId, term: Term) -> None:

@@ -18,8 +18,7 @@ CLUSTER_ID = 1
 
 DATA_DIR = "/node"
 
-LOG_BYTES_NEVER = 1 << 40
-"""The size limit for a log that is never compacted."""
+LOG_BYTES_UNLIMITED = 1 << 40
 
 
 def peer_url(node_id: NodeId) -> str:
@@ -54,7 +53,7 @@ def draw_node_config(
         proposal_window_bytes_min=1 if profile.network.bytes_per_tick else MIB,
         reads_waiting_max=random.choice((2, 1000, 1000)),
         high_water_interval_s=tick_s * random.choice((1, 3)),
-        log_bytes_max=max(1, snapshots.log_bytes_max) if snapshots.compacts else LOG_BYTES_NEVER,
+        log_bytes_max=max(1, snapshots.log_bytes_max) if snapshots.compacts else LOG_BYTES_UNLIMITED,
         snapshot_stall_s=TICK_S * random.choice((10, 30, 100)),
         snapshot_keep_s=TICK_S * max(1, snapshots.keep_ticks_max),
         snapshot_retry_s=TICK_S * random.choice((0.5, 2)),

@@ -170,7 +170,7 @@ class KeyValueSink:
             raise ValueError("the snapshot is truncated")
         index, count = _STATE.unpack_from(self._data)
         if len(self._data) != _STATE.size + count * _PAIR.size:
-            raise ValueError(f"{len(self._data)} bytes for {count} keys")
+            raise ValueError(f"snapshot size {len(self._data)} does not match its {count} keys")
         self._built = dict(_PAIR.iter_unpack(self._data[_STATE.size :])), index
 
     def commit(self) -> None:

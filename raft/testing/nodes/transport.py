@@ -74,8 +74,7 @@ class VirtualTransport:
         """Messages that were received but not yet handled."""
         self._peer_incarnations: dict[NodeId, int] = {}
         self._peer_starts: dict[NodeId, int] = {}
-        """For each peer, its start id at the time when it last reported which start of this member it
-        knows."""
+        """Each peer's start id as of the last exchange of start ids with it."""
         self._is_refused = False
 
     @property
@@ -87,7 +86,7 @@ class VirtualTransport:
 
     def connected(self) -> frozenset[NodeId]:
         reached = [
-            to for to in sorted(self._peers) if self._can_reach(to) and not self._refuses_other_disk(to)
+            to for to in sorted(self._peers) if self._can_reach(to) and not self._has_wrong_incarnation(to)
         ]
         for to in reached:
             self._shake_hands(to)
@@ -104,7 +103,7 @@ class VirtualTransport:
         lost: dict[NodeId, None] = {}
         for message in messages:
             to = message.to
-            if self._is_dialled(to) and (
+            if self._has_stream_to(to) and (
                 self._can_reach(to) or process.random.random() >= notice_probability
             ):
                 self._stats.messages_sent += 1
@@ -121,18 +120,18 @@ class VirtualTransport:
         if message.sender in self.removed:
             self._refuse(message.sender)
             return
-        if self._refuses_other_disk(message.sender):
+        if self._has_wrong_incarnation(message.sender):
             return
         if not self.waiting:
             self.process.loop.post(self._deliver_waiting)
         self.waiting.append(message)
 
-    def lost(self, node_id: NodeId) -> None:
+    def message_lost(self, node_id: NodeId) -> None:
         """Record that a message did not reach `node_id`. The sender may or may not be notified."""
         if self.process.random.random() < REPORTED_LOSS_SHARE:
             self.process.loop.post(self._report, [], [node_id])
 
-    def missed(self, node_id: NodeId) -> None:
+    def connection_refused(self, node_id: NodeId) -> None:
         """Report that `node_id` refused a connection, after any messages already received from it."""
         self.process.loop.post(self._report_refused_connection, node_id)
 
@@ -141,7 +140,7 @@ class VirtualTransport:
             self._stats.refused_after_stream += 1
             self.handler.on_refused(node_id)
 
-    def _is_dialled(self, to: NodeId) -> bool:
+    def _has_stream_to(self, to: NodeId) -> bool:
         """Return whether a stream to `to` exists in the absence of faults: `to` is a peer, or an unlisted
         member that dialled in."""
         other = self.find(to)
@@ -172,7 +171,7 @@ class VirtualTransport:
             self.handler.on_greeted(sender, other.process.incarnation)
         self._exchange_starts(other)
 
-    def _refuses_other_disk(self, node_id: NodeId) -> bool:
+    def _has_wrong_incarnation(self, node_id: NodeId) -> bool:
         """Return whether either member recorded a different incarnation of the other, which then exits."""
         other = self.find(node_id)
         if other is None or other.handler is None or self.handler is None:
@@ -239,14 +238,14 @@ class VirtualTransport:
         other = self.find(sender)
         if other is not None:
             delay = self.process.world.network.hop_delay()
-            self.process.world.clock.call_later(delay, other.refused, self.process.node_id)
+            self.process.world.clock.call_later(delay, other.refused_as_removed, self.process.node_id)
 
-    def refused(self, by: NodeId) -> None:
+    def refused_as_removed(self, by: NodeId) -> None:
         if not self._is_refused and not self.process.world.network.is_cut(by, self.process.node_id):
             self._is_refused = True
-            self.process.loop.post(self._fail, by)
+            self.process.loop.post(self._fail_as_removed, by)
 
-    def _fail(self, by: NodeId) -> None:
+    def _fail_as_removed(self, by: NodeId) -> None:
         if self.handler is not None:
             error = MemberRemoved(f"this member was removed from the cluster, says {by:x}")
             self.handler.on_fatal(error)
@@ -451,13 +450,13 @@ class Dial:
 
     async def __aenter__(self) -> Pipe:
         process = self._transport.process
-        answer: asyncio.Future[VirtualLink] = process.loop.create_future()
-        process.world.clock.call_later(process.world.network.hop_delay(), self._on_dial_arrived, answer)
-        self._link = await answer
+        connected: asyncio.Future[VirtualLink] = process.loop.create_future()
+        process.world.clock.call_later(process.world.network.hop_delay(), self._on_dial_arrived, connected)
+        self._link = await connected
         self._transport._shake_hands(self._node_id)
         return self._link.near
 
-    def _on_dial_arrived(self, answer: asyncio.Future[VirtualLink]) -> None:
+    def _on_dial_arrived(self, connected: asyncio.Future[VirtualLink]) -> None:
         """Accept or refuse the pipe at the remote end."""
         near, to = self._transport, self._node_id
         world = near.process.world
@@ -476,16 +475,16 @@ class Dial:
             link = VirtualLink(near, far)
             far.process.loop.post(link.serve)
 
-        def event() -> None:
-            if answer.done():
+        def complete() -> None:
+            if connected.done():
                 if link is not None:
-                    link.break_("nobody waits for it any more", near)
+                    link.break_("the dial was abandoned", near)
             elif link is not None:
-                answer.set_result(link)
+                connected.set_result(link)
             else:
-                answer.set_exception(PipeBroken(f"no pipe to {to:x}: {cause}"))
+                connected.set_exception(PipeBroken(f"no pipe to {to:x}: {cause}"))
 
-        world.clock.call_later(world.network.hop_delay(), near.process.loop.post, event)
+        world.clock.call_later(world.network.hop_delay(), near.process.loop.post, complete)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None

@@ -176,7 +176,7 @@ async def test_dialling_a_pipe_ends_when_its_peer_leaves(start: Start, ports: di
 def test_a_member_is_no_peer_of_itself_and_a_peer_has_an_address(ports: dict[NodeId, int]) -> None:
     with pytest.raises(ValueError, match="not a peer of itself"):
         GrpcEnd(1, ports).transport.set_peers([peer(1, ports[1])], [])
-    with pytest.raises(ValueError, match="no address of member 2"):
+    with pytest.raises(ValueError, match="member 2 has no address"):
         Peer(2, "n2", ())
 
 
@@ -296,7 +296,7 @@ async def test_a_change_request_that_cannot_be_sent_is_handed_back_unless_it_exc
     large = MembershipChange(learners=frozenset({4}), details=((4, bytes(DETAILS_BYTES_MAX + 1)),))
     a.transport.send([m.ChangeRequest(1, 2, 5, 2, 9, large), wish])
     await until(lambda: b.handler.messages == [wish], "the one that can be sent")
-    assert "cannot be sent: more than 16384 bytes" in caplog.text
+    assert "cannot be sent: a member's details exceed 16384 bytes" in caplog.text
     assert a.handler.unsent == [wish] and a.transport.stats.dropped_overflow == 1
 
 
@@ -310,7 +310,7 @@ async def test_an_append_with_bytes_that_are_no_configuration_never_reaches_the_
         await raw.write(heartbeat(1, 2, 1))
         await raw.write(heartbeat(1, 2, 2), m.AppendEntries(1, 2, 5, 0, 0, entries, 0))
         code, text = await raw.ending()
-        assert code is grpc.StatusCode.INVALID_ARGUMENT and "a membership" in text
+        assert code is grpc.StatusCode.INVALID_ARGUMENT and "unsupported membership" in text
     assert b.handler.messages == [heartbeat(1, 2, 1)] and b.transport.stats.malformed_frames == 1
     assert not b.handler.fatal
 

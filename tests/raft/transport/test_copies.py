@@ -89,7 +89,7 @@ async def test_a_copy_is_refused_and_the_member_notices_nothing(start, ports, ca
     assert "copy of the member's data directory" in copy.stats.unreached[2]
     assert not member.handler.fatal and member.stats.disconnects == peer.stats.disconnects == 0
     assert peer.stats.outsiders.recent() == [Outsider(OutsiderKind.COPY, 1, address(ports[3]))]
-    assert caplog.text.count("nothing is exchanged with it") == 1
+    assert caplog.text.count("not communicating with it") == 1
 
 
 async def test_a_copy_is_refused_by_a_peer_that_has_not_met_the_member(start, ports) -> None:

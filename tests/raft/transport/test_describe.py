@@ -90,13 +90,19 @@ def member(**changes: Any) -> pb.DescribedMember:
         ({"members": [member(node_id=0)]}, "0 is not a node id"),
         ({"members": [member(), member()]}, "a member is named twice"),
         ({"initial": [member(), member()]}, "a member is named twice"),
-        ({"members": [member()], "removed": [1]}, "a member that is removed"),
+        ({"members": [member()], "removed": [1]}, "a current member is also listed as removed"),
         ({"removed": [0]}, "0 is not a node id"),
-        ({"removed": range(1, REMOVED_MAX + 2)}, "4097 removed ids, at most 4096"),
-        ({"members": [member(node_id=i) for i in range(1, MEMBERS_MAX + 2)]}, "257 members, at most 256"),
-        ({"members": [member(peer_urls=["x"] * (ADDRESSES_MAX + 1))]}, "17 URLs of member 1, at most 16"),
+        ({"removed": range(1, REMOVED_MAX + 2)}, "4097 removed ids; the limit is 4096"),
+        (
+            {"members": [member(node_id=i) for i in range(1, MEMBERS_MAX + 2)]},
+            "257 members; the limit is 256",
+        ),
+        (
+            {"members": [member(peer_urls=["x"] * (ADDRESSES_MAX + 1))]},
+            "member 1 has 17 URLs; the limit is 16",
+        ),
         ({"members": [member(peer_urls=["x" * (URL_CHARS_MAX + 1)])]}, "has more than 269 characters"),
-        ({"application": bytes(APPLICATION_BYTES_MAX + 1)}, "65537 bytes of the application"),
+        ({"application": bytes(APPLICATION_BYTES_MAX + 1)}, "65537 bytes of application data"),
     ],
 )
 def test_a_description_beyond_the_limits_is_refused(fields: dict[str, Any], text: str) -> None:
@@ -220,7 +226,7 @@ async def impostor(answer: Answer | None) -> AsyncIterator[str]:
     ("answer", "text"),
     [
         (None, "no member answers there (Method not found!)"),
-        (lambda _: b"\xff\xff", "not a description of a cluster"),
+        (lambda _: b"\xff\xff", "malformed cluster description"),
         (lambda _: b"", "neither a description nor a refusal"),
         (lambda _: bytes(DESCRIPTION_BYTES_MAX + 1), "larger than max"),
         (

@@ -265,7 +265,7 @@ async def test_messages_that_do_not_fit_the_handshake_are_dropped_and_counted(
         await until(lambda: len(b.handler.messages) == 2, "the two that fit")
         assert b.handler.messages == [heartbeat(1, 2, 1), heartbeat(1, 2, 2)]
         assert b.stats.dropped_misaddressed == 3
-        assert caplog.text.count("not from it, or not for this member") == 1
+        assert caplog.text.count("with the wrong sender or receiver") == 1
 
 
 @pytest.mark.parametrize(

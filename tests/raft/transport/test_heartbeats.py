@@ -83,7 +83,7 @@ async def test_a_peer_without_this_stream_gets_every_message_once(start, ports, 
     a, b = await start(1, ports), await start(2, ports)
     await a.connected(2)
     a.transport.send([APPEND, heartbeat(1, 2)])
-    await until(lambda: "no stream of heartbeats" in caplog.text, "the refusal")
+    await until(lambda: "no heartbeat stream" in caplog.text, "the refusal")
     a.transport.send([heartbeat(1, 2, 1)])
     await until(lambda: len(b.handler.messages) == 3, "the messages")
     assert b.handler.messages == [APPEND, heartbeat(1, 2), heartbeat(1, 2, 1)]

@@ -388,7 +388,7 @@ def test_the_largest_handshake_fits_its_limit() -> None:
 @pytest.mark.parametrize(
     ("addresses", "text"),
     [
-        (("x:1",) * (codec.ADDRESSES_MAX + 1), "17 addresses of a member; the limit is 16"),
+        (("x:1",) * (codec.ADDRESSES_MAX + 1), "a member has 17 addresses; the limit is 16"),
         (("",) * 10_000, "10000 addresses"),
         (("x" * (codec.ADDRESS_CHARS_MAX + 1),), "an address of more than 261 characters"),
     ],
@@ -454,13 +454,13 @@ def block(*entries: Entry) -> bytes:
             pb.PeerMessage(
                 sender=1, to=2, term=9, append_entries=pb.AppendEntries(entries=block(Entry(2, 1, 0, b"")))
             ),
-            "entry 2 after the position 0",
+            "entry 2 does not follow prev_index 0",
         ),
         (
             pb.PeerMessage(
                 sender=1, to=2, term=3, append_entries=pb.AppendEntries(entries=block(Entry(1, 4, 0, b"")))
             ),
-            "in a message of term 3",
+            "and the message term 3",
         ),
         (
             pb.PeerMessage(
@@ -471,7 +471,7 @@ def block(*entries: Entry) -> bytes:
                     prev_index=6, prev_term=5, entries=block(Entry(7, 4, 0, b""))
                 ),
             ),
-            "after one of 5",
+            "between prev_term 5",
         ),
         (
             pb.PeerMessage(sender=1, to=2, term=9, append_entries=pb.AppendEntries(entries=b"\x01\x02")),
@@ -481,12 +481,12 @@ def block(*entries: Entry) -> bytes:
             pb.PeerMessage(
                 sender=1, to=2, term=9, append_entries=pb.AppendEntries(prev_index=2, checksums=[1, 2, 3])
             ),
-            "3 checksums of entries up to 2",
+            r"too many checksums \(3\) for prev_index 2",
         ),
         (pb.PeerMessage(sender=1, to=2, term=9, propose=pb.Propose(request_id=1)), "no payload"),
         (
             pb.PeerMessage(sender=1, to=2, term=2**64 - 1, pre_vote=pb.PreVote()),
-            "of term 18446744073709551615",
+            "message term 18446744073709551615 is out of range",
         ),
         (pb.PeerMessage(sender=1, to=2, term=9, propose_reply=pb.ProposeReply(reason=77)), "77"),
         (configuration(b""), "bad append_entries: truncated membership"),
@@ -505,7 +505,7 @@ def block(*entries: Entry) -> bytes:
         (change(details=[pb.MemberDetails(node_id=1)] * 10_000), "a change of more than 256 members"),
         (
             change(details=[pb.MemberDetails(node_id=1, data=bytes(DETAILS_BYTES_MAX + 1))]),
-            "more than 16384 bytes of details",
+            "details exceed 16384 bytes",
         ),
         (change(labels=[pb.MemberLabels(labels=b"\0")]), "0 is not a node id"),
         (change(labels=[pb.MemberLabels(node_id=1)]), "truncated labels"),
@@ -524,9 +524,9 @@ def block(*entries: Entry) -> bytes:
         (acks(2, 2), "out of order, or duplicated"),
         (acks(3, 2), "out of order, or duplicated"),
         (acks(0, 2), "out of order, or duplicated"),
-        (acks(*range(1, MEMBERS_MAX + 2)), "acknowledgements of 257 members"),
-        (change_reply(request_id=1), "neither an index nor a refusal"),
-        (change_reply(request_id=1, index=5, refusal=0), "neither an index nor a refusal, or both"),
+        (acks(*range(1, MEMBERS_MAX + 2)), "acknowledgements from 257 members"),
+        (change_reply(request_id=1), "exactly one of an index and a refusal"),
+        (change_reply(request_id=1, index=5, refusal=0), "exactly one of an index and a refusal"),
         (change_reply(request_id=1, refusal=77), "77 is not a valid ChangeRefusal"),
     ],
 )

@@ -205,7 +205,7 @@ async def test_a_member_of_a_version_without_pipes(
     # gRPC may see the end while the greeting is being sent, and then it forgets what the end said.
     async with asyncio.timeout(20):
         while "Method not found!" not in (text := await refusal(a)):
-            assert "the stream ended while something was being sent" in text
+            assert "the stream ended during a write" in text
 
 
 async def test_a_lost_connection_breaks_the_pipe(start: Start, ports: dict[NodeId, int]) -> None:

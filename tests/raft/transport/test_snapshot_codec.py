@@ -145,17 +145,17 @@ def test_the_helpers_of_this_file_make_good_frames() -> None:
 @pytest.mark.parametrize(
     ("data", "text"),
     [
-        (b"", "of a kind that this version does not know"),
-        (bytes([0x9A, 0x06, 2, 8, 1]), "of a kind that this version does not know"),
+        (b"", "unknown kind of snapshot frame"),
+        (bytes([0x9A, 0x06, 2, 8, 1]), "unknown kind of snapshot frame"),
         (b"\xff\xff\xff", "not a frame of a snapshot"),
         (piece(crc=0), "the checksum of piece 1 is wrong"),
         (piece(number=2, crc=crc32(b"\x01" + bytes(7) + b"pd")), "the checksum of piece 2 is wrong"),
         (piece(position=b"pd", data=b"e", crc=crc32(b"\x01" + bytes(7) + b"pd")), "the checksum"),
         (piece(number=0), "a piece without a number"),
-        (header(index=0), "a snapshot at index 0"),
-        (header(index=2**64 - 1), "a snapshot at index 18446744073709551615"),
-        (header(term=0), "a snapshot of term 0"),
-        (header(term=TERM_MAX + 1), f"a snapshot of term {TERM_MAX + 1}"),
+        (header(index=0), "snapshot index 0"),
+        (header(index=2**64 - 1), "snapshot index 18446744073709551615"),
+        (header(term=0), "snapshot term 0"),
+        (header(term=TERM_MAX + 1), f"snapshot term {TERM_MAX + 1}"),
         (
             pb.SnapshotFrame(header=pb.SnapshotHeader(index=1, term=1)).SerializeToString(),
             "truncated membership",
@@ -176,20 +176,20 @@ def test_the_helpers_of_this_file_make_good_frames() -> None:
             header(membership=configuration([MEMBERS_MAX + 1, 0, 0, 0, 0], *range(1, MEMBERS_MAX + 2))),
             "too many members",
         ),
-        (header(terms=bytes(21)), "terms of a snapshot in 21 bytes"),
-        (header(terms=bytes(20 * (TERMS_MAX + 1))), "terms of a snapshot in"),
-        (header(terms=terms((0, 1))), "term 1 of a snapshot begins at 0"),
-        (header(index=9, term=9, terms=terms((1, 1), (10, 2))), "term 2 of a snapshot begins at 10"),
-        (header(index=9, term=9, terms=terms((1, 1), (2, 10))), "term 10 of a snapshot begins at 2"),
-        (header(index=9, term=9, terms=terms((2, 1), (2, 2))), "term 2 of a snapshot begins at 2"),
-        (header(index=9, term=9, terms=terms((1, 2), (2, 2))), "term 2 of a snapshot begins at 2"),
+        (header(terms=bytes(21)), "term history has an invalid size: 21 bytes"),
+        (header(terms=bytes(20 * (TERMS_MAX + 1))), "term history has an invalid size:"),
+        (header(terms=terms((0, 1))), "term 1 begins at 0"),
+        (header(index=9, term=9, terms=terms((1, 1), (10, 2))), "term 2 begins at 10"),
+        (header(index=9, term=9, terms=terms((1, 1), (2, 10))), "term 10 begins at 2"),
+        (header(index=9, term=9, terms=terms((2, 1), (2, 2))), "term 2 begins at 2"),
+        (header(index=9, term=9, terms=terms((1, 2), (2, 2))), "term 2 begins at 2"),
         (
             pb.SnapshotFrame(accept=pb.SnapshotAccept(position=b"x")).SerializeToString(),
-            "the position of no piece",
+            "a position without a piece number",
         ),
         (
             pb.SnapshotFrame(result=pb.SnapshotResult(outcome=77)).SerializeToString(),  # type: ignore[arg-type]
-            "bad result of a snapshot: 77",
+            "bad snapshot result: 77",
         ),
     ],
 )
@@ -224,10 +224,10 @@ def test_frames_that_are_too_large_are_neither_encoded_nor_decoded() -> None:
 
 
 def test_a_header_that_is_too_large_is_refused_before_it_is_parsed() -> None:
-    with pytest.raises(CodecError, match=f"of a kind that has {codec.HEADER_FRAME_BYTES_MAX} at most"):
+    with pytest.raises(CodecError, match=f"the limit for its kind is {codec.HEADER_FRAME_BYTES_MAX}"):
         codec.decode(header(membership=bytes(codec.HEADER_FRAME_BYTES_MAX)))
     result = pb.SnapshotFrame(result=pb.SnapshotResult(text="x" * 65536)).SerializeToString()
-    with pytest.raises(CodecError, match="of a kind that has 65536 at most"):
+    with pytest.raises(CodecError, match="the limit for its kind is 65536"):
         codec.decode(result)
 
 

@@ -97,12 +97,12 @@ def test_a_member_knows_why_others_refuse_its_certificate(files: Path) -> None:
         return PeerTls(f"{name}.crt", f"{name}.key", "ca.crt").examine()
 
     good = examined("ca-member")
-    assert not good.fault and 29 < (good.expires_s - time.time()) / 86400 <= 30
+    assert not good.problem and 29 < (good.expires_s - time.time()) / 86400 <= 30
     make_certificate(files, "half", purposes="serverAuth")
     make_certificate(files, "old", days=0)
-    assert "valid both for servers and for clients" in examined("half").fault
-    assert "expired" in examined("old").fault
-    assert "issuer" in examined("other-member").fault
+    assert "valid both for servers and for clients" in examined("half").problem
+    assert "expired" in examined("old").problem
+    assert "issuer" in examined("other-member").problem
 
 
 async def test_a_certificate_only_for_servers_is_named_as_the_reason(tmp_path: Path, files: Path) -> None:

@@ -262,7 +262,7 @@ async def test_the_number_of_unlisted_peers_is_limited(start: Start, ports: Port
             async with RawStream(ports[2]) as late:
                 reply = await late.shake_hands(sender=sender, **at)
                 assert reply.refusal == pb.REFUSAL_UNKNOWN_SENDER
-                assert f"{UNLISTED_PEERS_MAX} other unlisted members are being answered" in reply.text
+                assert f"{UNLISTED_PEERS_MAX} other unlisted members already occupy all slots" in reply.text
         assert len(host.grpc._unlisted) == UNLISTED_PEERS_MAX == len(host.grpc._tasks) - 1
         assert set(host.incarnations) == {100 + i for i in range(UNLISTED_PEERS_MAX)}, (
             "of the refused nothing is kept"
@@ -283,10 +283,7 @@ async def test_an_unlisted_peer_must_give_an_address(start: Start, ports: Ports)
     async with RawStream(ports[2]) as raw:
         reply = await raw.shake_hands()
         assert reply.refusal == pb.REFUSAL_UNKNOWN_SENDER
-        assert (
-            reply.text
-            == "1 is not a member of this cluster, and gives no address at which it could be answered"
-        )
+        assert reply.text == "1 is not a member of this cluster, and gives no address to reply to"
 
 
 @pytest.mark.parametrize(
