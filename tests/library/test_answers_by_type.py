@@ -61,5 +61,5 @@ async def test_the_answer_of_a_post(town: Cashier) -> None:
 
     async with flows:
         assert await order.run("right", True) == Receipt(Decimal(AMOUNT))
-        with pytest.raises(NeedsAttention, match="the service has done it, but its response is not a valid"):
+        with pytest.raises(NeedsAttention, match="the call succeeded, but its response is not a valid"):
             await order.run("wrong", False)

@@ -186,7 +186,7 @@ async def weighs(run: Run, parcel: Parcel) -> int:
 
 def test_arguments_are_like_those_of_a_workflow_that_runs() -> None:
     assert testing.everywhere(weighs, Parcel(weight=3), check=lambda outcome: outcome.result == 3)
-    with pytest.raises(ValueError, match="the argument parcel of a workflow cannot be sent as JSON"):
+    with pytest.raises(ValueError, match="workflow argument parcel cannot be sent as JSON"):
         testing.everywhere(weighs, {3}, check=passes)
     with pytest.raises(
         TypeError, match=r"pass a workflow, such as a function decorated with @flows\.workflow, or a saga"

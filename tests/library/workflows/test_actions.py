@@ -202,7 +202,7 @@ async def test_a_result_of_the_wrong_type_is_not_used_and_can_be_corrected(world
         await flow.start("1")
         await act_when_possible(world, "done?step=01/action", '{"trakcing": "1Z"}')
         await asyncio.sleep(0.5)
-        assert "the result that an operator gave was not used" in await world.attention("1")
+        assert "the result supplied by an operator was ignored" in await world.attention("1")
         await act(world, "done?step=01/action", '{"tracking": "1Z"}')
         assert await flow.result("1") == "1Z"
 

@@ -124,9 +124,7 @@ async def test_a_request_that_the_coordinator_refuses_is_not_repeated(
     world: World, diary: Diary, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(machine, "JOURNAL_BYTES_MAX", 500)
-    with pytest.raises(
-        NeedsAttention, match="the coordinator has refused a request: its journal would exceed"
-    ):
+    with pytest.raises(NeedsAttention, match="the coordinator rejected a request: its journal would exceed"):
         await outcome(world, order_of(diary, "a", "b", "c"))
     assert "Split the workflow" in await world.attention("1")
     assert len(world.batches) < 10

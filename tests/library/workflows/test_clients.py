@@ -126,7 +126,7 @@ async def test_starts_that_are_refused(world: World) -> None:
         for call in (shop.start(double, "1"), shop.start(double, "1", APPLE, size=1), shop.start(None, "1")):
             with pytest.raises(TypeError):
                 await call
-        with pytest.raises(TypeError, match="give the workflow itself, and not its method run"):
+        with pytest.raises(TypeError, match="pass the workflow itself, not its run method"):
             await shop.start(Workflows("shop").workflow(double).run, "1", APPLE)
         with pytest.raises(ValueError, match="argument"):
             await shop.start("double", "1", object())

@@ -51,12 +51,12 @@ async def test_callers_learn_of_it_and_workflows_do_not(caplog) -> None:
             return "has seen an error"
 
     async with Process(world, flows):
-        with pytest.raises(OutcomeUnknown, match="refuses the token of this worker: 401"):
+        with pytest.raises(OutcomeUnknown, match="rejected this worker's token: 401"):
             await parent.run("parent")
         await asyncio.sleep(20)
         world.is_revoked = False
         assert await parent.run("parent") == "done"
-    assert caplog.text.count("the coordinator refuses the token of this worker") == 1
+    assert caplog.text.count("the coordinator rejected this worker's token") == 1
 
 
 @virtually
@@ -70,7 +70,7 @@ async def test_a_caller_is_not_told_that_a_workflow_elsewhere_had_no_effect() ->
     async with Process(world, flows), Process(world, other):
         await there.start("g")
         asyncio.get_running_loop().call_later(5, setattr, world, "is_revoked", True)
-        with pytest.raises(OutcomeUnknown, match=r"it goes on.*401"):
+        with pytest.raises(OutcomeUnknown, match=r"it is still running.*401"):
             await here.run("g")
 
 

@@ -75,7 +75,7 @@ async def test_a_running_worker_reports_it_once_and_does_not_spin(world: World, 
         monkeypatch.setattr(worker, "RELEASE", RELEASE + 2)
         await asyncio.sleep(30)
     assert 1 < len(asked) <= 30 / (PATIENCE_S / 4)
-    assert caplog.text.count("the coordinator refuses this worker: 400: the worker") == 1
+    assert caplog.text.count("the coordinator rejected this worker: 400: the worker") == 1
 
 
 async def fetch_both(run: Run) -> None:

@@ -294,7 +294,7 @@ async def test_the_compensation_waits_for_the_cleanup_of_an_attempt(world: World
     async with running(world, order) as flow:
         await flow.start("1")
         await asyncio.sleep(20)
-        assert "waits for the step pay, which has timed out" in await world.attention("1")
+        assert "waiting for step pay, which has timed out" in await world.attention("1")
         with pytest.raises(
             RolledBack, match="pay has failed after 1 attempt: TimeoutError: no result within 1 s"
         ):
@@ -331,7 +331,7 @@ async def test_a_cancelled_attempt_that_goes_on_is_reported_after_its_timeout(
         await asyncio.sleep(1)
         await flow.cancel("1")
         await asyncio.sleep(20)
-        assert "waits for the step pay, which has timed out" in await world.attention("1")
+        assert "waiting for step pay, which has timed out" in await world.attention("1")
         with pytest.raises(RolledBack):
             await flow.result("1")
     assert diary.lines == ["late", "not late (None)"]

@@ -206,7 +206,7 @@ def test_a_call_that_was_accepted_does_not_excuse_another() -> None:
     for _ in range(2):
         check_call(undo, [1], is_undo=True)
         for arguments, is_undo in (([1], False), ([1, 2], True), ([], True)):
-            with pytest.raises(TypeError, match="cannot take these arguments"):
+            with pytest.raises(TypeError, match="does not accept these arguments"):
                 check_call(undo, arguments, is_undo=is_undo)
 
 

@@ -119,5 +119,5 @@ async def test_a_second_ctrl_c_waits_for_no_thread(
 
 @pytest.mark.parametrize("function", [lambda: sys.exit(3), lambda: next(iter([]))])
 async def test_what_would_end_an_event_loop_or_a_coroutine_is_an_error_of_the_step(function) -> None:
-    with pytest.raises(RuntimeError, match=r"a step has raised (SystemExit|StopIteration)"):
+    with pytest.raises(RuntimeError, match=r"a step raised (SystemExit|StopIteration)"):
         await environment.StepThreads().call(function)

@@ -80,7 +80,7 @@ def _may_still_take_effect(last: Entry) -> bool:
 def rollback_hold_error(gid: str, detail: str) -> Held:
     """Return the error for a rollback that needs an operator's consent."""
     return Held(
-        f"{ROLLBACK_HELD}: it may have got further after the backup, or even succeeded. If it has not,"
+        f"{ROLLBACK_HELD}: it may have progressed after the backup, or even succeeded. If it did not,"
         f" run `{release_command(gid)}`. {detail}"
     )
 

@@ -71,13 +71,13 @@ class Redelivery:
                 raise
             refusal, digest = Refusal.parse(str(error)), self._claimed.get(payload_digests.FIELD, "")
             if is_undo and refusal.is_before_restore:
-                raise rollback_hold_error(self._gid, f"It waits to compensate step {step.id}") from None
+                raise rollback_hold_error(self._gid, f"It is waiting to compensate step {step.id}") from None
             if is_undo and refusal.is_reuse(digest):
                 raise self.held(f"{describe_step(step.entry)}, was not compensated") from None
             if refusal.is_reuse(earlier):
                 raise self.held(f"{describe_step(step.entry)}, may have run with the new arguments") from None
             if earlier and refusal.has_no_record:
-                raise self.held(f"{describe_step(step.entry)}, was not done by that attempt") from None
+                raise self.held(f"{describe_step(step.entry)}, was not executed by that attempt") from None
             if earlier or not (reported := refusal.earlier_digest(digest)):
                 raise
             self.earlier_digest = self.earlier_digest or reported

@@ -34,9 +34,9 @@ type _State = Literal["done", "undone", "missing"]
 LOOKUP_TIMEOUT_S: Final = 30.0
 FIRST_STEP_TIMEOUT_S: Final = 5.0
 _FINDINGS: Final = {
-    "done": "was undone, but its database has lost that",
+    "done": "was undone, but its database has no record of the undo",
     "undone": "was undone after the backup",
-    "missing": "was done, but its database has no record of that",
+    "missing": "was done, but its database has no record of it",
 }
 
 
@@ -82,7 +82,7 @@ async def check_barriers(execution: ExecutionState, undone: Container[str]) -> N
 def check_refusal(execution: ExecutionState, step: Entry, refusal: Refusal) -> None:
     """Raise Held if a barrier refuses a step because the original cluster undid it."""
     if step.type in ("transaction", "post") and refusal.is_compensated:
-        check_rollback(execution, f"{describe_step(step)}, {_FINDINGS['undone']}, and so is refused")
+        check_rollback(execution, f"{describe_step(step)}, {_FINDINGS['undone']}, so its barrier refuses it")
 
 
 def check_rollback(execution: ExecutionState, reason: str) -> None:
@@ -106,8 +106,8 @@ async def _query(execution: ExecutionState, step: Entry, look_up: Callable[[], A
             if failures >= execution.attempts_max:
                 execution.health.flag(
                     UNCHECKED,
-                    f"{UNCHECKED}: asking the barrier of {describe_step(step)}, fails with"
-                    f" {type(error).__name__}, and is retried. To go on without the check, run"
+                    f"{UNCHECKED}: the barrier lookup for {describe_step(step)}, failed with"
+                    f" {type(error).__name__}, and is being retried. To skip the check, run"
                     f" `{release_command(execution.gid)}`",
                 )
         await asyncio.sleep(backoff_s(failures - 1, first_s=0.5, max_s=10))

@@ -37,8 +37,8 @@ STALL_S: Final = 10.0
 """A replay that waits this long for its function is flagged for attention, but keeps waiting."""
 
 _OVERDUE_MESSAGE: Final = (
-    "it waits for the step {name}, which has timed out but is still running. A thread cannot be"
-    " stopped: end what it waits for, or restart the worker"
+    "it is waiting for step {name}, which has timed out but is still running. A thread cannot be"
+    " stopped: unblock it, or restart the worker"
 )
 
 
@@ -81,7 +81,7 @@ class ExecutionState:
     def __init__(
         self, gid: str, claimed: Answer, journal: Journal, environment: Environment, attempts_max: int
     ) -> None:
-        """Set up the state. After `attempts_max` failures of a step, the workflow needs attention."""
+        """`attempts_max` is the number of failures of a step after which the workflow needs attention."""
         self.gid = gid
         self.claimed = claimed
         self.payload_digest: str = claimed.get(payload_digests.FIELD, "")
@@ -101,7 +101,6 @@ class ExecutionState:
         """The workflow's cluster. Only workflows in the same cluster can be its children."""
         self.function: Callable[..., Any] | None = None
         self.arguments: Sequence[object] = ()
-        """The arguments with which the function was called."""
         self.unusable_results = UnusableResults(gid)
         self.tasks: dict[asyncio.Task[Any], None] = {}
         """The tasks of the function and of its branches."""
@@ -130,7 +129,7 @@ class ExecutionState:
         self._must_rewind = False
         self._halted: Exception | None = None
         self.undone: set[str] = set()
-        """The steps that are compensated."""
+        """The ids of the compensated steps."""
         self._result_bytes = 0
         self._waiters: dict[asyncio.Future[None], Callable[[], bool]] = {}
 
@@ -180,8 +179,8 @@ class ExecutionState:
             raise Halted(str(error)) from None
         if not self.reserve_space(data):
             raise Halted(
-                f"{subject} has {len(data)} bytes as JSON. One may have {DATA_BYTES_MAX}, and all together"
-                f" {ALL_DATA_BYTES_MAX}. Store it elsewhere, and return a reference"
+                f"{subject} is {len(data)} bytes as JSON. The limits are {DATA_BYTES_MAX} per result and"
+                f" {ALL_DATA_BYTES_MAX} in total. Store it elsewhere, and return a reference"
             )
         return data
 
@@ -210,7 +209,9 @@ class ExecutionState:
         except (InvalidValue, Halted) as error:
             call = f"{operation.id}/action, {redact(operation.entry.name)}"
             reason = self._hide_values(str(error))
-            self.health.flag(operation.id, f"{call}: the result that an operator gave was not used: {reason}")
+            self.health.flag(
+                operation.id, f"{call}: the result supplied by an operator was ignored: {reason}"
+            )
             return None
 
     def branch_id(self, step: Entry) -> str:

@@ -61,7 +61,6 @@ class SharedObjects:
         self.packages = frozenset([package_of(self._modules[0].get("__name__"))])
         """The packages that count as the application's, even if it is installed like a library."""
         self.shared_ids = {*nonlocal_names(workflow, step)}
-        """The ids of some shared objects."""
 
     def widen(self) -> None:
         """Add the attributes of the shared objects, as in `app.catalog`."""

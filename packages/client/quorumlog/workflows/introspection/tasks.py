@@ -90,7 +90,7 @@ def _timers(loop: asyncio.AbstractEventLoop) -> Iterable[Any]:
 def context_of(task_or_timer: Any) -> Context:
     """Return the context variables of a task or a timer.
 
-    A timer of uvloop has no accessor, so this takes the `Context` that it references.
+    A uvloop timer has no accessor, so this takes the `Context` that it references.
     """
     has_api = hasattr(task_or_timer, "get_context")
     candidates = [task_or_timer.get_context()] if has_api else gc.get_referents(task_or_timer)

@@ -234,7 +234,7 @@ class Journal:
             self._entries.clear()
             for name in ("status", "restart", "rewound"):
                 self._fields.pop(name, None)
-            self._reader.halt(Halted(f"the coordinator has refused a request: {answer['error']}"))
+            self._reader.halt(Halted(f"the coordinator rejected a request: {answer['error']}"))
         else:
             self.ended = Ended.of(answer) if answer["is"] == "ended" else None
             self._reader.abandon()
@@ -275,7 +275,7 @@ class Journal:
                 problem = answer["error"]
             except TransactionError as error:  # including a rejected token, which an operator may correct
                 problem = str(error)
-            logger.warning("workflow %s waits for the coordinator: %s", self._gid, problem)
+            logger.warning("workflow %s is waiting for the coordinator: %s", self._gid, problem)
             await asyncio.sleep(backoff_s(retries, first_s=0.25, max_s=5))
             retries += 1
 

@@ -3,7 +3,7 @@
 The digest is still stored, because the previous release reads it. It omits:
 
     objects       anything that is not plain data, such as a connection, a client or a `SecretStr`
-    credentials   parameters, keys and fields that are named like one, and all of a URL but its path
+    credentials   parameters, keys and fields with credential-like names, and URLs except for their paths
     times         dates and times, including ISO strings and Unix times, and floats with many decimals
     order         the order of the items within one argument, which may come from a set
 
@@ -45,7 +45,7 @@ type Field = tuple[type, str]
 """A class, and the name of one of its fields."""
 
 VALUES_MAX: Final = 200
-"""The most values per argument. Larger arguments are ignored, so that requesting a step stays fast."""
+"""The limit on values per argument. Larger arguments are ignored, so that requesting a step stays fast."""
 CHARACTERS_MAX: Final = 200
 
 _TIME: Final = re.compile(r"\d{4}-\d\d-\d\d|\d\d:\d\d:\d\d")

@@ -204,7 +204,7 @@ class Replay:
         """Register an operation. Its result comes from the journal. Raises Halted for nondeterminism."""
         recorded = self.recorded.get(operation.id) or self._recorded_branches.get(operation.id)
         if operation.id in self.operations:
-            raise Halted(f"nondeterminism: two tasks ask for step {operation.id}. Use run.gather")
+            raise Halted(f"nondeterminism: two tasks requested step {operation.id}. Use run.gather")
         if recorded is None:
             operation.entry = operation.entry._replace(seen=self.seen)
             self._ready.append(operation)
@@ -318,13 +318,13 @@ class Replay:
                 return entry, False
         return None, False
 
-    def check_unused(self, step_id: str, actual: str, *, may_be_a_branch: bool = False) -> None:
+    def check_unused(self, step_id: str, actual: str, *, may_be_branch: bool = False) -> None:
         """Raise Halted if the journal has a step with this id. `actual` is what the function did instead."""
         if self.position < self._recorded_length:
             self._passed_places.add(step_id)
             self.schedule()
         recorded = self.recorded.get(step_id) or (
-            None if may_be_a_branch else self._recorded_branches.get(step_id)
+            None if may_be_branch else self._recorded_branches.get(step_id)
         )
         if recorded is not None:
             raise Halted(

@@ -37,7 +37,7 @@ IDLE_TIMEOUT_S: Final = 10.0
 """How long an idle thread lives."""
 
 REMEMBERED_WORKFLOWS_MAX: Final = 10_000
-"""The most workflows whose application is remembered. This matters only with several applications."""
+"""The limit on workflows whose application is remembered. This matters only with several applications."""
 
 
 class RealEnvironment:
@@ -133,7 +133,7 @@ class StepThreads:
             except BaseException as error:
                 if not isinstance(error, Exception) or isinstance(error, StopIteration | CancelledError):
                     # This error would terminate the event loop or one of its coroutines.
-                    error = RuntimeError(f"a step has raised {type(error).__name__}: {error}")
+                    error = RuntimeError(f"a step raised {type(error).__name__}: {error}")
                 outcome.set_exception(error)
 
         try:
@@ -170,7 +170,7 @@ def _pause_step_timeout() -> AbstractContextManager[None]:
 
 
 class _Step:
-    """A step whose function runs in a thread."""
+    """A step running in a thread, with its slot and the futures that it is blocked on."""
 
     def __init__(self, release_slot: Callable[[], None]) -> None:
         self._release_slot = release_slot

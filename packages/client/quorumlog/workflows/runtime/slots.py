@@ -71,8 +71,8 @@ class Slots:
         """Lend the current workflow's slot, if there is one, while it waits for the workflow `gid`."""
         if _IS_TRANSACTION.get():
             raise InvalidUsage(
-                f"it must not wait for workflow {gid}, which may need what it has locked. Run that in a step"
-                " before, such as `run.step(pack.run, ...)`"
+                f"it must not wait for workflow {gid}, which may need its locks. Run that workflow in an"
+                " earlier step, such as `run.step(pack.run, ...)`"
             )
         parent = _RUNNING.get()
         if not parent:

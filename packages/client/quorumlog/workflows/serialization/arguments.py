@@ -68,9 +68,9 @@ def function_of(workflow: str | HasFunction | Callable[..., Any]) -> str | Calla
     if isinstance(workflow, HasFunction):
         return workflow.function
     if not (isinstance(workflow, str) or hasattr(workflow, "__name__")):
-        raise TypeError(f"give a workflow by its name or its function, and not as {type(workflow).__name__}")
+        raise TypeError(f"expected a workflow name or function, got {type(workflow).__name__}")
     if not isinstance(workflow, str) and workflow_of(workflow):
-        raise TypeError(f"give the workflow itself, and not its method {workflow.__name__}")
+        raise TypeError(f"pass the workflow itself, not its {workflow.__name__} method")
     return workflow
 
 
@@ -109,7 +109,7 @@ def encode_progress(value: Any) -> str:
     """Return a workflow's progress as JSON. Raises ValueError."""
     data = to_json(value, "the progress")
     if len(data) > PROGRESS_BYTES_MAX:
-        raise ValueError(f"the progress has {len(data)} bytes as JSON, and may have {PROGRESS_BYTES_MAX}")
+        raise ValueError(f"the progress is {len(data)} bytes as JSON, over the limit of {PROGRESS_BYTES_MAX}")
     return data
 
 
@@ -120,22 +120,21 @@ def untyped(run: object, /, *args: Any, **kwargs: Any) -> Any:
 def encode_arguments(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
     """Return a workflow's arguments after `run` as JSON: `[[positional...], {named...}]`.
 
-    Every workflow start goes through this function. If `to_stored` produces any corrections, a third item
-    holds them, keyed by argument position or name.
+    If `to_stored` produces any corrections, a third item holds them, keyed by argument position or name.
 
     Raises TypeError if the function does not accept them, and NotStorable if they would not arrive unchanged.
     """
     try:
         parameters_of(function).check(1 + len(args), kwargs)
     except TypeError as error:
-        raise TypeError(f"the workflow {function.__name__} cannot take these arguments: {error}") from None
+        raise TypeError(f"workflow {function.__name__} does not accept these arguments: {error}") from None
 
     corrections = {}
 
     def encode(value: Any, key: str, name: str, annotation: Any) -> Any:
         if function is untyped:
             return _encode_untyped(value)
-        stored = to_stored(value, f"the argument {name} of a workflow", annotation, is_input=True)
+        stored = to_stored(value, f"workflow argument {name}", annotation, is_input=True)
         text, corrections[key] = split_stored(stored)
         return json.loads(text)
 
@@ -145,7 +144,7 @@ def encode_arguments(function: Callable[..., Any], args: Sequence[Any], kwargs: 
 
 def _encode_untyped(value: Any) -> Any:
     """Return an argument as parsed JSON, for a worker whose annotations the caller cannot see."""
-    subject = "an argument of a workflow that is given by its name"
+    subject = "an argument of a workflow specified by name"
     text = to_json(value, subject)
     try:
         check_models(value, subject)
@@ -358,7 +357,7 @@ def _check_ignored(value: Any, name: str) -> None:
     other = copy.copy(value)
     object.__setattr__(other, name, object())
     if other != value:
-        raise ValueError(f"the field {name} is compared")
+        raise ValueError(f"__eq__ compares the {name} field despite compare=False")
 
 
 def _field(value: Any, name: str) -> Any:

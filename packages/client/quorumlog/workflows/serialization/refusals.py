@@ -63,7 +63,7 @@ def encode_class(error: Exception) -> str:
         return ""
     if _find(kind.__module__, kind.__qualname__) is not kind:
         raise Halted(
-            f"a replay could not find the exception {kind.__qualname__}: define it once, in a module"
+            f"a replay would not find exception class {kind.__qualname__}: define it once, at module level"
         )
     bases = [
         [base.__module__, base.__qualname__]
@@ -112,7 +112,7 @@ def decode_refusal(entry: Entry) -> Refused:
     for key, (type_name, text) in fields.pop(_TYPED, {}).items():
         fields[key] = from_stored(text, STANDARD_TYPES.get(type_name, Any))
     for key in fields.pop(_LOST, ()):
-        fields[key] = Lost(f"the attribute {key} of {name} is not JSON, or too large")
+        fields[key] = Lost(f"the {key} attribute of {name} is too large or not JSON-serializable")
     args = tuple(fields.pop("args", [entry.data]))
     error = _create(kind, args, fields)
     with suppress(Exception):

@@ -84,7 +84,7 @@ class Branch:
         branch._count += 1
         if is_new_task:
             if is_in_as_completed(asyncio.current_task()):
-                self.execution.replay_risk = "asyncio.as_completed may start its tasks in another order"
+                self.execution.replay_risk = "asyncio.as_completed may start its tasks in a different order"
             step_id = replay.id_for_task(step_id, matches)
             self._begin_task(step_id)
         elif replay.recorded and replay.has(f"{step_id}-01"):

@@ -29,7 +29,7 @@ class Fork[Result]:
         ids = [parent.next_id() for _ in functions]
         try:
             for branch_id in ids:
-                execution.replay.check_unused(branch_id, "concurrent branches begin", may_be_a_branch=True)
+                execution.replay.check_unused(branch_id, "concurrent branches begin", may_be_branch=True)
         except Halted as error:
             execution.fail(error)
         self._scope = Scope(f"{ids[0]}.", parent.scope, tuple(f"{name}." for name in ids))
@@ -113,7 +113,7 @@ class Race[Result](AsyncGenerator[tuple[int, Result]]):
     async def asend(self, value: None) -> tuple[int, Result]:
         if self._is_closed or self._start is None:
             if self._remaining:
-                raise RuntimeError("the loop over as_finished was left, which has ended its branches")
+                raise RuntimeError("the as_finished loop was already exited, which stopped its branches")
             raise StopAsyncIteration
         if self._fork is None:
             self._fork = self._start()

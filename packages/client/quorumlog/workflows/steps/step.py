@@ -188,7 +188,7 @@ class Step(NamedTuple):
             try:
                 return content_of(reply) if returns is Any else from_json(reply.text, returns)
             except InvalidValue as error:
-                raise NotStorable(f"the service has done it, but its response is {error}") from None
+                raise NotStorable(f"the call succeeded, but its response is {error}") from None
 
         def compensate(data: str, is_done: bool) -> Awaitable[Any]:
             return call(undo, "compensate", action_done=is_done)
@@ -208,7 +208,7 @@ def check_call(function: Callable[..., Any], arguments: Sequence[Any], *, is_und
         parameters_of(function, follow_wrapped=False).check(len(arguments), keywords)
     except TypeError as error:
         role = "compensation" if is_undo else "function"
-        raise TypeError(f"the {role} {identify(function)[0]} cannot take these arguments: {error}") from None
+        raise TypeError(f"{role} {identify(function)[0]} does not accept these arguments: {error}") from None
 
 
 def undo_arguments(

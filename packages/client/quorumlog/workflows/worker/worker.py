@@ -55,13 +55,13 @@ CLAIMS_MIN: Final = 16
 SUSPEND_AFTER_S: Final = 10.0
 CANCEL_S_MAX: Final = 1.0
 """How long cancelled steps have to finish after a shutdown's grace period."""
-FULL_S: Final = 10.0
+THREADS_FULL_S: Final = 10.0
 """A workflow needs attention after this long at the head of the queue while all threads are only waiting."""
 
-_FULL: Final = (
-    "it cannot begin: all threads of its worker are taken by waiting workflows that stay in memory, {number}"
-    " of them of the function {function}. Declare that with suspend=True if a restart does it no harm, or"
-    " move the wait out of its `try` or `with`. The worker logs the reasons at the level DEBUG"
+_THREADS_FULL_MESSAGE: Final = (
+    "it cannot start: all of its worker's threads are held by waiting workflows that cannot be suspended,"
+    " including {number} running {function}. Set suspend=True on that function if it is safe to restart, or"
+    " move the wait out of its `try` or `with`. The worker logs the reasons at DEBUG level"
 )
 
 logger = logging.getLogger("quorumlog.workflows")
@@ -75,12 +75,11 @@ class Settings(NamedTuple):
     patience_s: float
     attempts_max: int
     cluster: Cluster
-    """The URLs that identify the cluster."""
     grace_s: float = GRACE_S
     running_max: int = RUNNING_MAX
     suspend_after_s: float = SUSPEND_AFTER_S
     threads_max: float = inf
-    """The most workflows that may be started concurrently, if each needs a thread."""
+    """The limit on concurrently started workflows, if each needs a thread."""
     hide_values: Mapping[str, bool] = {}
     """The `hide_values` option by function name. The key "" holds the default."""
 
@@ -140,7 +139,7 @@ class Worker(ServiceClient):
         if tasks := [*self._tasks, *steps]:
             _, pending = await asyncio.wait(tasks, timeout=CANCEL_S_MAX)
             if pending:  # a function in a thread may never end
-                logger.warning("%d steps are abandoned at shutdown, and will be retried", len(pending))
+                logger.warning("%d steps were abandoned at shutdown and will be retried", len(pending))
             for task in pending:
                 task.cancel()  # a second cancellation abandons the thread
         with suppress(TransactionError, TimeoutError):  # otherwise the lease simply expires
@@ -168,8 +167,8 @@ class Worker(ServiceClient):
                 for execution in [*self.executions.values()]:
                     execution.abandon()
             except Rejected as error:  # the token or release was rejected: an operator must act
-                refused = "the token of this worker" if isinstance(error, AccessDenied) else "this worker"
-                if last_problem != (last_problem := f"the coordinator refuses {refused}: {error}"):
+                refused = "this worker's token" if isinstance(error, AccessDenied) else "this worker"
+                if last_problem != (last_problem := f"the coordinator rejected {refused}: {error}"):
                     logger.error("%s", last_problem)
                 if loop.time() - accepted_s > self._settings.patience_s:  # the lease has expired
                     self._results.fail(last_problem)
@@ -215,14 +214,14 @@ class Worker(ServiceClient):
         gid = self._slots.next_in_queue
         if gid != self._next_in_queue[0]:
             self._next_in_queue = gid, now_s
-        elif gid in self.executions and now_s >= self._next_in_queue[1] + FULL_S:
+        elif gid in self.executions and now_s >= self._next_in_queue[1] + THREADS_FULL_S:
             holders = [
                 execution for execution in self.executions.values() if execution.definition is not None
             ]
             if holders and all(holder.is_waiting for holder in holders):
                 counts = Counter(holder.claimed["function"] for holder in holders)
                 [(function, number)] = counts.most_common(1)
-                attention = _FULL.format(number=number, function=function)
+                attention = _THREADS_FULL_MESSAGE.format(number=number, function=function)
                 logger.error("workflow %s needs attention: %s", gid, attention)
                 self.executions[gid].health.flag("full", attention)
                 self._next_in_queue = gid, inf
@@ -363,9 +362,7 @@ class Worker(ServiceClient):
                         return ended
             except Exception as error:  # the coordinator is down, or the child has halted and needs attention
                 if last_problem != (last_problem := str(error)):
-                    logger.warning(
-                        "the rollback of workflow %s waits for its child %s: %s", parent, gid, error
-                    )
+                    logger.warning("rollback of workflow %s is waiting for child %s: %s", parent, gid, error)
             await asyncio.sleep(backoff_s(retries, first_s=0.01, max_s=5))
             retries += 1
 
