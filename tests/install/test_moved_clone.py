@@ -43,15 +43,15 @@ def test_a_clone_is_updated_and_moved_while_its_node_runs(tmp_path: Path) -> Non
     (clone / "setup.sh").write_text("#!/bin/sh\n")  # `Environment` does its work
     Environment(clone)
     try:
-        assert "older code" not in run("start", "1")
+        assert "old code" not in run("start", "1")
         (clone / "raft/__init__.py").touch()
-        assert "older code" in run("start")
+        assert "old code" in run("start")
 
         clone = clone.rename(tmp_path / "another name")
         assert "n1 will fail without a restart" in run("status")
         run("ctl", "put", "greeting", "hello")
         printed = run("start")
-        assert "restarting n1" in printed and "will fail" not in printed and "older code" not in printed
+        assert "restarting n1" in printed and "will fail" not in printed and "old code" not in printed
         assert "hello" in run("ctl", "get", "greeting")
     finally:
         Script(clone / ".cluster", port).run("wipe")

@@ -245,7 +245,7 @@ def test_beyond_loopback_clients_need_a_token_or_a_certificate(tmp_path: Path) -
 
     secure, tokens = "https://10.0.0.1:1", ("--coordinator-token-file", "tokens")
     for flags in (tokens, ("--trusted-ca-file", "ca.crt"), ("--coordinator-trusted-ca-file", "ca.crt")):
-        assert "tokens travel" not in warnings(secure, *SERVER, *flags)
+        assert "tokens are sent" not in warnings(secure, *SERVER, *flags)
     assert "tokens are sent unencrypted" in warnings("http://10.0.0.1:1", *tokens)
     for url, flags, fault in (
         (secure, SERVER, "is not on loopback"),

@@ -161,7 +161,7 @@ async def test_subscribers_count_against_the_size_of_a_message(call, coordinator
         "payloads": ["x" * (REQUEST_BYTES_MAX // 2)],
     }
     status, answer = await call("submit", message)
-    assert (status, "steps and payloads have" in answer["message"]) == (400, True)
+    assert (status, "steps and payloads total" in answer["message"]) == (400, True)
 
 
 # --- waiting for the result ---------------------------------------------------------------------------------

@@ -256,7 +256,7 @@ async def test_a_member_that_takes_much_longer_than_the_others_decides(tmp_path,
     await asyncio.sleep(2 * PERIOD_S)
     assert set(cluster.failures) == {2}
     await cluster.stop()
-    assert not any("none of them" in record.message for record in caplog.records)
+    assert not any("no state has a majority" in record.message for record in caplog.records)
 
 
 @virtually
@@ -272,7 +272,7 @@ async def test_nobody_waits_for_a_member_that_went_away(tmp_path, caplog) -> Non
     cluster.connected.remove(3)
     cluster.tasks[2].cancel()
     await asyncio.sleep(2 * PERIOD_S)
-    assert any("none of them" in record.message for record in caplog.records)
+    assert any("no state has a majority" in record.message for record in caplog.records)
     await cluster.stop()
 
 

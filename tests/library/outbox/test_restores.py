@@ -89,7 +89,7 @@ async def test_only_workflows_that_lack_something_are_held(producer, servers, se
             await resend(producer, world, caplog)
             assert await held(world) == ["behind", "lost"]
             assert (notes(world, "behind"), notes(world, "lost")) == (["A", "B", "C"], ["A", "B"])
-            assert "older than the rows" not in caplog.text
+            assert "predates the outbox rows" not in caplog.text
 
 
 async def test_it_resends_once_and_nothing_from_long_before_the_backup(producer, caplog, monkeypatch) -> None:

@@ -233,7 +233,7 @@ def test_a_member_whose_digest_differs_serves_no_read(
             await cluster.stop(1)
             (tmp_path / "n1/state/state.json").unlink()
         else:
-            assert "its digest" in await cluster.problem(1) and await cluster.read(2) == ["mow"]
+            assert "a different digest" in await cluster.problem(1) and await cluster.read(2) == ["mow"]
             await until(lambda: right.leader in (2, 3), "it has handed over")
         await cluster.restart(1, old, version=version)
         await until(lambda: not right.status().mismatched, "the mismatch is gone")
@@ -282,7 +282,7 @@ async def test_an_idle_member_is_rebuilt_from_a_state_of_an_older_release(cluste
         state = encode_state(["stray" if node_id == 3 else "mow"])
         index = machine.applied_index
         machine._replica.use(Image(Outcomes(index, index, index), state))
-    assert "its digest" in await cluster.problem(3)
+    assert "a different digest" in await cluster.problem(3)
     await cluster.restart(3, old, version=1)
     assert await cluster.read(3) == ["mow"]
 

@@ -111,7 +111,7 @@ def test_staying_joint_is_a_finding() -> None:
     for seed in range(SEEDS_MAX):
         simulate = partial(Simulation, seed, steps=1000, profile=quiet_profile(seed))
         result = simulate(bug=bug).run()
-        if "the joint configuration is never left" in result.detail:
+        if "the joint configuration was never left" in result.detail:
             return
         if result.violation:  # the bug can also stall a cluster in other ways
             assert result.violation == "liveness" and not simulate().run().violation, result.detail
