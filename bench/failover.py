@@ -6,17 +6,17 @@
     python bench/failover.py --rounds 10 --how stop
     python bench/failover.py --rounds 10 --how transfer
 
-All members are under load. quorumlog and etcd take turns of a few rounds, so that both see the same
-conditions. Each turn starts a new cluster.
+All members are under write load. quorumlog and etcd alternate in batches of five rounds, so that both run
+under the same conditions. Each batch starts a new cluster. --how selects the event and what is measured:
 
-kill       The time from SIGKILL to the first acknowledged write at a survivor. Only writes that were *sent*
-           after the kill count, since one in flight may have been committed before it. Each survivor gets a
-           new write every few milliseconds, so that the timeout of a single write does not raise the figure.
-stop       After SIGTERM the leader serves for some more milliseconds. So this is the longest time without an
-           acknowledged write at the survivors, from the signal until a second after the process has ended.
-           For comparison, the program also shows the longest such time in the second before the signal.
-transfer   MoveLeader, as with `etcdctl move-leader`. The figures are those of `stop`, but at all members and
-           until a second after the reply.
+kill       The time from SIGKILL until a surviving member acknowledges a write. Only writes *sent* after the
+           kill count, since one already in flight may have committed before it. A new write is sent to each
+           survivor every 10 ms, so that one write waiting for its timeout does not inflate the result.
+stop       The longest gap between acknowledged writes on the surviving members, from SIGTERM until one second
+           after the process exits. (The leader keeps serving briefly after the signal, so the first write
+           would be misleading.) The longest gap in the second before the signal is reported as a baseline.
+transfer   A MoveLeader request, as sent by `etcdctl move-leader`. Measured like `stop`, but across all
+           members and until one second after the response.
 """
 
 from __future__ import annotations
@@ -48,24 +48,26 @@ from quorumlog_cli.history.rpc import Rpc, raw
 from tests.support.cluster.cluster import Kind, LocalCluster, etcd_version, wait_until
 
 SCHEMA = "quorumlog-bench-failover/1"
-How = Literal["kill", "stop", "transfer"]
+FailoverMode = Literal["kill", "stop", "transfer"]
 KINDS: tuple[Kind, ...] = ("quorumlog", "etcd")
-TURN_ROUNDS = 5
-PROBE_EVERY_S = 0.01
+ROUNDS_PER_BATCH = 5
+PROBE_INTERVAL_S = 0.01
 WRITE_TIMEOUT_S = 30.0
-LOADERS = 4
-LOADED_WRITES = 200
+WRITERS_PER_MEMBER = 4
+RAMP_UP_WRITES = 200
 WARMUP_S = 4.0
-"""The duration of the load before the first round, while new members are still preparing their files."""
-BEFORE_S = 1.0
-AFTER_S = 1.0
+"""How long to apply load before the first round, so that new members finish preparing their files."""
+BASELINE_S = 1.0
+SETTLE_S = 1.0
 TRANSFER_TIMEOUT_S = 10.0
 STOP_TIMEOUT_S = 30.0
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     parser = runner.new_parser(__doc__, rounds=5, chart_flag="--svg")
-    parser.add_argument("--how", choices=get_args(How), default="kill", help="what happens to the leader")
+    parser.add_argument(
+        "--how", choices=get_args(FailoverMode), default="kill", help="what happens to the leader"
+    )
     parser.add_argument("--kind", choices=(*KINDS, "both"), default="both")
     parser.add_argument("--size", type=int, default=3)
     parser.add_argument("--heartbeat-interval", type=int, default=100, metavar="MS")
@@ -85,22 +87,22 @@ def _benchmark(arguments: argparse.Namespace) -> Result:
     kinds = KINDS if arguments.kind == "both" else (arguments.kind,)
     report: dict[str, list[float]] = {kind: [] for kind in kinds}
     baseline: dict[str, list[float]] = {kind: [] for kind in kinds}
-    for first in range(0, arguments.rounds, TURN_ROUNDS):
+    for first in range(0, arguments.rounds, ROUNDS_PER_BATCH):
         for kind in kinds:
-            rounds = range(first, min(first + TURN_ROUNDS, arguments.rounds))
-            stalls_ms, usual_ms = _turn(kind, rounds, arguments)
+            rounds = range(first, min(first + ROUNDS_PER_BATCH, arguments.rounds))
+            stalls_ms, baseline_ms = _run_batch(kind, rounds, arguments)
             report[kind] += stalls_ms
-            baseline[kind] += usual_ms
+            baseline[kind] += baseline_ms
     return Result(
         f"{_table(report, baseline, arguments)}\n\n{as_text(report)}",
         {"schema": SCHEMA, "settings": runner.settings(arguments), "stalls_ms": report, "usual_ms": baseline},
         [],
         {"servers": {"etcd": etcd_version()}} if "etcd" in kinds else {},
-        draw=lambda figure, whole: draw(figure, whole["stalls_ms"], _caption(arguments)),
+        draw=lambda figure, document: draw(figure, document["stalls_ms"], _caption(arguments)),
     )
 
 
-def _turn(kind: Kind, rounds: range, arguments: Any) -> tuple[list[float], list[float]]:
+def _run_batch(kind: Kind, rounds: range, arguments: Any) -> tuple[list[float], list[float]]:
     with delayed_cluster(
         kind,
         arguments.directory,
@@ -109,81 +111,82 @@ def _turn(kind: Kind, rounds: range, arguments: Any) -> tuple[list[float], list[
         heartbeat_ms=arguments.heartbeat_interval,
         election_ms=arguments.election_timeout,
     ) as cluster:
-        return asyncio.run(_rounds(cluster, rounds, arguments.how))
+        return asyncio.run(_run_rounds(cluster, rounds, arguments.how))
 
 
-async def _rounds(cluster: LocalCluster, rounds: range, how: How) -> tuple[list[float], list[float]]:
-    async with _loaded(cluster):
+async def _run_rounds(
+    cluster: LocalCluster, rounds: range, mode: FailoverMode
+) -> tuple[list[float], list[float]]:
+    async with _under_load(cluster):
         await asyncio.sleep(WARMUP_S)
-    stalls_ms, usual_ms = [], []
+    stalls_ms, baseline_ms = [], []
     for number in rounds:
-        if how == "kill":
+        if mode == "kill":
             stalls_ms.append(await kill_leader(cluster))
         else:
-            stall_ms, before_ms = await _planned_handover(cluster, how)
+            stall_ms, baseline_gap_ms = await _planned_handover(cluster, mode)
             stalls_ms.append(stall_ms)
-            usual_ms.append(before_ms)
+            baseline_ms.append(baseline_gap_ms)
         progress(f"{cluster.kind}, round {number + 1}: {stalls_ms[-1]:,.0f} ms")
-    return stalls_ms, usual_ms
+    return stalls_ms, baseline_ms
 
 
 @contextlib.asynccontextmanager
-async def _loaded(cluster: LocalCluster) -> AsyncIterator[tuple[list[Rpc], list[list[float]]]]:
-    """Put all members under load. Yield the connections, and when each member acknowledged writes."""
+async def _under_load(cluster: LocalCluster) -> AsyncIterator[tuple[list[Rpc], list[list[float]]]]:
+    """Write continuously to all members. Yield the connections and each member's acknowledgement times."""
     async with contextlib.AsyncExitStack() as stack:
         rpcs = [
             await stack.enter_async_context(Rpc(member.endpoint, timeout_s=WRITE_TIMEOUT_S))
             for member in cluster.members
         ]
-        ends_s: list[list[float]] = [[] for _ in rpcs]
-        load = [
-            asyncio.create_task(_load(rpc, ends))
-            for rpc, ends in zip(rpcs, ends_s, strict=True)
-            for _ in range(LOADERS)
+        ack_times_s: list[list[float]] = [[] for _ in rpcs]
+        writers = [
+            asyncio.create_task(_write_loop(rpc, times_s))
+            for rpc, times_s in zip(rpcs, ack_times_s, strict=True)
+            for _ in range(WRITERS_PER_MEMBER)
         ]
         try:
-            await wait_until(lambda: _is_loaded(ends_s), "the load is running")
-            yield rpcs, ends_s
+            await wait_until(lambda: _has_ramped_up(ack_times_s), "the load is running")
+            yield rpcs, ack_times_s
         finally:
-            for task in load:
+            for task in writers:
                 task.cancel()
-            await asyncio.gather(*load, return_exceptions=True)
+            await asyncio.gather(*writers, return_exceptions=True)
 
 
 async def kill_leader(cluster: LocalCluster) -> float:
-    """Kill the leader under load, and restart it. Return the milliseconds until a survivor acknowledged a
-    write."""
+    """Kill the leader under load, then restart it. Return how long writes stalled, in milliseconds."""
     leader = await cluster.leader()
-    async with _loaded(cluster) as (rpcs, _):
+    async with _under_load(cluster) as (rpcs, _):
         killed_s = time.monotonic()
         cluster.kill(leader)
-        stalled_s = await _first_write([rpc for i, rpc in enumerate(rpcs) if i != leader], killed_s)
+        stalled_s = await _time_to_first_write([rpc for i, rpc in enumerate(rpcs) if i != leader], killed_s)
     cluster.start(leader)
     await cluster.wait_healthy()
     return stalled_s * 1000
 
 
-async def _planned_handover(cluster: LocalCluster, how: How) -> tuple[float, float]:
-    """Stop or move the leader. Return the longest stalls after and before that, in milliseconds."""
+async def _planned_handover(cluster: LocalCluster, mode: FailoverMode) -> tuple[float, float]:
+    """Stop the leader or transfer leadership. Return the longest stall and its baseline, in milliseconds."""
     leader = await cluster.leader()
     others = [i for i in range(len(cluster.members)) if i != leader]
-    async with _loaded(cluster) as (rpcs, ends_s):
-        await asyncio.sleep(BEFORE_S)
+    async with _under_load(cluster) as (rpcs, ack_times_s):
+        await asyncio.sleep(BASELINE_S)
         begin_s = time.monotonic()
-        if how == "stop":
+        if mode == "stop":
             await cluster.stop(leader, STOP_TIMEOUT_S)
         else:
             await _move_leader(rpcs[leader], rpcs[random.choice(others)])
-        await asyncio.sleep(AFTER_S)
+        await asyncio.sleep(SETTLE_S)
         end_s = time.monotonic()
-    counted = others if how == "stop" else range(len(rpcs))
-    acknowledged_s = sorted(at_s for i in counted for at_s in ends_s[i])
-    if how == "stop":
+    measured_members = others if mode == "stop" else range(len(rpcs))
+    acknowledged_s = sorted(at_s for i in measured_members for at_s in ack_times_s[i])
+    if mode == "stop":
         cluster.start(leader)
         await cluster.wait_healthy()
     return (
         _longest_gap_s(acknowledged_s, begin_s, end_s) * 1000,
-        _longest_gap_s(acknowledged_s, begin_s - BEFORE_S, begin_s) * 1000,
+        _longest_gap_s(acknowledged_s, begin_s - BASELINE_S, begin_s) * 1000,
     )
 
 
@@ -194,8 +197,8 @@ async def _move_leader(leader: Rpc, target: Rpc) -> None:
 
 
 def _longest_gap_s(times_s: Sequence[float], begin_s: float, end_s: float) -> float:
-    """Return the longest gap between consecutive `times_s` that overlaps the time from begin to end. The end
-    closes the last gap, since there may be no write after the event."""
+    """Return the longest gap between consecutive `times_s` that overlaps the interval from `begin_s` to
+    `end_s`. The last gap ends at `end_s`, since writes may never resume."""
     longest_s = 0.0
     for earlier_s, later_s in pairwise([*times_s, end_s]):
         if later_s > begin_s and earlier_s < end_s:
@@ -203,31 +206,31 @@ def _longest_gap_s(times_s: Sequence[float], begin_s: float, end_s: float) -> fl
     return longest_s
 
 
-async def _is_loaded(ends_s: Sequence[Sequence[float]]) -> bool:
-    return sum(map(len, ends_s)) >= LOADED_WRITES
+async def _has_ramped_up(ack_times_s: Sequence[Sequence[float]]) -> bool:
+    return sum(map(len, ack_times_s)) >= RAMP_UP_WRITES
 
 
-async def _load(rpc: Rpc, ends_s: list[float]) -> None:
+async def _write_loop(rpc: Rpc, ack_times_s: list[float]) -> None:
     while True:
         try:
             await rpc.start("KV/Put", PutRequest(key=b"load", value=b"x" * 256), raw)
-            ends_s.append(time.monotonic())
+            ack_times_s.append(time.monotonic())
         except grpc.aio.AioRpcError:
             await asyncio.sleep(0.02)
 
 
-async def _first_write(rpcs: Sequence[Rpc], killed_s: float) -> float:
-    """Send writes until one is acknowledged. Return the seconds from `killed_s` to that moment."""
+async def _time_to_first_write(rpcs: Sequence[Rpc], killed_s: float) -> float:
+    """Send writes until one is acknowledged. Return the time from `killed_s` to that acknowledgement."""
     pending: set[asyncio.Task[float]] = set()
     try:
         while time.monotonic() < killed_s + WRITE_TIMEOUT_S:
-            pending |= {asyncio.create_task(_write(rpc)) for rpc in rpcs}
+            pending |= {asyncio.create_task(_probe(rpc)) for rpc in rpcs}
             done, pending = await asyncio.wait(
-                pending, timeout=PROBE_EVERY_S, return_when=asyncio.FIRST_COMPLETED
+                pending, timeout=PROBE_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED
             )
-            ends_s = [task.result() for task in done if task.exception() is None]
-            if ends_s:
-                return min(ends_s) - killed_s
+            ack_times_s = [task.result() for task in done if task.exception() is None]
+            if ack_times_s:
+                return min(ack_times_s) - killed_s
         raise RuntimeError(f"no write acknowledged within {WRITE_TIMEOUT_S:g} s of the kill")
     finally:
         for task in pending:
@@ -235,7 +238,7 @@ async def _first_write(rpcs: Sequence[Rpc], killed_s: float) -> float:
         await asyncio.gather(*pending, return_exceptions=True)
 
 
-async def _write(rpc: Rpc) -> float:
+async def _probe(rpc: Rpc) -> float:
     await rpc.start("KV/Put", PutRequest(key=b"probe", value=b"x"), raw)
     return time.monotonic()
 

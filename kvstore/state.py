@@ -147,25 +147,25 @@ class State(ABC):
         self._database = database
         self._db = database.level_db
         self.damage.clear()
-        facts = database.facts
-        self.applied_index = facts.applied_index
-        self._applied_term = facts.applied_term
-        self.revision = facts.revision
-        self.compact_revision = facts.compact_revision
-        self._swept = facts.swept
-        self._range_tombstones: list[RangeTombstone] = list(facts.range_tombstones)
-        self.base = facts.base
-        self.format = facts.format
+        metadata = database.metadata
+        self.applied_index = metadata.applied_index
+        self._applied_term = metadata.applied_term
+        self.revision = metadata.revision
+        self.compact_revision = metadata.compact_revision
+        self._swept = metadata.swept
+        self._range_tombstones: list[RangeTombstone] = list(metadata.range_tombstones)
+        self.base = metadata.base
+        self.format = metadata.format
         """The format of the state (`mvcc.keys.META_FORMAT`), which decides where new values are stored."""
-        self.alarms = facts.alarms
+        self.alarms = metadata.alarms
         """The alarms that clients have activated."""
-        self.auth = Auth(facts.auth_record)
+        self.auth = Auth(metadata.auth_record)
         self.leases = database.leases
         self.sessions = database.sessions
         self._pages = PageCache()
         self._delayed: Overlay | None = None
         """Changes from recent command groups that have not been written to LevelDB yet."""
-        self._written_index = facts.applied_index
+        self._written_index = metadata.applied_index
         """The applied index as written to LevelDB."""
         self._published: list[bytes] | None = None
         """Cache of the members' published attributes, which background tasks poll; None if invalidated."""

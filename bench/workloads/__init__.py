@@ -4,3 +4,4 @@ from typing import Final
 
 OURS: Final = "quorumlog"
 PEER: Final = "etcd"
+"""The system that quorumlog is compared with (not a Raft peer)."""

@@ -23,7 +23,7 @@ from bench import runner
 from bench.memory import rss_mib
 from bench.reports import Report
 from bench.workloads import OURS, program, samples
-from bench.workloads.catalog import Clients, Keys, Load
+from bench.workloads.catalog import Clients, Keys, LoadSpec
 from bench.workloads.steady import Phase
 from bench.workloads.systems import System, fresh_system
 from kvstore.client import Client, ClientError
@@ -72,10 +72,10 @@ def _load(
     system: System, directory: Path, keys: int, phase: Phase, rounds: int
 ) -> tuple[Report, dict[int, float]]:
     """Run all phases, and kill the members. Return the figures so far, and what `_kill_all` returns."""
-    load = Load("steady", Keys(count=keys), Clients(timeouts=f"{samples.TIMEOUT_US}us"))
+    load = LoadSpec("steady", Keys(count=keys), Clients(timeouts=f"{samples.TIMEOUT_US}us"))
     path = system.cluster.directory / "samples.csv"
     medians_us: dict[bool, list[int]] = {True: [], False: []}
-    with ThreadPoolExecutor() as pool, system.running(load) as send_line:
+    with ThreadPoolExecutor() as pool, system.run_interactive(load) as send_line:
 
         def run(phase: Phase) -> int:
             """Run a phase, and return the median write latency in microseconds."""

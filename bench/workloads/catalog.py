@@ -24,8 +24,8 @@ class Clients:
 
 
 @dataclass(frozen=True, slots=True)
-class Load:
-    """One run of the generator."""
+class LoadSpec:
+    """The parameters of one run of the load generator."""
 
     scenario: str
     keys: Keys = Keys()
@@ -35,8 +35,8 @@ class Load:
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    load: Load
-    setup: Load | None = None
+    load: LoadSpec
+    setup: LoadSpec | None = None
     """A preparatory load that runs once per cluster, however many workloads need it."""
     has_tls: bool = False
 
@@ -55,9 +55,9 @@ KEYS_MIN = 1000
 """With fewer, the clients of k8s-update would not each have a key."""
 
 
-def base_fill(keys: int) -> Load:
+def base_fill(keys: int) -> LoadSpec:
     """Return the load that precedes all others, so that no workload finds an empty store."""
-    return Load("fill", Keys(count=keys))
+    return LoadSpec("fill", Keys(count=keys))
 
 
 def catalog(keys: int) -> dict[str, Workload]:
@@ -65,10 +65,10 @@ def catalog(keys: int) -> dict[str, Workload]:
     in both systems."""
     base = base_fill(keys).keys
     pods = Keys("/registry/pods/default/", keys // 10, 2048)
-    former_holders = Load("fill-and-delete", Keys("/used/00000000/", keys // 10, 8))
+    former_holders = LoadSpec("fill-and-delete", Keys("/used/00000000/", keys // 10, 8))
 
     def filled(scenario: str, on: Keys, clients: Clients = DEFAULT_CLIENTS) -> Workload:
-        return Workload(Load(scenario, on, clients), setup=Load("fill", on))
+        return Workload(LoadSpec(scenario, on, clients), setup=LoadSpec("fill", on))
 
     return {
         "get": filled("get", base, LEADER),
@@ -76,27 +76,27 @@ def catalog(keys: int) -> dict[str, Workload]:
         "get-alone": filled("get", base, SINGLE),
         "get-serializable": filled("get-serializable", base, SPREAD),
         "list-10": filled("list-10", base),
-        "list-10-rewritten": Workload(Load("list-10", Keys("/members/", 10, 64), rewrites=keys // 100)),
+        "list-10-rewritten": Workload(LoadSpec("list-10", Keys("/members/", 10, 64), rewrites=keys // 100)),
         "list-pages": filled("list-pages", pods, Clients(3)),
         "count": filled("count", base, Clients(3)),
         "beside-list": filled("beside-list", pods, PROBE),
         "beside-compaction": filled("beside-compaction", Keys("/old/", keys // 5), PROBE),
-        "aged-lock": Workload(Load("lock", Keys("/used/"), SINGLE), former_holders),
-        "aged-neighbour": Workload(Load("list-10", Keys("/use/", 10), rewrites=1), former_holders),
+        "aged-lock": Workload(LoadSpec("lock", Keys("/used/"), SINGLE), former_holders),
+        "aged-neighbour": Workload(LoadSpec("list-10", Keys("/use/", 10), rewrites=1), former_holders),
         "put": filled("put", base, LEADER),
         "put-spread": filled("put", base, SPREAD),
         "put-alone": filled("put", base, SINGLE),
         "put-deadlines": filled("put", base, replace(LEADER, timeouts="4s,5s,10s")),
         "ycsb-a": filled("ycsb-a", base),
         "k8s-update": filled("k8s-update", pods),
-        "watch-own-keys": Workload(Load("watch-own-keys", Keys("/own/", 1000), Clients(64, 100))),
-        "watch-one-prefix": Workload(Load("watch-one-prefix", Keys("/shared/", 1000), Clients(1, 100))),
-        "delete": Workload(Load("delete", Keys("/deleted/", keys // 10))),
-        "lock-own": Workload(Load("lock", Keys("/locks/", 64))),
-        "lock-contended": Workload(Load("lock", Keys("/mutex/"), Clients(8))),
-        "lease-put": Workload(Load("lease-put", Keys("/services/", keys))),
-        "lease-keep-alive": Workload(Load("lease-keep-alive", clients=Clients(64, 64))),
-        "lease-grant": Workload(Load("lease-grant")),
+        "watch-own-keys": Workload(LoadSpec("watch-own-keys", Keys("/own/", 1000), Clients(64, 100))),
+        "watch-one-prefix": Workload(LoadSpec("watch-one-prefix", Keys("/shared/", 1000), Clients(1, 100))),
+        "delete": Workload(LoadSpec("delete", Keys("/deleted/", keys // 10))),
+        "lock-own": Workload(LoadSpec("lock", Keys("/locks/", 64))),
+        "lock-contended": Workload(LoadSpec("lock", Keys("/mutex/"), Clients(8))),
+        "lease-put": Workload(LoadSpec("lease-put", Keys("/services/", keys))),
+        "lease-keep-alive": Workload(LoadSpec("lease-keep-alive", clients=Clients(64, 64))),
+        "lease-grant": Workload(LoadSpec("lease-grant")),
         "tls-ycsb-a": replace(filled("ycsb-a", base, Clients(64, 64)), has_tls=True),
     }
 

@@ -27,7 +27,7 @@ from bench.memory import rss_mib
 from bench.reports import Report, markdown
 from bench.runner import progress
 from bench.workloads import OURS, PEER, program
-from bench.workloads.catalog import LEADER, Keys, Load, base_fill
+from bench.workloads.catalog import LEADER, Keys, LoadSpec, base_fill
 from bench.workloads.systems import System, fresh_system
 from kvstore.pb import rpc_pb2
 from quorumlog_cli.bench.driver import DriverError
@@ -110,7 +110,7 @@ def _seconds(text: str) -> int:
 
 
 def _follower(system: System) -> int:
-    return system.cluster.others(system.turns.resume())[0]
+    return system.cluster.others(system.pauser.resume())[0]
 
 
 def _follower_disk_mib(system: System) -> float:
@@ -137,12 +137,12 @@ def _measure_maintenance(system: System, keys: int, figures: Figures) -> None:
 
     progress(f"{system.name}: overwriting the keys, and compacting")
     figures["overwrite_s"] = system.run(base_fill(keys))["seconds"]
-    compaction = system.run(Load("compact"))
+    compaction = system.run(LoadSpec("compact"))
     figures["compaction_s"] = compaction["seconds"]
     figures["compaction_cpu_s"] = compaction["cpu_us"] / 1e6
 
     progress(f"{system.name}: taking a backup")
-    figures["backup_s"] = system.run(Load("backup"))["seconds"]
+    figures["backup_s"] = system.run(LoadSpec("backup"))["seconds"]
     figures["compacted_disk_mib"] = _follower_disk_mib(system)
 
     progress(f"{system.name}: adding a member")
@@ -151,14 +151,14 @@ def _measure_maintenance(system: System, keys: int, figures: Figures) -> None:
 
 def _measure_json(system: System, keys: int, figures: Figures) -> None:
     progress(f"{system.name}: writing {keys:,} keys with JSON values")
-    system.run(Load("fill", Keys(count=keys, is_json=True)))
+    system.run(LoadSpec("fill", Keys(count=keys, is_json=True)))
     figures["json_disk_mib"] = _follower_disk_mib(system)
 
 
 def _measure_sustained(system: System, keys: int, figures: Figures, duration_s: float) -> None:
     progress(f"{system.name}: overwriting {keys:,} keys for {duration_s:g} s, with compactions")
     system.run(base_fill(keys))
-    done = system.run(Load("put-and-compact", Keys(count=keys), LEADER), duration_s)
+    done = system.run(LoadSpec("put-and-compact", Keys(count=keys), LEADER), duration_s)
     figures["sustained_per_s"] = done["throughput_per_s"]
     figures["sustained_cpu_us"] = done["cpu_us"]
     figures["sustained_state_mib"] = max(done["state_bytes"]) / 2**20

@@ -23,7 +23,7 @@ from bench.memory import rss_mib
 from bench.reports import Report
 from bench.runner import progress
 from bench.workloads import OURS, PEER, program, samples, steady_summary
-from bench.workloads.catalog import Clients, Keys, Load
+from bench.workloads.catalog import Clients, Keys, LoadSpec
 from bench.workloads.growth import catch_up_s, disk_mib
 from bench.workloads.systems import System, fresh_system
 from quorumlog_cli.bench.cpu import cpu_s
@@ -104,11 +104,11 @@ def _summarize(report: Report) -> str:
 
 def _measure(system: System, keys: int, phases: list[dict[str, Any]]) -> None:
     """Add the system's figures to each phase."""
-    load = Load("steady", Keys(count=keys), Clients(timeouts=f"{samples.TIMEOUT_US}us"))
+    load = LoadSpec("steady", Keys(count=keys), Clients(timeouts=f"{samples.TIMEOUT_US}us"))
     measured: dict[Path, dict[str, Any]] = {}
     pool = ThreadPoolExecutor()  # outlasts the phases, since a member dies with the thread that started it
     try:
-        with system.running(load) as send_line:
+        with system.run_interactive(load) as send_line:
             for number, phase in enumerate(phases):
                 progress(f"{system.name}: {phase['name']}")
                 path = system.cluster.directory / f"samples-{number}.csv"
@@ -133,11 +133,11 @@ def _run_phase(
     is_over = False
     while not is_over:
         is_over = bool(wait([reply], SAMPLING_INTERVAL_S).done)
-        system.turns.check_members(members)
+        system.pauser.check_members(members)
         memory_mib = max(memory_mib, *(rss_mib(member.pid, "RssAnon") for member in members))
         space_mib = max(space_mib, *(disk_mib(member.data_dir) for member in members))
     if joining and joining.done():
-        system.turns.check_members(system.cluster.members)
+        system.pauser.check_members(system.cluster.members)
     figures: dict[str, Any] = json.loads(reply.result())
     return figures | {
         "server_cores": (sum(cpu_s(member.pid) for member in members) - cpu_before_s) / figures["seconds"],

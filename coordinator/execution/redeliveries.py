@@ -29,9 +29,9 @@ def add_parameters(request: Request, transaction: Transaction) -> None:
     if transaction.earlier_digest:
         request.fingerprint_hash = ""  # so that the barrier compares the digests
         if request.op in LOOKED_UP_OPS:
-            request.digest, request.more_parameters = transaction.earlier_digest, {ACTION_DONE: "1"}
+            request.digest, request.extra_parameters = transaction.earlier_digest, {ACTION_DONE: "1"}
         return
-    request.more_parameters = more = {CAN_LOOK_UP_PARAMETER: "1"} if transaction.can_look_up else {}
+    request.extra_parameters = more = {CAN_LOOK_UP_PARAMETER: "1"} if transaction.can_look_up else {}
     if transaction.restored_unix_s and not (request.op == "compensate" and _is_full_rollback(transaction)):
         more[RESTORED_PARAMETER] = str(transaction.restored_unix_s)
 

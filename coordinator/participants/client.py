@@ -16,10 +16,10 @@ from coordinator.participants.protocol import (
     Answer,
     ParsedResponse,
     Request,
+    build_request,
     classify,
-    compose,
-    is_ambiguous_response,
     is_json_rpc,
+    is_unclear_response,
     parse_retry_after,
     reason,
     redirect,
@@ -172,7 +172,7 @@ class Participants:
         if target.is_grpc:
             return await self._exchange_over_grpc(request, target, before_sending)
         for _ in range(REDIRECTS_MAX + 1):
-            message = compose(request, target, self._signing_keys())
+            message = build_request(request, target, self._signing_keys())
             reply = await self._connections.exchange(
                 target.origin,
                 await self._resolve(target),
@@ -193,7 +193,7 @@ class Participants:
     async def _exchange_over_grpc(
         self, request: Request, target: Target, before_sending: Callable[[], None]
     ) -> ParsedResponse:
-        message, metadata = grpc_protocol.compose(request, target.path, self._signing_keys())
+        message, metadata = grpc_protocol.build_request(request, target.path, self._signing_keys())
         addresses = await self._resolve(target)
         status = await self._channels.exchange(
             target, addresses, message, metadata, request.timeout_s, before_sending
@@ -221,7 +221,7 @@ def _interpret(request: Request, reply: Reply) -> ParsedResponse:
         body = reply.body.decode(errors="replace")
     is_rpc = is_json_rpc(request.protocol, request.url)
     result, kept = classify(status, body, is_json_rpc=is_rpc), ""
-    is_unclear = result is Result.BAD_ANSWER and is_ambiguous_response(status, body, is_json_rpc=is_rpc)
+    is_unclear = result is Result.BAD_ANSWER and is_unclear_response(status, body, is_json_rpc=is_rpc)
     if body is None:
         detail = f"HTTP {status}: {problem}"
     elif result is not Result.DONE:

@@ -22,7 +22,7 @@ _DONE: Final = ParsedResponse(Result.DONE, None)
 _FAILURES: Final = {"UNAVAILABLE": Result.UNREACHABLE, "DEADLINE_EXCEEDED": Result.TIMEOUT}
 
 
-def compose(request: Request, method: str, keys: Keys) -> tuple[bytes, Metadata]:
+def build_request(request: Request, method: str, keys: Keys) -> tuple[bytes, Metadata]:
     """Return the message and the metadata of a call, signed with `keys`. Raises ValueError."""
     message = as_bytes(request.payload)
     if request.trans_type == "workflow":
@@ -38,7 +38,7 @@ def compose(request: Request, method: str, keys: Keys) -> tuple[bytes, Metadata]
         params[payload_digests.PARAMETER] = request.digest
     if request.fingerprint_hash:
         params[fingerprints.PARAMETER] = request.fingerprint_hash
-    params.update(request.more_parameters or ())
+    params.update(request.extra_parameters or ())
     metadata = to_metadata(method, params, request.headers, message, keys)
     metadata += (("x-quorumlog-epoch", str(request.epoch)), ("x-quorumlog-attempt", str(request.attempt)))
     return message, metadata

@@ -1,7 +1,7 @@
 """The protocol between the coordinator and participants: DTM's rules for HTTP and JSON-RPC.
 
 The query string identifies the call: gid, trans_type, branch_id, op. The HTTP status gives the result. 2xx is
-success, unless the body says otherwise (`result_in`). 409 is a refusal, and 425 means that the
+success, unless the body says otherwise (`parse_result`). 409 is a refusal, and 425 means that the
 participant is still working. Any other status leaves the outcome unknown, and the call is retried; the body
 is then ignored, because an error page may contain any text.
 """
@@ -21,7 +21,7 @@ from urllib.parse import parse_qs, parse_qsl, quote, urljoin
 from coordinator.participants.target import Target, parse_url
 from coordinator.transaction import Result
 from quorumlog._protocol import fingerprints, payload_digests, redeliveries
-from quorumlog._protocol.answers import UNCLEAR, result_in, verdict
+from quorumlog._protocol.answers import UNCLEAR, parse_result, verdict
 from quorumlog._protocol.grpc_calls import method_of
 from quorumlog._protocol.headers import check_headers, merged
 from quorumlog._protocol.payloads import Payload, as_bytes
@@ -31,7 +31,7 @@ _UNRESERVED: Final = re.compile(r"[A-Za-z0-9_.~-]*")
 """Text that needs no percent-encoding. Most ids match, and matching is cheaper than quoting."""
 
 _ESCAPES: Final = re.compile(r"\\\\|(?:\\u(?!00[0-7])[0-9a-fA-F]{4})+")
-"""In JSON: an escaped backslash, or escaped characters beyond ASCII."""
+"""In JSON: an escaped backslash, or escaped non-ASCII characters."""
 
 _DEFAULT_HEADERS: Final = {
     "accept": "Accept: */*\r\n",
@@ -68,18 +68,19 @@ class Request:
     attempt: int
     protocol: str = ""
     digest: str = ""
-    """Lets a barrier distinguish two uses of one `gid`; "" if there is none."""
+    """The payload digest, or "". The participant's barrier uses it to tell a retry from a reused `gid`."""
     fingerprint_hash: str = ""
-    """Takes precedence over the digest if the barrier's rows also have a fingerprint."""
-    more_parameters: Mapping[str, str] | None = None
-    """Additional parameters that let the barrier recognize an earlier attempt."""
+    """The hash of the fingerprint that the initiator supplied to identify the work, or "". The barrier
+    compares it instead of the digest if it has stored one too."""
+    extra_parameters: Mapping[str, str] | None = None
+    """Additional query parameters that let the barrier recognize an earlier attempt."""
     is_idempotent: bool = True
-    """False for a step with a check-back, which must be queried before the call is resent."""
+    """Whether the call can safely be resent. False if the step has a check-back URL to query first."""
     needs_new_connection: bool = False
-    """Do not reuse an idle connection, which may be stale."""
+    """Whether to open a new connection instead of reusing an idle one, which may be stale."""
 
     def is_post(self) -> bool:
-        """Return whether to use POST. DTM's participants expect it for XA, although that has no payload."""
+        """Return whether to use POST. DTM's participants expect it for XA calls, even with no payload."""
         return bool(self.payload) or is_json_rpc(self.protocol, self.url) or self.trans_type == "xa"
 
 
@@ -89,22 +90,23 @@ class Answer:
 
     result: Result
     status: int | None
-    """The HTTP status; None if there was no answer, or if it came over gRPC."""
+    """The HTTP status; None if there was no response, or if the call used gRPC."""
     detail: str
     """A human-readable reason, if the call did not succeed."""
     duration_ms: int
     body: str
     """The response body if the call succeeded; otherwise ""."""
     was_sent: bool = True
-    """Whether the request may have reached the participant. If not, its address failed, not its route."""
+    """Whether the request may have reached the participant. If not, the failure counts against the circuit
+    breaker of the participant's address rather than that of the endpoint."""
     retry_after_s: float = 0.0
-    """The backoff that the participant asks for (`Retry-After`); 0 if it asks for none."""
+    """The delay that the participant requested with `Retry-After`, or 0."""
     digest: str = ""
-    """The request's digest, which distinguishes a look-up from an ordinary call."""
+    """A copy of `Request.digest`. If it is not the transaction's own, the call queried an earlier attempt."""
     was_stale: bool = False
-    """Whether a reused connection broke at once. The request probably did not arrive, and was not resent."""
+    """Whether a reused connection failed immediately. The request was probably lost, and was not resent."""
     is_unclear: bool = False
-    """Whether the response is ambiguous between success and refusal. The result is then BAD_ANSWER."""
+    """Whether the response could mean either success or refusal. If so, `result` is BAD_ANSWER."""
 
 
 class ParsedResponse(NamedTuple):
@@ -136,22 +138,24 @@ def check_query(url: str, call: Mapping[str, str]) -> None:
             )
 
 
-def compose(request: Request, target: Target, keys: Keys = ()) -> bytes:
+def build_request(request: Request, target: Target, keys: Keys = ()) -> bytes:
     """Return the HTTP request for a call to `target`, signed with `keys`. Raises ValueError."""
-    path, headers, own_lines = target.path, request.headers, ""
+    path, headers, extra_lines = target.path, request.headers, ""
     is_rpc = is_json_rpc(request.protocol, request.url)
     body = _json_rpc_call(request, target) if is_rpc else as_bytes(request.payload)
-    if keys or not is_rpc:  # JSON-RPC has the ids in its body, but `webhook-id` is made from the query
+    if keys or not is_rpc:  # JSON-RPC has the ids in its body, but `webhook-id` is derived from the query
         call = f"gid={_quote(request.gid)}&"
         call += _call_parameters(request.trans_type, request.branch_id, request.op)
         if request.digest:
             call += f"&{payload_digests.PARAMETER}={_quote(request.digest)}"
         if request.fingerprint_hash:
             call += f"&{fingerprints.PARAMETER}={_quote(request.fingerprint_hash)}"
-        if request.more_parameters:
-            query, own_headers = redeliveries.query_and_headers(request.more_parameters, is_signed=bool(keys))
+        if request.extra_parameters:
+            query, extra_headers = redeliveries.query_and_headers(
+                request.extra_parameters, is_signed=bool(keys)
+            )
             call += "".join(f"&{name}={_quote(value)}" for name, value in query.items())
-            own_lines = "".join(f"{name}: {value}\r\n" for name, value in own_headers.items())
+            extra_lines = "".join(f"{name}: {value}\r\n" for name, value in extra_headers.items())
         if not target.query.endswith(call):  # after a redirect, the query may already have it
             path += f"{'&' if target.query else '?'}{call}"
     method, length = ("POST", f"Content-Length: {len(body)}\r\n") if request.is_post() else ("GET", "")
@@ -163,7 +167,7 @@ def compose(request: Request, target: Target, keys: Keys = ()) -> bytes:
         "Accept-Encoding: identity\r\n"
         f"x-quorumlog-epoch: {request.epoch}\r\n"
         f"x-quorumlog-attempt: {request.attempt}\r\n"
-        f"{own_lines}{_header_lines(headers)}{length}\r\n"
+        f"{extra_lines}{_header_lines(headers)}{length}\r\n"
     )
     return head.encode() + body
 
@@ -182,7 +186,7 @@ def redirect(request: Request, target: Target, status: int, location: str) -> Ta
     """Return the target of a redirect from `target`; None if following it is not safe.
 
     The method and the server must stay the same. A 308 may lead to any path on that server. Other redirects
-    may only add or remove slashes, as frameworks do: anything else could be a login page, which answers 200
+    may only add or remove slashes, as frameworks do: anything else could be a login page, which returns 200
     without doing the work.
     """
     if status not in (301, 302, 307, 308) or not location:
@@ -210,7 +214,7 @@ def _path(target: Target) -> str:
 
 @lru_cache(maxsize=4096)
 def _call_parameters(trans_type: str, branch_id: str, op: str) -> str:
-    """Return the part of the query that is the same for the calls of many transactions."""
+    """Return the part of the query string that does not depend on the `gid`, and so can be cached."""
     return f"trans_type={_quote(trans_type)}&branch_id={_quote(branch_id)}&op={_quote(op)}"
 
 
@@ -239,11 +243,11 @@ def _json_rpc_call(request: Request, target: Target) -> bytes:
 
 
 def reason(status: int, body: str) -> str:
-    """Return the reason that a response gives: its JSON `message` field, or else its status and body."""
+    """Return a response's error message: its JSON `message` field, or else its status and body."""
     with suppress(ValueError):
-        answer = _parse_json(body)
-        if isinstance(answer, dict) and isinstance(answer.get("message"), str):
-            return str(answer["message"])
+        parsed = _parse_json(body)
+        if isinstance(parsed, dict) and isinstance(parsed.get("message"), str):
+            return str(parsed["message"])
         body = _ESCAPES.sub(_decode_escapes, body)
     return f"HTTP {status}: {body}"
 
@@ -259,8 +263,8 @@ def classify(status: int, body: str | None, *, is_json_rpc: bool = False) -> Res
     return RESULTS.get(_verdict(status, body, is_json_rpc), Result.BAD_ANSWER)
 
 
-def is_ambiguous_response(status: int, body: str | None, *, is_json_rpc: bool = False) -> bool:
-    """Return whether a response is ambiguous between success and refusal, as opposed to an error."""
+def is_unclear_response(status: int, body: str | None, *, is_json_rpc: bool = False) -> bool:
+    """Return whether a response could mean either success or refusal. An error response is not unclear."""
     return _verdict(status, body, is_json_rpc) == UNCLEAR
 
 
@@ -272,25 +276,25 @@ def _verdict(status: int, body: str | None, is_json_rpc: bool) -> str:
 
 def _json_rpc_verdict(body: str) -> str:
     try:
-        answer = _parse_json(body)
+        parsed = _parse_json(body)
     except ValueError:
         return UNCLEAR
-    if not isinstance(answer, dict):
+    if not isinstance(parsed, dict):
         return UNCLEAR
-    error = answer.get("error")
+    error = parsed.get("error")
     if error is None:
-        return result_in(body, field="result" if "result" in answer else "")
+        return parse_result(body, field="result" if "result" in parsed else "")
     if not isinstance(error, dict):
         return ""
     for code, meaning in _JSON_RPC_CODES.items():
         if error.get("code") == code:
             return meaning
-    keyword = result_in(str(error.get("message")))  # DTM itself decides by the keyword in the message
+    keyword = parse_result(str(error.get("message")))  # DTM itself decides by the keyword in the message
     return keyword if keyword in ("FAILURE", "ONGOING") else ""
 
 
 def _parse_json(text: str) -> Any:
-    """Parse JSON. Raises ValueError, even if it is nested too deeply."""
+    """Parse JSON. Raises ValueError if it is invalid or nested too deeply."""
     try:
         return json.loads(text.removeprefix("\ufeff"))
     except RecursionError:
@@ -305,8 +309,8 @@ def parse_retry_after(text: str, date: str) -> float:
     until = _parse_date(text)
     if until is None:
         return 0.0
-    answered = _parse_date(date) or datetime.now(UTC)
-    return min(max((until - answered).total_seconds(), 0.0), RETRY_AFTER_S_MAX)
+    responded_at = _parse_date(date) or datetime.now(UTC)
+    return min(max((until - responded_at).total_seconds(), 0.0), RETRY_AFTER_S_MAX)
 
 
 def _parse_date(text: str) -> datetime | None:

@@ -52,7 +52,7 @@ from kvstore.mvcc.view import SnapshotView
 from kvstore.results import Result
 from kvstore.storage import leveldb, migrations, plyvel, slots
 from kvstore.storage.damage import ValueDamaged
-from kvstore.storage.database import StateFacts, read_facts
+from kvstore.storage.database import Metadata, read_metadata
 from kvstore.storage.engine import Engine
 from kvstore.storage.errors import StateCorrupt, StateError, reason_of, wrong_base
 from kvstore.store import Store
@@ -172,38 +172,40 @@ def _salvage(inspection: Inspection | None, store: _DamagedStore, target: str) -
     if inspection is not None:
         with suppress(StateError):
             replayed = replay_log(inspection, store)
-    facts = read_facts(store.engine, target)
+    metadata = read_metadata(store.engine, target)
     if replayed is None:
-        replayed = ReplayedLog(facts.applied_index, 0, facts.applied_index, has_lost_data=True)
-        losses.first_entry = 0 if inspection is None else facts.applied_index + 1
-    _write_state(target, facts, _salvaged_records(store.engine, facts, losses))
+        replayed = ReplayedLog(metadata.applied_index, 0, metadata.applied_index, has_lost_data=True)
+        losses.first_entry = 0 if inspection is None else metadata.applied_index + 1
+    _write_state(target, metadata, _salvaged_records(store.engine, metadata, losses))
     losses.keys.sort()
     return replayed, losses
 
 
-def _write_state(path: str, facts: StateFacts, groups: Iterator[list[Record]]) -> None:
+def _write_state(path: str, metadata: Metadata, groups: Iterator[list[Record]]) -> None:
     slot = slots.make_slot(path)
     with closing(leveldb.open_level_db(slot, create=True, memtable_bytes_max=8 * BATCH_BYTES)) as db:
-        position = POSITION.pack(facts.applied_index, facts.applied_term, facts.revision, facts.revision)
+        position = POSITION.pack(
+            metadata.applied_index, metadata.applied_term, metadata.revision, metadata.revision
+        )
         batch = [
-            (META_FORMAT, META_NUMBER.pack(facts.format)),
+            (META_FORMAT, META_NUMBER.pack(metadata.format)),
             (META_POSITION, position),
-            (META_SWEPT, swept_end(facts.revision)),
+            (META_SWEPT, swept_end(metadata.revision)),
         ]
         size_bytes = 0
         for records in groups:
             batch += records
             size_bytes += sum(len(name) + len(value) for name, value in records)
             if size_bytes >= BATCH_BYTES:
-                leveldb.bulk_load(db, batch, facts.format)
+                leveldb.bulk_load(db, batch, metadata.format)
                 batch, size_bytes = [], 0
-        leveldb.bulk_load(db, batch, facts.format)
+        leveldb.bulk_load(db, batch, metadata.format)
         leveldb.sync_level_db(db)
         migrations.record_repaired(slot)
     slots.activate(slot)
 
 
-def _salvaged_records(db: Engine, facts: StateFacts, losses: Losses) -> Iterator[list[Record]]:
+def _salvaged_records(db: Engine, metadata: Metadata, losses: Losses) -> Iterator[list[Record]]:
     """Yield the records of the new state, grouped by key."""
     for item in _scan_readable(db, META, META_END):
         # Metadata is essential. Without the users, for example, the backup would have no access control.
@@ -211,7 +213,7 @@ def _salvaged_records(db: Engine, facts: StateFacts, losses: Losses) -> Iterator
             raise StorageError(_NO_METADATA)
         if item[0] in (META_AUTH, META_LEASE_CLOCK) or item[0].startswith(META_LEASE):
             yield [item]
-    for sub, (key, stored) in enumerate(_live_keys(db, facts, losses)):
+    for sub, (key, stored) in enumerate(_live_keys(db, metadata, losses)):
         _, revision, _, lease_id = unpack_header(stored)
         packed_revision = pack_revision(revision, sub)
         yield [
@@ -222,12 +224,12 @@ def _salvaged_records(db: Engine, facts: StateFacts, losses: Losses) -> Iterator
         ]
 
 
-def _live_keys(db: Engine, facts: StateFacts, losses: Losses) -> Iterator[tuple[bytes, bytes]]:
+def _live_keys(db: Engine, metadata: Metadata, losses: Losses) -> Iterator[tuple[bytes, bytes]]:
     """Yield each live key whose header and value are intact."""
     for item in _scan_readable(db, LATEST, LATEST_END):
         if isinstance(item, _UnreadableRange):
-            yield from _recover_from_history(db, facts, item, losses)
-        elif not is_deleted(facts.range_tombstones, *item):
+            yield from _recover_from_history(db, metadata, item, losses)
+        elif not is_deleted(metadata.range_tombstones, *item):
             try:
                 yield item[0][len(LATEST) :], db.resolve_stub(*item)
             except ValueDamaged as error:
@@ -242,16 +244,20 @@ class _UnreadableRange(NamedTuple):
 
 
 def _recover_from_history(
-    db: Engine, facts: StateFacts, unreadable: _UnreadableRange, losses: Losses
+    db: Engine, metadata: Metadata, unreadable: _UnreadableRange, losses: Losses
 ) -> Iterator[tuple[bytes, bytes]]:
     """Like `_live_keys`, for keys whose `c` records are unreadable."""
     start = unreadable.start
     view = SnapshotView(
-        db, facts.revision, facts.compact_revision, is_swept=False, range_tombstones=facts.range_tombstones
+        db,
+        metadata.revision,
+        metadata.compact_revision,
+        is_swept=False,
+        range_tombstones=metadata.range_tombstones,
     )
     with closing(view):
         try:
-            for version in filter(None, alive_at(view.without_values(), *unreadable, facts.revision)):
+            for version in filter(None, alive_at(view.without_values(), *unreadable, metadata.revision)):
                 key, event = index_key(version[:-REVISION_BYTES]), None
                 with suppress(plyvel.CorruptionError):
                     event = db.get(event_key_for(version))

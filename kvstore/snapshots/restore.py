@@ -173,7 +173,7 @@ def _verify(slot: str, summary: SnapshotSummary, base: Base, on_progress: OnProg
         raise StateFailed(database.slot, reason_of(error)) from error
     finally:
         database.close()
-    if records != summary.records or database.facts.base != base.packed():
+    if records != summary.records or database.metadata.base != base.packed():
         raise StateFailed(
             database.slot, f"{summary.records} records were written, but {records} were read back"
         )

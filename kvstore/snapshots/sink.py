@@ -82,7 +82,7 @@ class RecordBuilder:
         self._engine.close()
         self._engine = leveldb.open_level_db(self._slot)
         database = Database(self._engine, self._slot)
-        if database.facts.format != max(self._chunks.state_format, FORMAT):
+        if database.metadata.format != max(self._chunks.state_format, FORMAT):
             raise ValueError("its chunks and its state have different formats")
         self._verify_count(should_stop)
         if self._checks.keys_match_history:
@@ -191,20 +191,20 @@ class StateSink:
                 self._database = database = self._builder.finish(self._is_cancelled.is_set)
             except StateWorkStopped:
                 raise StateFailed(self.slot, "the transfer was cancelled") from None
-            if database.facts.base != self._base:
+            if database.metadata.base != self._base:
                 raise ValueError("it is not based on the backup that this member was restored from")
             self._check_not_diverged(database)
             slots.sync_slot(self.slot)
             self._stage = _Stage.FINISHED
 
     def _check_not_diverged(self, database: Database) -> None:
-        if database.facts.applied_index < self._newest.applied_index:
+        if database.metadata.applied_index < self._newest.applied_index:
             return  # this member has caught up from the log, and will not switch to this state
         for record, event in self._newest.events:
             revision, _ = unpack_revision(record, len(EVENT))
             received = database.level_db.get(record)
             # Compacted history may lack the event, but never has a different event at that revision.
-            if received != event and (received is not None or revision > database.facts.compact_revision):
+            if received != event and (received is not None or revision > database.metadata.compact_revision):
                 error = HistoriesDiverged(self._path, revision)
                 self._diverged(error)
                 raise error
@@ -230,7 +230,7 @@ class StateSink:
     @property
     def index(self) -> int:
         """The applied index of the state once it is finished, and 0 before."""
-        return self._database.facts.applied_index if self._database is not None else 0
+        return self._database.metadata.applied_index if self._database is not None else 0
 
     def give_up(self) -> None:
         """Cancel the transfer, so that a long check stops soon. May be called from any thread."""

@@ -1,7 +1,8 @@
-"""The life cycle of the LevelDB that holds a state: opening it, creating views, syncing and closing.
+"""The life cycle of a store's LevelDB database: opening it, creating views, syncing and closing.
 
-When a snapshot replaces a store's state, the store continues with another database. Reads in progress finish
-on the old one. So a database counts its open views, and is closed after the last of them.
+Each database lives in its own directory, called a *slot* (see slots.py). Installing a snapshot switches the
+store to a new database, while reads in progress finish on the old one. A database therefore counts its open
+views, and is closed only after the last one is released.
 """
 
 from __future__ import annotations
@@ -46,37 +47,37 @@ from kvstore.storage.migrations import Progress
 logger = logging.getLogger(__name__)
 
 FIRST_REVISION = 1
-"""Revision of an empty store; the first write makes it 2 (etcd)."""
+"""Revision of an empty store; the first write makes it 2, as in etcd."""
 
 
-class StateFacts(NamedTuple):
-    """The metadata that is read from a state when it is opened."""
+class Metadata(NamedTuple):
+    """The metadata that is read from a database when it is opened."""
 
     applied_index: int = 0
     applied_term: int = 0
     revision: int = FIRST_REVISION
     compact_revision: int = NO_COMPACTION
     swept: bytes = NOTHING_SWEPT
-    """The sweep cursor: the packed revision up to which compacted history is removed."""
+    """The sweep cursor: the packed revision up to which compacted history has been removed."""
     range_tombstones: tuple[RangeTombstone, ...] = ()
-    """Large deletes whose records are not all removed yet, in the order of their revisions."""
+    """Large range deletes whose records have not all been removed yet, in revision order."""
     base: bytes = b""
+    """Identifies the backup that the cluster was restored from; empty if it was never restored."""
     alarms: frozenset[Alarm] = frozenset()
     auth_record: bytes | None = None
     format: int = FORMAT
 
     @property
     def is_empty(self) -> bool:
-        """Whether the state has no applied commands and was not restored from a backup."""
+        """Whether the database has no applied commands and was not restored from a backup."""
         return not self.applied_index and self.revision == FIRST_REVISION and not self.base
 
 
 class Database:
-    """An open state, owned by a store. Open and close views on the loop's thread; `sync` may be called from
-    any thread."""
+    """An open database, owned by a store. Views must be opened and closed on the event loop thread."""
 
     def __init__(self, level_db: Engine, slot: str) -> None:
-        """Take ownership of `level_db`, opened in `slot`, and read its metadata. Raises StateError."""
+        """Take ownership of `level_db`, which is open in the directory `slot`. Raises StateError."""
         self.level_db = level_db
         self.predecessors = Predecessors()
         self.slot = slot
@@ -85,8 +86,8 @@ class Database:
         self.leases = LeaseTable()
         self.exact_ranges = ExactRanges(level_db)
         try:
-            self.facts = read_facts(level_db, slot)
-            self.known_keys = known_keys(is_empty=self.facts.is_empty)
+            self.metadata = read_metadata(level_db, slot)
+            self.known_keys = known_keys(is_empty=self.metadata.is_empty)
             if self.known_keys is not None:
                 level_db.on_stub = self.known_keys.add_stub
             _read_leases(level_db, self.leases)
@@ -112,7 +113,7 @@ class Database:
         is_swept: bool,
         range_tombstones: Sequence[RangeTombstone],
     ) -> SnapshotView:
-        """Open a view of the current state. The arguments are the store's current metadata."""
+        """Open a read-only view of the current data. The arguments are the store's current metadata."""
         view = SnapshotView(
             self.level_db,
             revision,
@@ -145,19 +146,19 @@ class Database:
         leveldb.sync_level_db(self.level_db)
 
     def repair_state(self, should_stop: Callable[[], bool] = never) -> None:
-        """Restore the deletions that the state has lost (kvstore.storage.migrations).
+        """Remove deleted records that have reappeared, and rebuild missing ones (see migrations.py).
 
         Raises StateError, OSError; StateWorkStopped if `should_stop` returned True.
         """
-        facts = self.facts
+        metadata = self.metadata
         progress = Progress(self.level_db, migrations.FAMILIES, should_stop)
         with state_errors(self.slot):
             changed = migrations.repair_state(
-                self.level_db, facts.revision, facts.swept, facts.range_tombstones, progress.reached
+                self.level_db, metadata.revision, metadata.swept, metadata.range_tombstones, progress.reached
             )
             self.sync()
         if changed:
-            logger.warning("repaired %d records that were wrong or missing in %s", changed, self.slot)
+            logger.warning("repaired %d incorrect or missing records in %s", changed, self.slot)
         migrations.record_repaired(self.slot)
 
     def size_bytes(self) -> int:
@@ -185,24 +186,24 @@ def _read_leases(db: Any, leases: LeaseTable) -> None:
             leases.update(record, value)
 
 
-def read_facts(db: Any, slot: str) -> StateFacts:
-    """Read the metadata of the state in `slot`. Raises plyvel.Error, StateError."""
+def read_metadata(db: Any, slot: str) -> Metadata:
+    """Read the metadata of the database in the directory `slot`. Raises plyvel.Error, StateError."""
     stored_format = db.get(META_FORMAT, verify_checksums=True)
     if stored_format is None:
         # The format is always written first, so no other record can exist without it.
         if next(db.iterator(include_value=False, verify_checksums=True), None) is not None:
-            raise StateCorrupt(slot, "there are records, but their format is missing")
+            raise StateCorrupt(slot, "the database has records but no format version")
         db.put(META_FORMAT, META_NUMBER.pack(FORMAT))
-        return StateFacts()
+        return Metadata()
     (state_format,) = META_NUMBER.unpack(stored_format)
     if state_format not in (FORMAT, FORMAT_WITH_VALUE_FILES):
         raise StateFormatUnknown(slot, state_format, FORMAT_WITH_VALUE_FILES)
-    facts = StateFacts()
+    metadata = Metadata()
     position = db.get(META_POSITION, verify_checksums=True)
     if position is not None:
-        facts = StateFacts(*POSITION.unpack(position))
+        metadata = Metadata(*POSITION.unpack(position))
     range_tombstones = db.iterator(prefix=META_RANGE_TOMBSTONE, verify_checksums=True)
-    return facts._replace(
+    return metadata._replace(
         format=state_format,
         swept=db.get(META_SWEPT, NOTHING_SWEPT, verify_checksums=True),
         base=db.get(META_BASE, b"", verify_checksums=True),

@@ -46,7 +46,7 @@ def open_state(path: str, base: bytes | None, should_stop: Callable[[], bool], l
         if slot is not None:
             database, lost_reason = _open_active(slot, should_stop)
             on_error.callback(database.close)
-            if base is not None and database.facts.base != base and not database.facts.is_empty:
+            if base is not None and database.metadata.base != base and not database.metadata.is_empty:
                 raise wrong_base(path, base)
         else:
             if any(map(os.listdir, retained)) and not lost_reason:

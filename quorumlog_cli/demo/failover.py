@@ -53,7 +53,7 @@ async def _scenario(harness: Harness) -> None:
     harness.mark(f"{harness.name(LEADER)} serves")
     await harness.watch(times.after_s)
     await harness.stop_clients()
-    recording.is_good = await check(harness)
+    recording.passed = await check(harness)
     _summarize(harness, killed_s)
     _explain(recording)
 
@@ -72,11 +72,11 @@ def _summarize(harness: Harness, killed_s: float) -> None:
     took_over = "no new leader was observed" if successor is None else f"{successor.node} took over"
     term = "" if successor is None else f" in term {successor.term}"
     harness.screen.result(
-        f"{took_over}{term}; no write was acknowledged for {gap_s:.2f} s", is_good=successor is not None
+        f"{took_over}{term}; no write was acknowledged for {gap_s:.2f} s", passed=successor is not None
     )
     acknowledged = count(recording.answers, "acknowledged", kinds=["write"])
     unknown = count(recording.answers, "unknown")
-    kept = "every one is still there" if recording.is_good else "NOT every answer was correct: see below"
+    kept = "every one is still there" if recording.passed else "NOT every answer was correct: see below"
     recording.headline = (
         f"The leader of three nodes was killed while clients wrote. {took_over}{term}; for {gap_s:.2f} "
         f"seconds no write was acknowledged. In all, {acknowledged:,} writes were acknowledged, and {kept}."
@@ -84,7 +84,7 @@ def _summarize(harness: Harness, killed_s: float) -> None:
     recording.figures += [
         Figure(f"{gap_s:.2f} s", "without an acknowledged write, as seen by the other nodes' clients"),
         Figure(f"{acknowledged:,}", "writes acknowledged"),
-        Figure("0" if recording.is_good else "NOT 0?", "of them lost, according to the history check"),
+        Figure("0" if recording.passed else "NOT 0?", "of them lost, according to the history check"),
         Figure(f"{unknown:,}", "writes in flight at the kill, whose outcome their clients could not know"),
     ]
 

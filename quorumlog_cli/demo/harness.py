@@ -179,7 +179,7 @@ async def _check_equality(harness: Harness) -> bool:
             rows.append((member.name, f"{(await rpc.hash_kv(revision)).hash:08x}"))
     is_equal = len({hashed for _, hashed in rows}) == 1
     summary = "all nodes have the same data" if is_equal else "the nodes DIFFER"
-    harness.screen.result(f"{summary}: hash of everything at revision {revision:,}", is_good=is_equal)
+    harness.screen.result(f"{summary}: hash of everything at revision {revision:,}", passed=is_equal)
     harness.recording.sections.append(
         Section(
             "Do all nodes have the same data?",
@@ -228,7 +228,7 @@ async def _check_history(harness: Harness) -> bool:
         paragraphs = tuple(str(violation) for violation in violations[:VIOLATIONS_SHOWN])
     summary = "the history is linearizable, and nothing that was acknowledged is lost"
     summary = summary if is_correct else f"the history is WRONG: {violations[0].kind}"
-    harness.screen.result(f"{summary} ({len(history.operations):,} calls checked)", is_good=is_correct)
+    harness.screen.result(f"{summary} ({len(history.operations):,} calls checked)", passed=is_correct)
     harness.recording.sections.append(Section("Was every answer correct?", paragraphs))
     return is_correct
 

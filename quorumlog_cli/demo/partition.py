@@ -108,7 +108,7 @@ async def _scenario(harness: Harness) -> None:
     await harness.stop_clients()
     await _reread_log(harness, observed)
     is_correct = await check(harness)
-    recording.is_good = _summarize(harness, observed) and is_correct
+    recording.passed = _summarize(harness, observed) and is_correct
     end = (
         "all five have the same data, and no acknowledged write is lost"
         if is_correct
@@ -182,13 +182,13 @@ def _summarize(harness: Harness, observed: Observations) -> bool:
     is_guarantee_met = minority_acks == 0 and acks > 0
     screen.result(
         f"during the partition, the minority acknowledged {minority_acks} writes, the majority {acks:,}",
-        is_good=is_guarantee_met,
+        passed=is_guarantee_met,
     )
     replaced = observed.replaced_indexes()
     screen.result(
         f"{len(replaced)} entries in the log of n1 never reached a majority. The new leader has overwritten "
         "them with its own",
-        is_good=bool(replaced),
+        passed=bool(replaced),
     )
     recording.sections.insert(0, tail_section(observed))
     recording.headline = (

@@ -165,7 +165,7 @@ class Recording:
     columns: tuple[Column, ...] = COLUMNS
     """The columns of the live table."""
     headline: str = ""
-    is_good: bool = False
+    passed: bool = False
     """Whether the history is correct, and all nodes have the same data."""
     figures: list[Figure] = field(default_factory=list)
     sections: list[Section] = field(default_factory=list)

@@ -76,13 +76,13 @@ def page_head(title: str, style: str) -> str:
 
 def as_html(recording: Recording) -> str:
     title = escape(recording.title)
-    verdict = "as promised" if recording.is_good else "NOT as promised"
+    verdict = "as promised" if recording.passed else "NOT as promised"
     return "\n".join(
         [
             page_head(recording.title, STYLE),
             "<header>",
             f'<p class="eyebrow">quorumlog demo {escape(recording.name)} '
-            f'<span class="verdict {"good" if recording.is_good else "bad"}">{verdict}</span></p>',
+            f'<span class="verdict {"good" if recording.passed else "bad"}">{verdict}</span></p>',
             f"<h1>{title}</h1>",
             f'<p class="headline">{_prose(recording.headline)}</p>',
             "</header>",

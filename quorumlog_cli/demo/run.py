@@ -59,7 +59,7 @@ def run(name: str, report_path: str | None, *, is_short: bool) -> int:
         return Exit.USAGE
 
     times = SHORT if is_short else Times()
-    return _run_demo(lambda: _run_and_report(name, screen, times, report, history).is_good)
+    return _run_demo(lambda: _run_and_report(name, screen, times, report, history).passed)
 
 
 def run_patterns(fault: Fault, report_path: str | None, *, as_json: bool) -> int:
@@ -82,7 +82,7 @@ def run_patterns(fault: Fault, report_path: str | None, *, as_json: bool) -> int
 
 def _run_demo(show: Callable[[], bool]) -> int:
     try:
-        is_good = show()
+        passed = show()
     except asyncio.CancelledError:
         print("\ninterrupted: all nodes are stopped, the temporary directory is removed", file=sys.stderr)
         return Exit.INTERRUPTED
@@ -93,7 +93,7 @@ def _run_demo(show: Callable[[], bool]) -> int:
         drop_output()
         complain("demo", _error_text(error))
         return Exit.REFUSED
-    return 0 if is_good else 1
+    return 0 if passed else 1
 
 
 def _run_and_report(name: str, screen: Screen, times: Times, report: Path, history: Path) -> Recording:

@@ -111,7 +111,7 @@ async def run_saga(screen: Screen) -> bool:
         except (RequestError, TransactionError) as error:
             raise ClusterError(str(error)) from error
     screen.say("`quorumlog manual python-library` shows how to write such services.")
-    return shop.is_good
+    return shop.passed
 
 
 class Shop:
@@ -123,7 +123,7 @@ class Shop:
         self.wallet = wallet
         self._urls = ",".join(cluster.coordinator_urls())
         self._client = CoordinatorClient(self._urls, token="", timeout_s=TIMEOUT_S)
-        self.is_good = True
+        self.passed = True
 
     async def _transaction(self) -> Json:
         """Return the coordinator's state of the first order."""
@@ -132,10 +132,10 @@ class Shop:
     def _check(self, apples: int, euros: int, text: str) -> None:
         """Print `text` as a result, which passes if the services have the expected amounts."""
         amounts = self.stock.amount(), self.wallet.amount()
-        is_good = amounts == (apples, euros)
-        self._screen.result(f"{text}: {amounts[0]} apples and {amounts[1]} euros remain", is_good=is_good)
+        passed = amounts == (apples, euros)
+        self._screen.result(f"{text}: {amounts[0]} apples and {amounts[1]} euros remain", passed=passed)
         self._screen.show_lines([])
-        self.is_good &= is_good
+        self.passed &= passed
 
     async def order_while_wallet_is_down(self) -> str:
         """Place an order while the wallet is down. Return the name of the node that executes it."""
@@ -170,5 +170,5 @@ class Shop:
         except RolledBack as error:
             self._check(7, 4, f"refused ({error.reason}), and the compensation returned the apples")
         else:
-            self._screen.result("the order was not refused", is_good=False)
-            self.is_good = False
+            self._screen.result("the order was not refused", passed=False)
+            self.passed = False

@@ -67,8 +67,8 @@ class Screen:
     def show_lines(self, lines: Iterable[str]) -> None:
         self._print_above([*(f"    {line}".rstrip() for line in lines), ""])
 
-    def result(self, text: str, *, is_good: bool = True) -> None:
-        mark = self._styled("good", "ok ") if is_good else self._styled("bad", "NOT")
+    def result(self, text: str, *, passed: bool = True) -> None:
+        mark = self._styled("good", "ok ") if passed else self._styled("bad", "NOT")
         lines = _wrap(text, self._width() - 5)
         self._print_above([f"  {mark} {lines[0]}", *(f"      {line}" for line in lines[1:])])
 

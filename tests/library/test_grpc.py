@@ -166,7 +166,7 @@ async def test_signed_calls(kind, bank, tmp_path):
         await participants.start()
         payload = b"\x10\x02\x10\x04"  # not packed, so serializing it again would give other bytes
         request = Request(f"{address}/bank.Bank/{method}", "g", "saga", "01", op, payload, {}, 20, 1, 1)
-        request.more_parameters = {"quorumlog_can_look_up": "1"}
+        request.extra_parameters = {"quorumlog_can_look_up": "1"}
         try:
             found = await participants.call(request)
         finally:

@@ -75,7 +75,7 @@ def ask(request, nodes):
         client = Nodes(request.param(), urls or [node.url for node in nodes], "", 60)
         client.attempt_timeout_s = 30
         try:
-            return (await client.post_native("/submit", "", late_s=late_s)).text
+            return (await client.call_native_api("/submit", "", late_s=late_s)).text
         finally:
             await client.close()
 

@@ -142,7 +142,7 @@ class Transfers(AsyncExitStack):
         return Reply(*response[:2], has_barrier=True)
 
     async def _ask(self, request: protocol.Request) -> Answer:
-        target = protocol.compose(request, parse_url(request.url)).decode().split()[1]
+        target = protocol.build_request(request, parse_url(request.url)).decode().split()[1]
         reply = await self.call(request.url, dict(parse_qsl(target.partition("?")[2])), request.payload)
         detail = "" if reply.status == 200 else protocol.reason(reply.status, reply.text)
         return Answer(protocol.classify(reply.status, reply.text), reply.status, detail, 1, "")

@@ -86,12 +86,8 @@ async def test_a_demonstration_runs_to_completion(name: str, tmp_path: Path) -> 
     elif name == "failover":
         assert "took over in term" in text
     else:
-        assert re.search(
-            r"ok fail: [1-9][\d,]* writes were committed, and answered with `policy unmet`; 0 wi", text
-        )
-        told = (
-            r"ok degrade: [1-9][\d,]* writes were acknowledged by the majority, and the answer said so; 0 wi"
-        )
+        assert re.search(r"ok fail: [1-9][\d,]* writes committed but returned `policy unmet`; 0 wi", text)
+        told = r"ok degrade: [1-9][\d,]* writes were acknowledged by a majority and flagged as degraded; 0 wi"
         assert re.search(told, text)
         unmet = in_table(report, "unmet")
         assert f"With <code>fail</code>, {unmet} writes" in report and f"<p>{unmet} writes failed" in report

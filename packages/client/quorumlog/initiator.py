@@ -38,7 +38,7 @@ from .errors import (
 )
 from .http import Reply
 from .io import BlockingIo, Io, LoopIo, run, run_outside_loop
-from .nodes import Nodes, ack_field_of, content_of, message_of, reports_undecided_attempt
+from .nodes import Nodes, ack_field_of, error_message, parse_body, reports_undecided_attempt
 from .tls import ClientTls, File, TlsFiles
 from .transactions import Message, Saga, Tcc, Transaction, Xa
 from .tries import Branches, FirstPhase, SyncBranches, SyncTries, Tries
@@ -138,7 +138,7 @@ class Coordinator:
                 positive.
         """
         self._keys = configured_keys(signing_secret)
-        self._nodes = nodes_at(self._io, urls, token, timeout_s, TlsFiles(cacert, cert, key))
+        self._nodes = create_client(self._io, urls, token, timeout_s, TlsFiles(cacert, cert, key))
 
     async def __aenter__(self) -> Self:
         return self
@@ -233,7 +233,7 @@ class Coordinator:
         async with self._verify_earlier_commit(transaction):
             reply = await self._prepare(transaction.to_wire())
         if redeliveries.RESTORED_FIELD in reply.text:
-            phase._restored_unix_s = content_of(reply)[redeliveries.RESTORED_FIELD]
+            phase._restored_unix_s = parse_body(reply)[redeliveries.RESTORED_FIELD]
         try:
             yield phase
             if phase.pending:  # the block did not await a call, or swallowed its error
@@ -309,12 +309,12 @@ class Coordinator:
         except AlreadyCommitted:
             return await self._earlier_result(message, connect, work)
         if reply.status == 200 and payload_digests.FIELD in reply.text:
-            digest = content_of(reply).get(payload_digests.FIELD, digest)
+            digest = parse_body(reply).get(payload_digests.FIELD, digest)
         to_run = _no_work if reports_undecided_attempt(reply) else work
         try:
             answer, committed = await self._commit(message, digest, connect, to_run, result_type(work))
         except _NotRecorded:
-            raise OutcomeUnknown(message.gid, message_of(reply)) from None
+            raise OutcomeUnknown(message.gid, error_message(reply)) from None
         if has_fingerprint:
             body |= {payload_digests.FIELD: digest, redeliveries.COMMITTED_FIELD: committed}
         try:
@@ -390,8 +390,8 @@ class Coordinator:
         """
         reply = await self._nodes.get("query", gid)
         if reply.status != 200:
-            raise Rejected(gid, f"{reply.status}: {message_of(reply)}")
-        record = content_of(reply)["transaction"]
+            raise Rejected(gid, f"{reply.status}: {error_message(reply)}")
+        record = parse_body(reply)["transaction"]
         if not record:
             return None
         kind = _FoundStopped if record.get("stopped") else Found
@@ -428,10 +428,10 @@ class Coordinator:
         reply = await self._nodes.post(path, body)
         if reply.status == 200 or reports_undecided_attempt(reply):
             if '"warnings"' in reply.text:
-                for text in content_of(reply)["warnings"]:
+                for text in parse_body(reply)["warnings"]:
                     warnings.warn(text, stacklevel=2)
             return reply
-        content, text = content_of(reply), message_of(reply)
+        content, text = parse_body(reply), error_message(reply)
         if reply.status == 409 and not (isinstance(content, dict) and content.get("reason") == "id_taken"):
             if isinstance(content, dict) and "status" in content:
                 status, reason = str(content["status"]), content.get("rollback_reason")
@@ -619,7 +619,7 @@ def run_sync(saga: Saga, urls: str | Sequence[str] | None = None, *, timeout_s: 
         coordinator.run(saga)
 
 
-def nodes_at(
+def create_client(
     io: Io, urls: str | Sequence[str] | None, token: str | None, timeout_s: float, files: TlsFiles
 ) -> Nodes:
     """Create a `Nodes` client, taking defaults from the environment. Raises ValueError."""

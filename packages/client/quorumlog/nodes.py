@@ -199,7 +199,7 @@ class Router:
         return health
 
 
-def content_of(reply: Reply) -> Any:
+def parse_body(reply: Reply) -> Any:
     """Return the body of a reply as parsed JSON, or as text if it is not JSON."""
     try:
         return json.loads(reply.text)
@@ -207,9 +207,9 @@ def content_of(reply: Reply) -> Any:
         return reply.text
 
 
-def message_of(reply: Reply) -> str:
+def error_message(reply: Reply) -> str:
     """Return the error message in a JSON reply, or else the whole body."""
-    content = content_of(reply)
+    content = parse_body(reply)
     for name in ("message", "error"):
         if isinstance(content, dict) and name in content:
             return str(content[name])
@@ -218,17 +218,17 @@ def message_of(reply: Reply) -> str:
 
 def ack_field_of(reply: Reply) -> Mapping[str, str] | None:
     """Return a reply's ack policy status, or None if the policy is met."""
-    content = content_of(reply) if '"verdict"' in reply.text else None
+    content = parse_body(reply) if '"verdict"' in reply.text else None
     return content.get("ack") if isinstance(content, dict) else None
 
 
 def reports_undecided_attempt(reply: Reply) -> bool:
     """Return whether a message's prepare found an earlier attempt with different payloads."""
-    return reply.status == 425 and message_of(reply).startswith(UNDECIDED_ATTEMPT)
+    return reply.status == 425 and error_message(reply).startswith(UNDECIDED_ATTEMPT)
 
 
 def _is_unknown_path(reply: Reply) -> bool:
-    content = content_of(reply) if reply.status == 404 else None
+    content = parse_body(reply) if reply.status == 404 else None
     return isinstance(content, dict) and _UNKNOWN_PATH in (content.get("error"), content.get("message"))
 
 
@@ -250,7 +250,7 @@ def _may_have_had_effect(reply: Reply, path: str) -> bool:
     """Return whether a request that got no definite reply may have been carried out."""
     # Trust `"applied": "no"` only from DTM's API. Other requests may be batches that were partly applied.
     if reply.status == 503 and path.startswith(_API) and not reply.was_resent:
-        content = content_of(reply)
+        content = parse_body(reply)
         return not (isinstance(content, dict) and content.get("applied") == "no")
     return reply.was_sent and reply.status not in (404, 429)
 
@@ -277,7 +277,7 @@ class _Attempts:
     def add(self, node: Node, reply: Reply) -> None:
         self.was_sent |= _may_have_had_effect(reply, self.path)
         if reply.status or not self.has_response:  # a server's message is more useful than a network error
-            self.last_error = f"{node.url}: {message_of(reply)}"
+            self.last_error = f"{node.url}: {error_message(reply)}"
             if reply.status == 404:
                 self.last_error += ". Upgrade the nodes before the library"
             self.has_response = reply.status > 0
@@ -336,7 +336,7 @@ class Nodes:
             "POST", _API + path, body["gid"], current_trace(), attempt_s=attempt_s, body=json.dumps(body)
         )
 
-    async def post_native(
+    async def call_native_api(
         self, path: str, body: str, gid: str = "", trace: TraceContext | None = None, late_s: float = LATE_S
     ) -> Reply:
         """Post JSON to the coordinator's native API. Raises Unavailable or OutcomeUnknown."""
@@ -402,10 +402,10 @@ class Nodes:
                 self._track_reachability(is_unreachable=reply.is_unreachable)
                 self._track_tls(node.url, reply)
                 if reply.status == 423:  # until an operator resumes the restored transactions
-                    raise Unavailable(gid, message_of(reply))
+                    raise Unavailable(gid, error_message(reply))
                 self._check_ack(reply, attempts)
                 if attempts.was_sent and reply.status in (401, 403):  # the token may have been revoked
-                    raise OutcomeUnknown(gid, f"a retry was refused: {reply.status}: {message_of(reply)}")
+                    raise OutcomeUnknown(gid, f"a retry was refused: {reply.status}: {error_message(reply)}")
                 if _is_definite(reply):
                     self._router.note_success(node, self._io.now() - start)
                     if len(replies) > 1:

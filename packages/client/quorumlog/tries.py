@@ -25,7 +25,7 @@ from .errors import RollingBack, Unavailable
 from .grpc_client import check_direct
 from .http import Reply
 from .io import run_outside_loop
-from .nodes import Nodes, content_of, message_of
+from .nodes import Nodes, error_message, parse_body
 from .transactions import Tcc, Xa, payload_for
 from .values import InvalidValue, from_json
 
@@ -79,7 +79,7 @@ def _encode_payload(url: str, payload: Any) -> Payload:
 
 
 def _read_json(reply: Reply, returns: Any) -> Any:
-    return content_of(reply) if returns is Any else from_json(reply.text or "null", returns)
+    return parse_body(reply) if returns is Any else from_json(reply.text or "null", returns)
 
 
 def _read_message(data: bytes, returns: Any) -> Any:
@@ -167,7 +167,7 @@ class FirstPhase:
         assert isinstance(content, str)
         reply = await self._nodes.call(url, params, content, timeout_s, self._keys, self._headers)
         result = reply.verdict
-        text = "" if result == "SUCCESS" else message_of(reply) or f"HTTP {reply.status}"
+        text = "" if result == "SUCCESS" else error_message(reply) or f"HTTP {reply.status}"
         return _Vote(result, UNCLEAR_ADVICE if result == UNCLEAR else text, partial(_read_json, reply))
 
     async def _vote_over_grpc(

@@ -63,7 +63,7 @@ def recorded(words: str = "UNAVAILABLE: etcdserver: no leader") -> Recording:
     recording.absences = [Absence(8.5, 9.5, "n3")]
     recording.spans = [Span(4.0, 5.5, f"nobody acknowledges {words}")]
     recording.headline = f"It was cut. {words}"
-    recording.is_good = True
+    recording.passed = True
     recording.figures = [Figure(f"4 {words}", f"seconds {words}")]
     recording.sections = [
         Section(f"Equal? {words}", (f"Yes. {words}",), ((words, words),), Table(("node",), ((words,),)))
@@ -301,7 +301,7 @@ def test_the_page_says_everything() -> None:
     assert page.tags.count("svg") == 1 + 3, "the picture, and of the legend what there is"
     assert "NOT as promised" not in text
     wrong = recorded()
-    wrong.is_good = False
+    wrong.passed = False
     assert "NOT as promised" in as_html(wrong)
 
 
@@ -346,7 +346,7 @@ def semisync_summary() -> Recording:
         CallRecord("n1", "write", 9.0, 9.03, "acknowledged"),
     ]
     recording = Recording("semisync", "two of three", ("n1",), answers=answers, end_s=10.0)
-    phases = semisync.Phases(set_s=1.0, lost_s=2.0, degrade_s=4.0, back_s=6.0, sync_s=8.0)
+    phases = semisync.Phases(policy_set_s=1.0, killed_s=2.0, degrade_s=4.0, restarted_s=6.0, in_sync_s=8.0)
     assert semisync.summarize(recording, Screen(StringIO()), phases, is_correct=True)
     return recording
 

@@ -89,6 +89,6 @@ class Network:
             "trans_type": request.trans_type,
             "branch_id": request.branch_id,
             "op": request.op,
-            **(request.more_parameters or {}),
+            **(request.extra_parameters or {}),
         }
         return ledger.answer(self.banks[bank], query, request.payload)

@@ -8,10 +8,10 @@ from typing import NamedTuple
 import pytest
 
 from coordinator.participants.protocol import (
+    build_request,
     check_query,
     classify,
-    compose,
-    is_ambiguous_response,
+    is_unclear_response,
     reason,
     redirect,
 )
@@ -31,7 +31,7 @@ class Message(NamedTuple):
 
 
 def compose_for(url, **others):
-    head, _, body = compose(request_to(url, **others), parse_url(url)).partition(b"\r\n\r\n")
+    head, _, body = build_request(request_to(url, **others), parse_url(url)).partition(b"\r\n\r\n")
     first, *lines = head.decode().split("\r\n")
     method, path, version = first.split(" ")
     assert version == "HTTP/1.1"
@@ -166,7 +166,7 @@ def test_the_status_says_what_happened(status, body, result):
 )
 def test_an_error_is_not_an_unclear_answer(status, body, is_json_rpc, is_unclear):
     assert classify(status, body, is_json_rpc=is_json_rpc) is Result.BAD_ANSWER
-    assert is_ambiguous_response(status, body, is_json_rpc=is_json_rpc) == is_unclear
+    assert is_unclear_response(status, body, is_json_rpc=is_json_rpc) == is_unclear
 
 
 def test_the_reason_is_in_the_message():

@@ -175,7 +175,7 @@ async def test_the_relay_has_its_own_token_and_nodes(producer, database, tmp_pat
 
 async def test_a_row_reaches_no_other_route(producer, url) -> None:
     producer.store(["workflow://cancel"], payload=json.dumps({"gid": "o"}))
-    assert "does not know the request" in await reason_of_failure(producer, url)
+    assert "unsupported request type" in await reason_of_failure(producer, url)
     with pytest.raises(ValueError, match="must be a URL"):
         producer.add("workflow://start", [{}])
 

@@ -73,11 +73,11 @@ def verdict(status: int, text: str | None) -> str:
     `text` is None if the body could not be read.
     """
     if 200 <= status < 300:
-        return UNCLEAR if text is None else result_in(text)
+        return UNCLEAR if text is None else parse_result(text)
     return {409: "FAILURE", 425: "ONGOING"}.get(status, "")
 
 
-def result_in(text: str, *, field: str = "") -> str:
+def parse_result(text: str, *, field: str = "") -> str:
     """Return the result in the body of a 2xx response: SUCCESS, FAILURE, ONGOING or UNCLEAR.
 
     If the body is an envelope, `field` names the member that contains the result.
@@ -89,7 +89,7 @@ def result_in(text: str, *, field: str = "") -> str:
     try:
         content = json.loads(_ESCAPE_SEQUENCE.sub("?", text.removeprefix("\ufeff")))
         if field:
-            return result_in(json.dumps(content.get(field)))
+            return parse_result(json.dumps(content.get(field)))
     except ValueError, RecursionError:
         return UNCLEAR
     if not isinstance(content, dict):

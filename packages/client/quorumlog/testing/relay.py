@@ -195,8 +195,8 @@ class SimulatedRelay:
         for consumer in self._services.consumers.get(message.url, ()):
             await self._use(consumer, partial(consumer.receive, message))
 
-    async def post_native(self, path: str, body: str, trace: TraceContext | None) -> Reply:
-        """Deliver a request to the in-memory coordinator, in place of `Nodes.post_native`."""
+    async def call_native_api(self, path: str, body: str, trace: TraceContext | None) -> Reply:
+        """Deliver a request to the in-memory coordinator, in place of `Nodes.call_native_api`."""
         coordinator, request = self._simulation.coordinator, json.loads(body)
         try:
             if "function" in request:

@@ -15,7 +15,7 @@ from .._protocol.limits import LIMIT_MAX
 from .._protocol.signing import Secrets, configured_keys
 from ..acks import Ack
 from ..cancellation import shielded
-from ..initiator import TIMEOUT_S, nodes_at
+from ..initiator import TIMEOUT_S, create_client
 from ..io import LoopIo
 from ..prefix_headers import Headers, PrefixHeaders
 from ..tls import File, TlsFiles
@@ -397,7 +397,7 @@ class Workflows:
         transport = HttpTransport(self._urls, self._token, self._settings.patience_s, self._tls)
         await self.open(
             transport,
-            RealEnvironment(nodes_at(LoopIo(), self._urls, self._token, TIMEOUT_S, self._tls), keys),
+            RealEnvironment(create_client(LoopIo(), self._urls, self._token, TIMEOUT_S, self._tls), keys),
         )
         return self
 

@@ -16,7 +16,7 @@ from ..._protocol.signing import Secrets, configured_keys, signature_headers
 from ..._protocol.trace_context import with_trace
 from ...http import HttpClient
 from ...io import LoopIo
-from ...nodes import message_of
+from ...nodes import error_message
 from ...prefix_headers import Headers, PrefixHeaders
 from ...tracing import resume_trace
 from ..brokers import Brokers
@@ -153,7 +153,7 @@ class HttpCalls(Transport):
         if kind is ResultKind.SUCCEEDED:
             return SUCCESS
         status = f"HTTP {reply.status}: " if reply.status else ""
-        detail = UNCLEAR_ADVICE if reply.verdict == UNCLEAR else message_of(reply)
+        detail = UNCLEAR_ADVICE if reply.verdict == UNCLEAR else error_message(reply)
         is_outage = not reply.was_sent
         if reply.status == 503 and detail.startswith(DATABASE_FAILURE):
             # For a failure during the work, only a second attempt distinguishes an outage from a bad message.

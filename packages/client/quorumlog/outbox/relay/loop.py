@@ -349,8 +349,8 @@ class Resender:
     async def _reopen_page(self, restore: Restore, after: int, database: Database) -> tuple[int, int | None]:
         """Reopen the lost rows in the page after row `after`. Return their count, and the page's last row
         number if another page follows."""
-        since_ms = int((restore.lost_since_s - MARGIN_S) * 1000)
-        until_ms = int((restore.resumed_s + MARGIN_S) * 1000)
+        since_ms = int((restore.loss_start_s - MARGIN_S) * 1000)
+        until_ms = int((restore.resumed_at_s + MARGIN_S) * 1000)
 
         async def reopen(database: Database) -> tuple[int, int | None]:
             await database.limit_lock_waits()
@@ -381,13 +381,13 @@ class Resender:
                 " workflow that is missing one is held: see `quorumlog tx list --attention`",
                 reopened,
             )
-        kept_since_s = (time.time() if reopened else restore.resumed_s) - self._keep_s
-        should_report = reopened or (restore.lost_since_s and restore.resumed_s > time.time() - RECENT_S)
-        if should_report and restore.lost_since_s < kept_since_s:
+        kept_since_s = (time.time() if reopened else restore.resumed_at_s) - self._keep_s
+        should_report = reopened or (restore.loss_start_s and restore.resumed_at_s > time.time() - RECENT_S)
+        if should_report and restore.loss_start_s < kept_since_s:
             logger.error(
                 "the backup predates the outbox rows: it has no transactions%s, and the rows only go back"
                 " to %s. Earlier starts and messages will not be resent: look for them in your own tables",
-                f" after {_format_time(restore.lost_since_s)}" if restore.lost_since_s else "",
+                f" after {_format_time(restore.loss_start_s)}" if restore.loss_start_s else "",
                 _format_time(kept_since_s),
             )
 

@@ -16,9 +16,9 @@ from ..._protocol.limits import COMMANDS_MAX
 from ..._protocol.pacing import Pacer, Round
 from ...errors import OutcomeUnknown, Rejected, TransactionError, Unavailable, WorkflowNotFound
 from ...http import Reply
-from ...initiator import TIMEOUT_S, nodes_at
+from ...initiator import TIMEOUT_S, create_client
 from ...io import LoopIo
-from ...nodes import LATE_S, content_of, message_of
+from ...nodes import LATE_S, error_message, parse_body
 from ...tls import TlsFiles
 from ..introspection.tasks import start_task
 
@@ -56,8 +56,8 @@ class HttpTransport:
     def __init__(
         self, urls: str | Sequence[str] | None, token: str | None, patience_s: float, tls: TlsFiles
     ) -> None:
-        self._requests = nodes_at(LoopIo(), urls, token, TIMEOUT_S, tls)
-        self._heartbeats = nodes_at(LoopIo(), urls, token, min(patience_s, TIMEOUT_S), tls)
+        self._requests = create_client(LoopIo(), urls, token, TIMEOUT_S, tls)
+        self._heartbeats = create_client(LoopIo(), urls, token, min(patience_s, TIMEOUT_S), tls)
         self._heartbeats.attempt_timeout_s = min(patience_s / 2, self._heartbeats.attempt_timeout_s)
         self._is_first_request = True
         self._leader_search: asyncio.Task[None] | None = None
@@ -65,7 +65,7 @@ class HttpTransport:
 
     async def post(self, route: str, body: str, gid: str = "") -> Reply:
         is_urgent, self._is_first_request = route == "poll" and not self._is_first_request, False
-        reply = await (self._heartbeats if is_urgent else self._requests).post_native(
+        reply = await (self._heartbeats if is_urgent else self._requests).call_native_api(
             f"/v1/workflows/{route}",
             body,
             gid,
@@ -251,11 +251,11 @@ class Connection:
 
     async def _post(self, route: str, body: str, gid: str) -> Answer:
         reply = await self._transport.post(route, body, gid)
-        content = content_of(reply)
+        content = parse_body(reply)
         if reply.status == 410:
-            raise Restored(gid, message_of(reply))
+            raise Restored(gid, error_message(reply))
         if reply.status != 200:
-            raise rejection(reply.status)(gid, f"{reply.status}: {message_of(reply)}")
+            raise rejection(reply.status)(gid, f"{reply.status}: {error_message(reply)}")
         if not isinstance(content, dict):
             raise OutcomeUnknown(gid, "the response does not come from a coordinator")
         return content

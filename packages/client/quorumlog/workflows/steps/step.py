@@ -21,7 +21,7 @@ from ...barrier import ACTION_DONE, Barrier, Json, create_table, is_missing_tabl
 from ...databases import Source, use
 from ...errors import Refused, UnclearAnswer
 from ...http import NO_ANSWER_IN_TIME
-from ...nodes import content_of, message_of
+from ...nodes import error_message, parse_body
 from ...values import (
     UNKNOWN,
     InvalidValue,
@@ -176,7 +176,7 @@ class Step(NamedTuple):
             if result == UNCLEAR:
                 raise UnclearAnswer(f"{redact_url(url)}: {reply.status}: {UNCLEAR_ADVICE}")
             if result != "SUCCESS":
-                text = redact(message_of(reply), secrets_of(headers, [url]))
+                text = redact(error_message(reply), secrets_of(headers, [url]))
                 if result == "FAILURE":
                     raise Refused(text)
                 kind = TimeoutError if reply.text == NO_ANSWER_IN_TIME else ConnectionError
@@ -186,7 +186,7 @@ class Step(NamedTuple):
             if op == "compensate" or action_done or not reply.text:
                 return None
             try:
-                return content_of(reply) if returns is Any else from_json(reply.text, returns)
+                return parse_body(reply) if returns is Any else from_json(reply.text, returns)
             except InvalidValue as error:
                 raise NotStorable(f"the call succeeded, but its response is {error}") from None
 
