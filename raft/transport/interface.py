@@ -317,7 +317,7 @@ class MemberEmpty(ClusterNotReady):
 
 
 class JoinRefused(ClusterNotReady):
-    """The leader has refused to add an empty member, possibly only for now. The message says why."""
+    """The leader has refused to add an empty member, possibly only temporarily. The message says why."""
 
 
 class NotQuorumlog(DescribeFailed):

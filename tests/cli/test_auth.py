@@ -123,7 +123,7 @@ def test_the_prompt_asks_twice_and_shows_nothing(etcd: str, again: bytes, status
     [
         ("user add ada", b"", "password is empty"),
         ("user passwd ada", b"\ns3cret", "password is empty"),
-        ("user add ada", b"s3cret" * 1000, "more than 4096 bytes"),
+        ("user add ada", b"s3cret" * 1000, "limit of 4096 bytes"),
         ("user add ada", b"s3cret\xff", "UTF-8"),
         ("user add ada:s3cret\udcff", b"", "UTF-8"),
         ("user add :s3cret", b"", "neither part empty"),

@@ -205,7 +205,7 @@ def test_a_paused_node_can_be_stopped(script: Script, sleeper: subprocess.Popen[
 
 
 WRONG_NODES = [
-    (["kill"], "which node? Give its number, 1 to 3"),
+    (["kill"], "which node? Pass its number (1 to 3)"),
     (["kill", "4"], "no node '4': this cluster has nodes 1 to 3"),
     (["pause", "0"], "no node '0'"),
     (["logs", "one"], "no node 'one'"),

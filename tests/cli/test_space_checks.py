@@ -32,7 +32,7 @@ async def backup(tmp_path):
         (SpaceLimits(1_900_000, 1_100_000), 1, None),
         (SpaceLimits(2_100_000), 1, "The disk has 3.0 MB free, of which 2.1 MB must stay free"),
         (SpaceLimits(0), 3, "for each of 3 members. The disk has 3.0 MB free"),
-        (SpaceLimits(0, 900_000), 1, "from 0.9 MB on: raise --quota-backend-bytes"),
+        (SpaceLimits(0, 900_000), 1, "reaches 0.9 MB: raise --quota-backend-bytes"),
     ],
 )
 def test_a_restore_is_measured_against_the_disk_and_the_quota(backup, monkeypatch, limits, copies, warning):

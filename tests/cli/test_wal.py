@@ -129,7 +129,7 @@ def test_a_lost_end_is_status_1(data_dir: Path, capfdbinary: pytest.CaptureFixtu
 def test_of_a_member_that_runs(data_dir: Path, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
     with opened(data_dir):
         status, text = run(capfdbinary, "inspect", str(data_dir))
-        assert status == 0 and f"process {os.getpid()} uses it" in text
+        assert status == 0 and f"process {os.getpid()} is using it" in text
 
 
 def test_a_path_that_is_not_a_data_directory(data_dir: Path, tmp_path: Path) -> None:

@@ -63,7 +63,7 @@ def test_transactions_and_errors_show_no_credentials() -> None:
     url = "http://a/pay?key=SECRET"
     assert "SECRET" not in repr((Saga().step(url), Message(check_back=url)))
     for options in ({"token": "SECRET\n# renewed"}, {"urls": "http://any:SECRET\u2100@a"}):
-        with pytest.raises(ValueError, match=r"token|address") as caught:
+        with pytest.raises(ValueError, match=r"token|URL") as caught:
             SyncCoordinator(**options)
         assert "SECRET" not in str(caught.value)
 

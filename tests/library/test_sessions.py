@@ -90,7 +90,7 @@ async def test_after_commit_in_an_asynchronous_session(account, tmp_path):
 async def test_a_listener_that_fails_does_not_make_committed_work_look_failed(account, sessions, caplog):
     event.listen(sessions, "after_commit", lambda session: 1 / 0)
     action().call(sessions, lambda session: session.add(Payment(number=1)))
-    assert account.paid() == [1] and "after_commit has failed" in caplog.text
+    assert account.paid() == [1] and "after_commit listener failed" in caplog.text
 
 
 @pytest.mark.parametrize("listens_on", ["the factory", "each session"])

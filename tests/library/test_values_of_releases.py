@@ -266,7 +266,7 @@ def test_arguments_are_restored_too():
     arguments = [{1: 2}], {"loose": Loose(value=DAY)}
     (counts,), named = decode_arguments(order, encode_arguments(order, *arguments))
     assert ([dict(counts)], named) == arguments
-    with pytest.raises(NotStorable, match=r"the argument account .* at \.token"):
+    with pytest.raises(NotStorable, match=r"argument account .* at \.token"):
         encode_arguments(order, [{}, Loose(value=1), Account()], {})
 
 

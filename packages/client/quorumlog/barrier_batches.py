@@ -33,7 +33,7 @@ class SharedBarrier:
     """A barrier for calls that share a transaction. Their rows are inserted together at the end.
 
     If another transaction records one of the calls first, the insert fails and rolls back all the work. Until
-    the insert, the transaction holds a placeholder row, the marker. If the marker exists after a failure, a
+    the insert, the transaction holds a temporary row, the marker. If the marker exists after a failure, a
     handler must have committed the transaction prematurely.
     """
 

@@ -60,7 +60,7 @@ async def test_a_name_with_large_values_is_not_read_to_its_end(tmp_path):
         await replica.propose(
             command_of(Put(b"films/%d" % number, bytes(1 << 20)).to_request()), timeout_s=20
         )
-    with pytest.raises(OSError, match="more than 4194304 bytes"):
+    with pytest.raises(OSError, match="exceed 4194304 bytes"):
         await addresses_of(store, "etcd:///films")
     assert len(await store.scan(b"films/", b"films0", bytes_max=4 << 20)) == 4
     store.close()

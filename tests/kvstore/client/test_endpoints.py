@@ -60,7 +60,7 @@ def test_lists() -> None:
     assert check_endpoints(split_list("a:1, b:2,,a:1,")) == ("a:1", "b:2")
     with pytest.raises(ValueError, match="no endpoint"):
         check_endpoints(split_list(" , "))
-    with pytest.raises(ValueError, match="at most"):
+    with pytest.raises(ValueError, match="the maximum is 64"):
         check_endpoints(f"host{number}:1" for number in range(ENDPOINTS_MAX + 1))
 
 

@@ -214,7 +214,7 @@ def frequent_renewals(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("frequent_renewals")
 async def test_a_holder_learns_that_its_key_was_deleted(endpoint: str, key: str) -> None:
     async with Client(endpoint) as client, asyncio.timeout(30):
-        with pytest.raises(LeaseLost, match="deleted the lock's key"):
+        with pytest.raises(LeaseLost, match="the lock's key was deleted"):
             async with client.elect(key, "me", ttl_s=3600) as elected:
                 await client.delete(elected.key)
                 await asyncio.Event().wait()
@@ -332,7 +332,7 @@ async def test_a_restarted_process_does_not_wait_for_its_own_lock(
         for _ in range(2):  # the second time, that lease has ended by itself
             async with client.lock(key, timeout_s=20, lease_file=file) as lock:
                 assert file.read_text() == f"{lock.lease_id:x}"
-                with pytest.raises(RequestRefused, match=r"uses .*lease now"):
+                with pytest.raises(RequestRefused, match=r"lease is already in use"):
                     async with client.lock(key, lease_file=file):
                         pass
 

@@ -85,9 +85,9 @@ async def test_a_watch_reads_again_when_history_is_gone(etcd, name):
 async def test_what_cannot_be_registered(etcd):
     async with Client(etcd) as client:
         for name, address in (("a/b", "h:1"), ("A", "h:1"), ("", "h:1"), ("a", "h"), ("a", "http://h:1")):
-            with pytest.raises(ValueError, match=r"name has|not HOST:PORT"):
+            with pytest.raises(ValueError, match=r"use only lower-case|not HOST:PORT"):
                 client.service_register(name, address)
-        with pytest.raises(TypeError, match="labels"):
+        with pytest.raises(TypeError, match="label names and values"):
             client.service_register("a", "h:1", {"weight": 3})
     with refusing_endpoint() as endpoint:
         async with Client(endpoint) as client:

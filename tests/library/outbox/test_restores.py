@@ -105,7 +105,7 @@ async def test_it_resends_once_and_nothing_from_long_before_the_backup(producer,
         await deliver(producer, world)
     async with cluster(backup, later_s=10) as world:
         await resend(producer, world, caplog)
-        assert "sends 1 starts" in caplog.text
+        assert "resending 1 starts" in caplog.text
         caplog.clear()
         add(producer, "lost", "A")
         await deliver(producer, world)

@@ -146,7 +146,7 @@ async def test_the_check_waits_for_its_database(world: World, shop: Shop, is_rel
     shop.is_down = True
     async with running(world, order) as flow:
         await asyncio.sleep(20)
-        assert "fails with ConnectionError" in await world.attention("1")
+        assert "failed with ConnectionError" in await world.attention("1")
         shop.is_down = is_released
         if is_released:
             await act(world, "release?")

@@ -378,9 +378,9 @@ async def test_wrong_arguments_name_the_function(world: World) -> None:
         await run.step(echo, 1, 2)
 
     async with running(world, order) as flow:
-        with pytest.raises(TypeError, match=r"the workflow order .* too many positional arguments"):
+        with pytest.raises(TypeError, match=r"workflow order .* too many positional arguments"):
             await flow.start("1", 1)
-        with pytest.raises(TypeError, match=r"the function echo .* too many positional arguments"):
+        with pytest.raises(TypeError, match=r"function echo .* too many positional arguments"):
             await flow.run("1")
 
 

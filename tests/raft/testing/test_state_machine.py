@@ -35,7 +35,7 @@ def test_half_a_state_cannot_be_finished() -> None:
     sink = KeyValueMachine(DurableState()).begin_restore()
     for chunk in list(KeyValueSource({1: 100}, 7).chunks(None))[:-1]:
         sink.write(chunk.data)
-        with pytest.raises(ValueError, match=r"state|bytes"):
+        with pytest.raises(ValueError, match=r"truncated|does not match"):
             sink.finish()
     with pytest.raises(AssertionError):
         sink.commit()

@@ -20,7 +20,7 @@ from . import fingerprints, payload_digests, redeliveries
 
 NEVER_STARTED: Final = "(never started)"
 CANCELLED_BEFORE_START: Final = "cancelled before its start"
-"""The function name and rollback reason of a placeholder workflow, which exists to reject a late start."""
+"""The function name and rollback reason of a tombstone workflow, which exists to reject a late start."""
 
 CANONICAL_HASH: Final = "canonical_hash"
 CANONICAL_DIGEST: Final = "canonical_payload_digest"

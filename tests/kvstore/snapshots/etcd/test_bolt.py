@@ -140,7 +140,7 @@ def test_the_newer_meta_page_counts_unless_it_is_torn(newer: int) -> None:
         ([branch(3)], "neither a branch nor a leaf"),
         ([leaf(4, b"k", b"")], "header of a page"),
         ([PAGE_HEADER.pack(3, bolt.LEAF_PAGE, 0, 1)], "header of a page"),
-        ([PAGE_HEADER.pack(3, bolt.LEAF_PAGE, 99, 0)], "do not fit"),
+        ([PAGE_HEADER.pack(3, bolt.LEAF_PAGE, 99, 0)], "overflow the page"),
         ([leaf(3, b"k", bytes(PAGE))[:PAGE]], "does not fit"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",

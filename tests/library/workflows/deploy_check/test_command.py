@@ -128,7 +128,7 @@ FINDINGS = [
     ("rolling_back", "would_halt", "step 01 had the compensation charge, and now it has none"),
     ("tainted", "would_halt", "the new value would reach step 02, hang"),
     ("long", "would_halt", "step 13 was step charge"),
-    ("new_call", "unchecked", "a worker would start a workflow of child"),
+    ("new_call", "unchecked", "a worker would start a child workflow"),
     ("lost_undo", "at_risk", "(only if the workflow is rolled back)"),
     ("new_price", "at_risk", "step 01, charge, now receives data that differs"),
     ("broken", "halted", "KeyError: 'old'"),
