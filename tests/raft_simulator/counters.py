@@ -89,7 +89,7 @@ GROUPS: dict[str, tuple[str, ...]] = {
         "partitions",
         "one_way_cuts",
         "partitions_halves",
-        "partitions_by_knowledge",
+        "partitions_by_newest_entry",
         "partitions_isolated",
         "partitions_one_way",
         "partitions_any_links",

@@ -118,7 +118,7 @@ async def test_workers_and_relays_go_on_once_there_is_a_token_file(tmp_path: Pat
             may_end.set()
             with closing(connect()) as connection, connection:
                 WorkflowClient("shop").start_in_transaction(connection, "order", "late", "late")
-            await until(lambda: "early waits for the coordinator" in caplog.text)
+            await until(lambda: "early is waiting for the coordinator" in caplog.text)
             await until(lambda: outbox.status(connect).stuck)
             assert "--coordinator-token-file" in outbox.status(connect).stuck[0].reason
         tokens.write_text(f"{TOKEN} submit\n")

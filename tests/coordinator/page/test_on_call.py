@@ -34,7 +34,7 @@ async def test_an_operator_finds_a_failing_step_and_repairs_it(browser: Browser,
         await browser.click("#rerun")
         await browser.run("document.querySelector('#question [name=step]').value = '01'")
         await confirm(browser, "wrong warehouse")
-        await browser.wait_for_text("undone, in this order: 01 (reserve_stock)", "#question")
+        await browser.wait_for_text("undone first, in this order: 01 (reserve_stock)", "#question")
         await browser.click("#question-yes")
         await browser.wait_for_text("wrong warehouse", "#interventions")
         await browser.click("#send")
