@@ -77,7 +77,7 @@ async def test_a_wiped_node_under_its_old_id_is_refused(make_cluster: MakeCluste
     await cluster.stop(2)
     cluster.wipe(2)
     text = await refusal(cluster, 2)
-    assert "remove" in text and "add" in text
+    assert "quorumlog member replace n3 n3" in text
     await write(cluster, 0, 3)
     await cluster.wait_healthy([0, 1])
 
