@@ -21,12 +21,12 @@ from coordinator.transaction import CallStatus, Effects, Result, Status
 from quorumlog._protocol.entries import FIELDS, REQUIRED_FIELDS
 from quorumlog._protocol.state import Run
 
-UNKNOWN_KEY: Final = "this version does not recognize the key"
+UNKNOWN_KEY: Final = "this version knows no such key"
 NOT_JSON: Final = "its value is not JSON"
 WRONG_SHAPE: Final = "its value lacks a field, or has one of the wrong type"
-CORRUPT_BINARY: Final = "its binary value is corrupt"
-INCOMPLETE: Final = "another record of its transaction is missing or inconsistent with it"
-"""The problems that a record can have. They never quote its value."""
+CORRUPT_BINARY: Final = "its binary value is damaged"
+INCOMPLETE: Final = "another record of its transaction is missing, or does not fit to it"
+"""The problems that a record can have. They are label values of a metric, and never quote the record."""
 
 type Shape = Callable[[Any], Any]
 """The type of a JSON value, or a function that returns whether a value fits."""

@@ -72,6 +72,7 @@ class UndoKeys:
     """The keys that share one outcome of an undo."""
 
     count: int = 0
+    """The total number of keys."""
     keys: list[bytes] = field(default_factory=list)
     """The first thousand keys."""
 

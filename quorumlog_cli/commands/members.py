@@ -226,7 +226,7 @@ async def run_update(args: argparse.Namespace, client: Client, output: Output) -
 async def run_promote(args: argparse.Namespace, client: Client, output: Output) -> None:
     member_id = await find_member(client, args.member)
     result = await client.member_promote(member_id)
-    _print_changed(output, result, f"member {member_id:x} is now a voter in")
+    _print_changed(output, result, f"member {member_id:x} is a voter now in")
 
 
 @with_client(is_write=False)

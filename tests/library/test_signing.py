@@ -81,16 +81,16 @@ def test_the_vector_of_the_manual(monkeypatch: pytest.MonkeyPatch) -> None:
         ({"headers": {}}, "not signed"),
         ({"body": b"4"}, "signature is wrong"),
         ({"method": "GET"}, "a different method"),
-        ({"path": "/undo"}, "a different path"),
-        ({"path": "/d/o"}, "a different path"),
-        ({"query": QUERY.replace("=g", "=h")}, "a different method or query"),
-        ({"query": QUERY.replace("saga", "msg")}, "a different method or query"),
-        ({"query": QUERY.replace("01", "02")}, "a different method or query"),
-        ({"query": QUERY.replace("action", "compensate")}, "a different method or query"),
-        ({"query": f"{QUERY}&op=compensate"}, "a different method or query"),
-        ({"query": f"gid=&{QUERY}"}, "a different method or query"),
-        ({"query": f"{QUERY}&action_done=1"}, "a different method or query"),
-        ({"query": f"{QUERY}&phase2_url=http://elsewhere"}, "a different method or query"),
+        ({"path": "/undo"}, "another path"),
+        ({"path": "/d/o"}, "another path"),
+        ({"query": QUERY.replace("=g", "=h")}, "another method or other query parameters"),
+        ({"query": QUERY.replace("saga", "msg")}, "another method or other query parameters"),
+        ({"query": QUERY.replace("01", "02")}, "another method or other query parameters"),
+        ({"query": QUERY.replace("action", "compensate")}, "another method or other query parameters"),
+        ({"query": f"{QUERY}&op=compensate"}, "another method or other query parameters"),
+        ({"query": f"gid=&{QUERY}"}, "another method or other query parameters"),
+        ({"query": f"{QUERY}&action_done=1"}, "another method or other query parameters"),
+        ({"query": f"{QUERY}&phase2_url=http://elsewhere"}, "another method or other query parameters"),
     ],
 )
 def test_a_changed_call_is_rejected(change: Any, reason: str) -> None:
@@ -153,11 +153,11 @@ def test_behind_a_proxy_that_rewrites_paths(monkeypatch: pytest.MonkeyPatch) -> 
         verify(proxied)
     monkeypatch.setenv(PREFIX_VARIABLE, "/stock")
     assert verify(proxied) == verify(signed(CALL))
-    with pytest.raises(NotVerified, match="a different path"):
+    with pytest.raises(NotVerified, match="another path"):
         verify(proxied._replace(path="/undo"))
     monkeypatch.setenv(PREFIX_VARIABLE, "*")
     assert verify(proxied._replace(path="/v2/do"))
-    with pytest.raises(NotVerified, match="a different method or query"):
+    with pytest.raises(NotVerified, match="another method or other query parameters"):
         verify(proxied._replace(query=QUERY.replace("01", "02")))
 
 

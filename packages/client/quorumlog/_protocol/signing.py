@@ -209,11 +209,11 @@ def _check_id(
     """Raise NotVerified unless a signed id belongs to this request."""
     signed_query, _, signed_path = call_id.rpartition("_")
     if signed_query != f"call_{_query_digest(method, pairs)}":
-        raise NotVerified("the call was signed for a different method or query")
+        raise NotVerified("the call was signed for another method or other query parameters")
     prefix = os.environ.get(PREFIX_VARIABLE, "").strip()
     if prefix != "*" and signed_path not in map(_path_digest, _sent_paths(path, root_path, prefix)):
         raise NotVerified(
-            f"the call was signed for a different path. If this service has a root path, or a proxy rewrites"
+            f"the call was signed for another path. If this service has a root path, or a proxy rewrites"
             f" paths, set {PREFIX_VARIABLE} in its environment"
         )
 
