@@ -80,17 +80,17 @@ def test_the_vector_of_the_manual(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         ({"headers": {}}, "not signed"),
         ({"body": b"4"}, "signature is wrong"),
-        ({"method": "GET"}, "a different method"),
+        ({"method": "GET"}, "another method"),
         ({"path": "/undo"}, "another path"),
         ({"path": "/d/o"}, "another path"),
-        ({"query": QUERY.replace("=g", "=h")}, "another method or other query parameters"),
-        ({"query": QUERY.replace("saga", "msg")}, "another method or other query parameters"),
-        ({"query": QUERY.replace("01", "02")}, "another method or other query parameters"),
-        ({"query": QUERY.replace("action", "compensate")}, "another method or other query parameters"),
-        ({"query": f"{QUERY}&op=compensate"}, "another method or other query parameters"),
-        ({"query": f"gid=&{QUERY}"}, "another method or other query parameters"),
-        ({"query": f"{QUERY}&action_done=1"}, "another method or other query parameters"),
-        ({"query": f"{QUERY}&phase2_url=http://elsewhere"}, "another method or other query parameters"),
+        ({"query": QUERY.replace("=g", "=h")}, "other query"),
+        ({"query": QUERY.replace("saga", "msg")}, "other query"),
+        ({"query": QUERY.replace("01", "02")}, "other query"),
+        ({"query": QUERY.replace("action", "compensate")}, "other query"),
+        ({"query": f"{QUERY}&op=compensate"}, "other query"),
+        ({"query": f"gid=&{QUERY}"}, "other query"),
+        ({"query": f"{QUERY}&action_done=1"}, "other query"),
+        ({"query": f"{QUERY}&phase2_url=http://elsewhere"}, "other query"),
     ],
 )
 def test_a_changed_call_is_rejected(change: Any, reason: str) -> None:
@@ -157,7 +157,7 @@ def test_behind_a_proxy_that_rewrites_paths(monkeypatch: pytest.MonkeyPatch) -> 
         verify(proxied._replace(path="/undo"))
     monkeypatch.setenv(PREFIX_VARIABLE, "*")
     assert verify(proxied._replace(path="/v2/do"))
-    with pytest.raises(NotVerified, match="another method or other query parameters"):
+    with pytest.raises(NotVerified, match="other query"):
         verify(proxied._replace(query=QUERY.replace("01", "02")))
 
 
