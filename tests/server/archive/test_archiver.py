@@ -307,7 +307,8 @@ async def test_a_restored_cluster_gets_a_new_archive_and_an_empty_one_none(
 
 
 @pytest.mark.slow
-async def test_another_cluster_with_the_same_id_is_refused(config, directory, tmp_path):
+async def test_another_cluster_with_the_same_id_is_refused(config, directory, tmp_path, monkeypatch):
+    monkeypatch.setattr("raft.runtime.membership.first_vote.WAIT_AFTER_COPY_S", 0.1)
     data, older = tmp_path / "data", tmp_path / "older"
     async with member(config):
         pass
