@@ -235,7 +235,7 @@ def _prompt(user: str) -> str:
     from getpass import getpass
 
     try:
-        password = getpass(f"New password for {printable(user)}: ")
+        password = getpass(f"New password of {printable(user)}: ")
         if password and password != getpass("Type it again: "):
             raise UsageError("the passwords do not match; nothing was changed")
         password.encode()

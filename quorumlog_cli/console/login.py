@@ -143,7 +143,7 @@ def _prompt(user: str) -> str:
 
     if any(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr)):
         with suppress(EOFError, UnicodeError):
-            return getpass(f"Password for {printable(user)}: ")
+            return getpass(f"Password of {printable(user)}: ")
     raise UsageError(f"no password was given: use --password-file or {_variable('--password')}")
 
 

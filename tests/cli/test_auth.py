@@ -108,7 +108,7 @@ def test_the_prompt_asks_twice_and_shows_nothing(etcd: str, again: bytes, status
         subprocess.Popen(command, stdout=subprocess.DEVNULL, start_new_session=True) as process,
         open(master, "r+b", buffering=0) as terminal,
     ):
-        for prompt, answer in ((b"New password for typed: ", b"s3cret"), (b"again: ", again)):
+        for prompt, answer in ((b"New password of typed: ", b"s3cret"), (b"again: ", again)):
             while not shown.endswith(prompt):
                 shown += terminal.read(1)
             terminal.write(answer + b"\n")
