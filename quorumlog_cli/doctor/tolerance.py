@@ -137,5 +137,5 @@ def _better_placements(membership: Membership) -> Iterator[str]:
                     before = replace(membership, labels=(*membership.labels, (new_id, moved)))
                     after = replace(before, voters=before.voters - {voter} | {new_id})
                     if bootstrap.survives_more(after, before):
-                        move = f"replace a voter in {label} {source} with one in {place}"
+                        move = f"replace a voter in {label} {source} by one in {place}"
                         yield f"to tolerate more failures, {move}"

@@ -85,7 +85,7 @@ def test_nothing_is_promised_without_a_leader() -> None:
     ],
 )
 def test_a_better_placement_is_advised(zones, options, place) -> None:
-    expected = [f"to tolerate more failures, replace a voter in zone a with one in {place}"] if place else []
+    expected = [f"to tolerate more failures, replace a voter in zone a by one in {place}"] if place else []
     assert find_tolerance(facts(zones, **options)).advice == expected
 
 
@@ -123,7 +123,7 @@ def test_the_json_stays_a_list_unless_the_tolerance_is_requested(doctor) -> None
             "majority": {"members": 0, "zones": {"zone": {"a": False, "b": False}}},
             "ack_policy": {"members": 0, "zones": {"zone": {"a": False, "b": False}}},
             "unlabelled": {},
-            "advice": ["to tolerate more failures, replace a voter in zone a with one in a new zone"],
+            "advice": ["to tolerate more failures, replace a voter in zone a by one in a new zone"],
         },
     }
     leaderless = ClusterState([seen(1, leader=0)], MEMBERS)
