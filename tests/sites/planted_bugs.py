@@ -78,7 +78,7 @@ PLANTED_BUGS = {
     ),
     "a failed Lock keeps its key": PlantedBug(_LEAVE, _stays, "hide-fail", "outage", "holds its lock"),
     "a failed Lock removes any key": PlantedBug(
-        _LEAVE + "_once_joined", _always_leaves, "fail", "outage", "an earlier key"
+        _LEAVE + "_after_put", _always_leaves, "fail", "outage", "an earlier key"
     ),
     "a replacement has no labels": PlantedBug(
         "raft.Node._change", _drops_labels, "fail", "replacement", "ack policy"
