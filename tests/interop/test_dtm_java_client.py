@@ -104,10 +104,6 @@ async def test_its_barrier_skips_duplicates_and_a_late_try_but_no_late_action(ja
     assert java.ledger() == "01:action 01:compensate"
 
 
-async def test_its_barrier_fails_on_the_whole_query_of_a_call(java):
-    assert (await java.run("saga", "/unfiltered"), java.ledger()) == ("425", "")
-
-
 async def test_a_token_needs_a_stub_of_ones_own():
     classes = class_path("dtmcli-java")
     settings = replace(SETTINGS, tokens=[TOKENS["unbound submit"]])

@@ -22,9 +22,6 @@ void answer(HttpExchange exchange, String database) throws IOException {
     for (String pair : exchange.getRequestURI().getQuery().split("&")) {
         query.put(pair.split("=")[0], new String[] {pair.split("=")[1]});
     }
-    if (!exchange.getRequestURI().getPath().equals("/unfiltered")) {
-        query.keySet().retainAll(Set.of("gid", "trans_type", "branch_id", "op"));
-    }
     int status = 200;
     try (var connection = DriverManager.getConnection(database)) {
         new BranchBarrier(query).call(connection, barrier -> {
