@@ -247,7 +247,7 @@ async def recovery(engine: Engine) -> None:
     cluster.delete_claims(1, 2)
     cluster.start(1, 2)
     for ordinal in (1, 2):
-        await assert_waiting(cluster, ordinal, "without a majority")
+        await assert_waiting(cluster, ordinal, "needs a majority to admit members")
     await cluster.scale(0)
     cluster.delete_claims(1, 2)
     await recover(cluster, "force-new-cluster --data-dir /var/lib/quorumlog/data --yes", b"first")
