@@ -106,6 +106,7 @@ class Feed:
         return lambda: self.subscribers.remove(receive)
 
     def publish(self, group: AppliedGroup | None) -> None:
+        """Deliver an applied group to all subscribers, or None if a snapshot has replaced the state."""
         for receive in tuple(self.subscribers):
             receive(group)
 

@@ -126,6 +126,7 @@ class LeaseExpiry:
         """The last term in which this member has checked for lost locks."""
 
     async def run(self) -> None:
+        """Advance the lease clock and revoke expired leases, until cancelled."""
         advanced = asyncio.Event()
         tasks = [asyncio.create_task(loop(advanced)) for loop in (self._clock_loop, self._revocation_loop)]
         try:

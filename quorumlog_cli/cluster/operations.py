@@ -111,6 +111,7 @@ def _restart_instructions(cluster: Cluster) -> str:
 
 
 def _client_command(cluster: Cluster) -> str:
+    """Return the command that sends requests to this cluster."""
     return "quorumlog" if cluster.port == FIRST_PORT else f"{cluster.program} ctl"
 
 

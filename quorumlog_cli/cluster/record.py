@@ -249,6 +249,7 @@ def resolve_node(text: str, cluster: Cluster) -> Node:
 
 
 def no_such_node(text: str, cluster: Cluster) -> str:
+    """Return the error message for a name that matches no node."""
     nodes = "nodes" if len(cluster.numbers) > 1 else "only node"
     return f"no node {text!r}: this cluster has {nodes} {numbers(cluster)}"
 

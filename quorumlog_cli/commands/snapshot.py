@@ -272,6 +272,7 @@ def _save_from_data_dir(args: argparse.Namespace) -> Exit:
 
 
 def _save_from_archive(args: argparse.Namespace) -> Exit:
+    """Save a point-in-time backup from the archive in --from."""
     from quorumlog_server.archive.files import ArchiveRefused
 
     path: str = args.file

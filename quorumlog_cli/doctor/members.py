@@ -135,6 +135,7 @@ def diagnose_quarantine(metrics: Mapping[str, Mapping[str, float]]) -> Iterator[
 
 
 def diagnose_quarantine_dirs(data_dir: str) -> Iterator[Finding]:
+    """Yield a finding for each quarantined directory in `data_dir`."""
     for path in set_aside.directories(data_dir):
         if path.endswith(set_aside.UNFINISHED):
             problem = "the member was interrupted while it set its unusable data aside"

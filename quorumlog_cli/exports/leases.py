@@ -58,6 +58,7 @@ class ImportLeases:
         return [entry for entry in batch if self._actions[entry.lease] != "skip"]
 
     async def grant_or_renew(self, batch: Sequence[Entry]) -> None:
+        """Grant or renew the leases of `batch` that still need it."""
         due = {entry.lease for entry in batch if self._actions[entry.lease] in ("grant", "renew")}
         await for_each_lease(self._grant_or_renew, due)
 

@@ -488,6 +488,7 @@ class LocalCluster:
             warnings.warn(StaleRead(stale_reads), stacklevel=2)
 
     def _warn_of_missed_faults(self) -> None:
+        """Warn about each `lose_response` call that had no effect."""
         __tracebackhide__ = True
         losses, self._losses = self._losses, []
         for loss, caller in losses:

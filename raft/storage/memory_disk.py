@@ -356,6 +356,7 @@ class MemoryDisk:
                 node.volatile = bytearray(node.durable)
 
     def _crash_file(self, inode: _Inode, random: random_module.Random, keep: float, piece_bytes: int) -> None:
+        """Randomly keep or drop each piece of each pending write."""
         for offset, data in inode.pending:
             if data is None:
                 if random.random() < keep:

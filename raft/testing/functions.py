@@ -145,6 +145,7 @@ def _find_code(serialized: Serialized, module: ModuleType) -> FunctionType:
 
 
 def _walk_code(code: CodeType) -> Iterator[CodeType]:
+    """Yield all functions of a module, including nested functions."""
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield constant

@@ -94,6 +94,7 @@ class _Batch:
         asyncio.get_running_loop().call_soon(self._succeed, outcome)
 
     def _succeed(self, outcome: AckedResult) -> None:
+        """Distribute the command's result, `outcome`, to the requests."""
         result, *acks = outcome
         for waiter, write_result in self._split_results(cast(Result, result)):
             waiter.set_result(AckedResult(write_result, *acks))  # type: ignore[arg-type]

@@ -163,6 +163,7 @@ class Group:
         )
 
     def record_incarnation(self, node_id: NodeId, incarnation: int) -> None:
+        """Record the incarnation that a member reported in its handshake."""
         if node_id in self.members.effective:
             self._handshake_incarnations[node_id] = incarnation
 

@@ -20,6 +20,7 @@ def _set_fields(**values: Any) -> Callable[[Profile], Profile]:
 
 
 def _set_nested_fields(name: str, **values: Any) -> Callable[[Profile], Profile]:
+    """Return a function that sets `values` in the profile's nested settings `name`."""
     return lambda profile: replace(profile, **{name: replace(getattr(profile, name), **values)})
 
 

@@ -28,6 +28,7 @@ ACK_REQUESTS_SHARE = 0.4
 
 
 def draw_ack_request(world: World, random: Random) -> AckRequest | None:
+    """Draw the acknowledgements that one write requests, if any."""
     if not world.profile.acks.change_ticks or random.random() >= ACK_REQUESTS_SHARE:
         return None
     return AckRequest(

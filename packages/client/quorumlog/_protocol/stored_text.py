@@ -10,6 +10,7 @@ from typing import Any
 
 
 def join_stored(text: str, corrections: Sequence[Any]) -> str:
+    """Return the stored form of a value from its JSON and its corrections."""
     return f"{text}\n{json.dumps(corrections)}" if corrections else text
 
 

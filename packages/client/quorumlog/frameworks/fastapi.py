@@ -179,6 +179,7 @@ def _guard(secrets: Secrets) -> Callable[..., Awaitable[None]]:
 
 
 def _read_exception(error: Exception) -> tuple[int, str] | None:
+    """Return the status and text of an HTTPException, and None for any other exception."""
     from starlette.exceptions import HTTPException
 
     return (error.status_code, str(error.detail)) if isinstance(error, HTTPException) else None

@@ -25,6 +25,7 @@ _UNESCAPED: Final = string.punctuation.replace("%", "")
 
 
 def check_consumer(name: str) -> str:
+    """Return the name of a consumer if it is valid, or raise ValueError."""
     if not _CONSUMER.fullmatch(name):
         raise ValueError("a consumer name must be 1 to 63 ASCII letters, digits or . _ : / -")
     return name

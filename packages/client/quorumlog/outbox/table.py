@@ -254,6 +254,7 @@ def oldest_of_key(database: Database) -> str:
 
 
 def payload_bytes(database: Database) -> str:
+    """Return the SQL expression for the size of a row's payload."""
     return "LENGTH(CAST(payload AS BLOB))" if database.is_sqlite else "OCTET_LENGTH(payload)"
 
 

@@ -83,6 +83,7 @@ class Kafka(Transport):
         return producer.result(message, error)
 
     async def deliver_in_order(self, first: Message) -> list[AttemptResult]:
+        """Send a message and its successors, and return the results up to the first failure."""
         from confluent_kafka import KafkaError
 
         if not first.successors or not self._can_pipeline(first.url):

@@ -200,6 +200,7 @@ async def _update(
     condition: str = "",
     *values: str,
 ) -> None:
+    """Set columns of the rows with these numbers that meet the condition."""
     # MySQL locks every row that it scans, so it would wait for the service's uncommitted messages.
     hint = "FORCE INDEX (PRIMARY)" if database.is_mysql else ""
     await database.execute(

@@ -105,6 +105,7 @@ class ServiceClient:
         return read_ack((await self.request_start(call)).get("ack"), call.gid)
 
     async def run(self, call: Call, returns: Any) -> Any:
+        """Start a workflow unless it exists, and return its result."""
         return _decode_result(call.gid, await self.outcome(call), returns)
 
     async def result(self, gid: str, returns: Any) -> Any:

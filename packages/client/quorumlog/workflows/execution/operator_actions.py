@@ -55,6 +55,7 @@ class OperatorActions:
         return len(self._earlier_runs.get(step_id, ()))
 
     def earlier_runs(self, step_id: str) -> Sequence[Entry]:
+        """Return the last entry of each run of a step that a rewind has voided."""
         return self._earlier_runs.get(step_id, ())
 
     def branch_id(self, step: Entry) -> str:

@@ -46,6 +46,7 @@ class Frontier:
         """The first step in each branch that was unfinished at the time of the conversion."""
 
     def note(self, step_id: str) -> None:
+        """Record a step that was unfinished at the time of the conversion."""
         if self._has_run:
             self._first_new.setdefault(step_id.rpartition(".")[0], step_id)
 
