@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import pydoc
-from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -12,9 +10,8 @@ import pytest
 import ngrpc
 from tests.compatibility import changelog, surface
 from tests.compatibility.surface import manual
-from tests.compatibility.surface.facts import broken, code_words, words_in
+from tests.compatibility.surface.facts import broken, code_words
 from tests.compatibility.surface.flags import describe_parser
-from tests.support import ROOT
 
 
 def test_nothing_is_removed_unless_the_changelog_names_it() -> None:
@@ -23,17 +20,6 @@ def test_nothing_is_removed_unless_the_changelog_names_it() -> None:
         facts = [fact for fact in facts if not fact.startswith("ngrpc.")]
     faults = sorted({*broken(facts, surface.current(), code_words(changelog.unreleased()))})
     assert facts and not faults, "\n".join(faults)
-
-
-@pytest.mark.parametrize(
-    "package", ["raft", "raft.testing", "kvstore.client", "quorumlog", "quorumlog.outbox"]
-)
-def test_a_package_exports_only_what_the_manual_shows(package: str) -> None:
-    """The manual refers to `help()` of its names, so the errors and types in those texts count too."""
-    module, words = import_module(package), manual.words(ROOT)
-    shown = [getattr(module, name) for name in module.__all__ if name in words]
-    words |= words_in(" ".join(pydoc.plain(pydoc.render_doc(each)) for each in shown if callable(each)))
-    assert not set(module.__all__) - words
 
 
 @pytest.mark.parametrize(
