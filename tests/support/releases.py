@@ -55,6 +55,7 @@ RELEASES = (
     Release("0.10.0", "bd9e4841", Formats(log=3, store=5, transactions=8)),  # it reports 0.10.0.dev0
     Release("0.11.0", "10965def", Formats(log=3, store=5, transactions=8)),
     Release("0.12.0", "918c1daf", Formats(log=3, store=5, transactions=8)),
+    Release("0.13.0", "6c5b8dc9", Formats(log=3, store=5, transactions=8)),
 )
 
 

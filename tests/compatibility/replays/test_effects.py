@@ -92,7 +92,7 @@ DIFFERENCES = {
             r"deploy\.field_in_result\.cancel", "RolledBack, do 3, undo 3", "An added field halted the undo."
         ),
     ),
-    **dict.fromkeys(("0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0"), SINCE_0_6),
+    **dict.fromkeys(("0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0", "0.13.0"), SINCE_0_6),
 }
 
 

@@ -2,5 +2,5 @@
 
 from typing import Final
 
-RELEASE: Final = 13
+RELEASE: Final = 14
 """The minor version. It equals `raft.release.RELEASE`, which the library cannot import."""
