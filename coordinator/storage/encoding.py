@@ -60,7 +60,7 @@ V_WORKFLOW: Final = 4
 V_JOURNAL: Final = 5
 """An unfinished workflow with a journal (`coordinator.storage.journals`)."""
 V_CALLS: Final = 6
-"""An unfinished workflow whose journal has entries of `FORMAT_CALLS`."""
+"""Read like `V_JOURNAL`, and no longer written."""
 V_GRPC: Final = 8
 """An unfinished transaction with a gRPC method or a binary payload. It may have a call log. (7 is the version
 of packing.)"""
@@ -166,7 +166,7 @@ def _version(transaction: Transaction) -> int:
         if transaction.status.is_final:
             return V_WORKFLOW
         if transaction.has_journal:
-            return V_CALLS if transaction.has_calls else V_JOURNAL
+            return V_JOURNAL
         return V_GRPC if transaction.uses_grpc() else V_WORKFLOW
     if transaction.status.is_final and not transaction.running():
         return V_PLAIN
@@ -362,7 +362,6 @@ def transaction_from(
         attempt_digests=state.get("attempt_digests", {}),
         restored_unix_s=state.get("restored", 0),
         has_journal=state["v"] in (V_JOURNAL, V_CALLS),
-        has_calls=state["v"] == V_CALLS,
         started_by=request.get("started_by", ""),
         service=request.get("service", ""),
         trace=read_trace(request) if TRACEPARENT in request else None,

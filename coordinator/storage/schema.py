@@ -20,6 +20,7 @@ from coordinator.storage import encoding, keys, packing, tombstones
 from coordinator.transaction import CallStatus, Effects, Result, Status
 from quorumlog._protocol.entries import FIELDS, REQUIRED_FIELDS
 from quorumlog._protocol.state import Run
+from raft.release import RELEASE
 
 UNKNOWN_KEY: Final = "this version knows no such key"
 NOT_JSON: Final = "its value is not JSON"
@@ -286,7 +287,7 @@ _KINDS: Final = (
     Kind(
         r"executor/[1-9]\d{0,18}",
         _object({"participants": _list(_PARTICIPANT)}, release=int, format=int, records=int),
-        b'{"participants":[],"format":6}',  # without a format, its sender would count as outdated
+        b'{"participants":[],"release":%d}' % RELEASE,  # or its sender would count as incompatible
     ),
     Kind("executor", _REGISTRY, b'{"epoch":0,"node":""}'),  # all executors join again
     Kind("clock|clock-unix", _MS),

@@ -129,7 +129,6 @@ class Applied(NamedTuple):
 
 def update_transaction(transaction: Transaction, decision: Decision) -> None:
     """Copy the status, the result and the reasons of a decision into the workflow's transaction."""
-    transaction.has_calls = bool(decision.run.format)
     if decision.attention is not None:
         transaction.last_error = decision.attention
     if decision.status is not None:
@@ -255,9 +254,8 @@ class WorkflowStore:
         self, workflow: Workflow, decision: Decision, operator: Operator | None
     ) -> tuple[Write, Transaction | None]:
         """Return the complete write for a decision, and the updated transaction (None if it is unchanged)."""
-        has_new_format = decision.run.format != workflow.run.format
         operator = operator if workflow.action else None
-        if decision.status is None and decision.attention is None and not (has_new_format or operator):
+        if decision.status is None and decision.attention is None and not operator:
             return workflow.write_for(decision), None
         stored = await workflow.stored()
         transaction = stored.transaction

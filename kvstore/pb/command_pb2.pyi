@@ -1,19 +1,11 @@
 from kvstore.pb import ack_pb2 as _ack_pb2
 from google.protobuf.internal import containers as _containers
-from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from collections.abc import Iterable as _Iterable, Mapping as _Mapping
 from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
-
-class Packing(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
-    __slots__ = ()
-    PACKING_UNKNOWN: _ClassVar[Packing]
-    PACKING_ALLOWED: _ClassVar[Packing]
-PACKING_UNKNOWN: Packing
-PACKING_ALLOWED: Packing
 
 class PutsRequest(_message.Message):
     __slots__ = ("puts",)
@@ -56,7 +48,7 @@ class CheckedCommand(_message.Message):
     def __init__(self, auth_revision: _Optional[int] = ..., command: _Optional[bytes] = ..., lease_id: _Optional[int] = ..., range_start: _Optional[bytes] = ..., range_end: _Optional[bytes] = ...) -> None: ...
 
 class PublishRequest(_message.Message):
-    __slots__ = ("member_id", "name", "client_urls", "command_kinds", "comparison", "compared", "state_hash", "hash_form", "shortage", "room_bytes", "coordinator_urls", "etcd_patch", "recovery", "has_dismissed_recovery", "journal_format", "room_until_aside_bytes", "is_collecting", "parent_cluster_id", "knows_journals", "predates_value_files", "supports_stepping_aside", "packing")
+    __slots__ = ("member_id", "name", "client_urls", "command_kinds", "comparison", "compared", "state_hash", "hash_form", "shortage", "room_bytes", "coordinator_urls", "etcd_patch", "recovery", "has_dismissed_recovery", "room_until_aside_bytes", "is_collecting", "parent_cluster_id")
     MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     CLIENT_URLS_FIELD_NUMBER: _ClassVar[int]
@@ -71,14 +63,9 @@ class PublishRequest(_message.Message):
     ETCD_PATCH_FIELD_NUMBER: _ClassVar[int]
     RECOVERY_FIELD_NUMBER: _ClassVar[int]
     HAS_DISMISSED_RECOVERY_FIELD_NUMBER: _ClassVar[int]
-    JOURNAL_FORMAT_FIELD_NUMBER: _ClassVar[int]
     ROOM_UNTIL_ASIDE_BYTES_FIELD_NUMBER: _ClassVar[int]
     IS_COLLECTING_FIELD_NUMBER: _ClassVar[int]
     PARENT_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
-    KNOWS_JOURNALS_FIELD_NUMBER: _ClassVar[int]
-    PREDATES_VALUE_FILES_FIELD_NUMBER: _ClassVar[int]
-    SUPPORTS_STEPPING_ASIDE_FIELD_NUMBER: _ClassVar[int]
-    PACKING_FIELD_NUMBER: _ClassVar[int]
     member_id: int
     name: str
     client_urls: _containers.RepeatedScalarFieldContainer[str]
@@ -93,15 +80,10 @@ class PublishRequest(_message.Message):
     etcd_patch: int
     recovery: _ack_pb2.Recovery
     has_dismissed_recovery: bool
-    journal_format: int
     room_until_aside_bytes: int
     is_collecting: bool
     parent_cluster_id: int
-    knows_journals: bool
-    predates_value_files: bool
-    supports_stepping_aside: bool
-    packing: Packing
-    def __init__(self, member_id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ..., command_kinds: _Optional[bytes] = ..., comparison: _Optional[int] = ..., compared: _Optional[int] = ..., state_hash: _Optional[int] = ..., hash_form: _Optional[int] = ..., shortage: _Optional[int] = ..., room_bytes: _Optional[int] = ..., coordinator_urls: _Optional[_Iterable[str]] = ..., etcd_patch: _Optional[int] = ..., recovery: _Optional[_Union[_ack_pb2.Recovery, _Mapping]] = ..., has_dismissed_recovery: _Optional[bool] = ..., journal_format: _Optional[int] = ..., room_until_aside_bytes: _Optional[int] = ..., is_collecting: _Optional[bool] = ..., parent_cluster_id: _Optional[int] = ..., knows_journals: _Optional[bool] = ..., predates_value_files: _Optional[bool] = ..., supports_stepping_aside: _Optional[bool] = ..., packing: _Optional[_Union[Packing, str]] = ...) -> None: ...
+    def __init__(self, member_id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ..., command_kinds: _Optional[bytes] = ..., comparison: _Optional[int] = ..., compared: _Optional[int] = ..., state_hash: _Optional[int] = ..., hash_form: _Optional[int] = ..., shortage: _Optional[int] = ..., room_bytes: _Optional[int] = ..., coordinator_urls: _Optional[_Iterable[str]] = ..., etcd_patch: _Optional[int] = ..., recovery: _Optional[_Union[_ack_pb2.Recovery, _Mapping]] = ..., has_dismissed_recovery: _Optional[bool] = ..., room_until_aside_bytes: _Optional[int] = ..., is_collecting: _Optional[bool] = ..., parent_cluster_id: _Optional[int] = ...) -> None: ...
 
 class FormatCommand(_message.Message):
     __slots__ = ()

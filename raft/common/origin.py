@@ -23,7 +23,7 @@ VERSION_MAX: Final = (1 << 64 - VERSION_SHIFT) - 1
 
 SWITCH: Final = ORIGIN.pack(0, VERSION_MAX << VERSION_SHIFT)
 """The data of a marker entry. From this entry on, a JsonMachine rolls back refused commands
-(json_machine/switch.py). The previous release reads the marker as a command whose version is too high, and
+(json_machine/switch.py). Release 0.12.0 reads the marker as a command whose version is too high, and
 stops. The marker is never passed to a state machine.
 """
 

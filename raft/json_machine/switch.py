@@ -1,7 +1,7 @@
 """Proposes the SWITCH entry, a feature gate after which refused commands are rolled back (ADR 0041).
 
 Before the SWITCH entry, changes made by a refused command are kept. This lets stored logs replay as before,
-and keeps the cluster consistent with members of the previous release, which never roll back a refusal. The
+and keeps the cluster consistent with members of 0.12.0, which never rolled back a refusal. The
 entry is proposed before the next command once all members report that they support it. Learners that have
 never run are not waited for.
 

@@ -168,22 +168,6 @@ def test_show_says_for_whom_a_transaction_waits(run: Run, fake: FakeCoordinator)
     assert "is busy, with 40 queued; " in ok(run("list", at=fake))
 
 
-def test_a_member_that_explains_nothing_is_shown_by_its_facts(run: Run, fake: FakeCoordinator) -> None:
-    skipped = [call("01", "compensate", "http://127.0.0.1:1/refund", status="succeed")]
-    over = transaction("over", status="failed", finished=at(9), may_be_committed=True, calls=skipped)
-    fake.add(over, stuck_saga())
-    for each in fake.transactions.values():
-        del each["explanation"]
-    shown = ok(run("show", "over", at=fake))
-    assert "older release" in shown and "some work may be committed" in shown and "01/compensate" in shown
-    assert "done" not in shown and "rolled back" not in shown
-    assert not re.search("next|who acts", ok(run("show", "order-4711", at=fake)))
-    assert_one_line(run("list", "over", "--type", "saga", at=fake), 0, "it ignores the filters")
-    for action in ("retry", "rollback", "stop"):
-        assert "nothing to" not in ok(run(action, "order-4711", "--dry-run", at=fake))
-    assert ok(run("retry", "order-4711", at=fake)) == "order-4711: retried\n"
-
-
 def test_a_node_of_an_old_release_says_so_or_is_passed_over(run: Run, fake: FakeCoordinator) -> None:
     send = ("send", "w", "--event", "ok", "--reason", "why")
     fake.failures["/v1/transactions/w/send"] = 404, {"error": "404: Not Found", "applied": "no"}

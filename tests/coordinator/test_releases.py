@@ -48,7 +48,7 @@ def test_the_library_has_the_same_number() -> None:
     assert release.RELEASE == RELEASE
 
 
-@pytest.mark.parametrize("fields", [{}, {"format": 5}, {"format": 6, "release": RELEASE + 2}])
+@pytest.mark.parametrize("fields", [{}, {"format": 6}, {"release": RELEASE + 2}])
 @virtually
 async def test_a_live_one_blocks_new_work_and_packing(fields: dict[str, int]) -> None:
     async with World() as world:
@@ -69,7 +69,7 @@ async def test_a_live_one_blocks_new_work_and_packing(fields: dict[str, int]) ->
     assert (response.status, json.loads(response.body)["applied"]) == (503, "no")
 
 
-@pytest.mark.parametrize("fields", [{"format": 6}, {"release": RELEASE + 1}])
+@pytest.mark.parametrize("fields", [{"release": RELEASE - 1}, {"release": RELEASE + 1}])
 @virtually
 async def test_a_neighbouring_release_blocks_nothing(fields: dict[str, int]) -> None:
     async with World() as world:

@@ -327,6 +327,12 @@ def no_unfinished_work(source: Source) -> Iterator[str]:
         yield from _matches(source, _UNFINISHED_CODE, "unfinished work")
 
 
+def no_expired_markers(previous: int) -> Rule:
+    """What is kept for an earlier release names it, and goes when `previous` has moved on (ADR 0058)."""
+    expired = re.compile(rf"[Rr]elease 0\.(?!{previous}\b)[\d.]+[\s#/]+needs[\s#/]+this")
+    return lambda source: _matches(source, expired, "delete what is kept for an unsupported release")
+
+
 def no_machine_paths(source: Source) -> Iterator[str]:
     yield from _matches(source, _MACHINE_PATH, "path of one machine")
 

@@ -7,6 +7,7 @@ import subprocess
 
 import pytest
 
+from raft.release import RELEASE
 from tests.style import rules
 from tests.style.rules import Source
 from tests.support import ROOT
@@ -31,6 +32,7 @@ RULES = [
     rules.no_print_in_libraries,
     rules.messages_name_what_is_installed,
     rules.no_unfinished_work,
+    rules.no_expired_markers(RELEASE - 1),
     rules.no_machine_paths,
     rules.no_registry_hosts,
     rules.no_install_by_our_names,

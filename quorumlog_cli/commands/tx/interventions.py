@@ -254,8 +254,7 @@ def run_concurrently(
 
 
 def _summary(transaction: Json) -> Json:
-    explanation = transaction.get("explanation", {})
-    no_rollback = explanation.get("no_rollback", transaction["irreversible"])
+    no_rollback = transaction["explanation"]["no_rollback"]
     return {name: transaction.get(name, "") for name in _FIELDS} | {"no_rollback": no_rollback}
 
 

@@ -53,18 +53,6 @@ SINCE_0_6 = (
     Difference(r"(?!suspension).*_midnight\.go", "NeedsAttention", "A task got the result for another day."),
     Difference(r".*_earlier_round\.go", "NeedsAttention, do child", "The second round skipped its child."),
 )
-IN_NEW_JOURNALS = (
-    OTHER_TIME,
-    Difference(
-        r".*_only_a_pooled_\w+\..*", "NeedsAttention", "Nothing in a journal tells these steps apart."
-    ),
-    Difference(r".*_its_argument\..*", "NeedsAttention", "A replay lacked the step's change."),
-    Difference(
-        r"suspension\.child_with_a_random_id\.go",
-        "NeedsAttention, do child",
-        "A random id kept the workflow in memory, so it halted only after a restart.",
-    ),
-)
 DIFFERENCES = {
     "0.4.0": (
         UNDONE_ONCE,
@@ -92,7 +80,7 @@ DIFFERENCES = {
             r"deploy\.field_in_result\.cancel", "RolledBack, do 3, undo 3", "An added field halted the undo."
         ),
     ),
-    **dict.fromkeys(("0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0", "0.13.0"), SINCE_0_6),
+    **dict.fromkeys(("0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0"), SINCE_0_6),
 }
 
 
@@ -117,4 +105,4 @@ async def test_the_previous_library_has_the_same_effects_on_a_current_member(tmp
         await member.serve()
         old = await effects(member.url, tmp_path / "old", library=library)
         assert old["restart.plain_steps.cancel"] == "RolledBack, do 9.90, do row, undo 9.90, undo row"
-        assert await effects(member.url, tmp_path / "new") == changed(old, (*SINCE_0_6, *IN_NEW_JOURNALS))
+        assert await effects(member.url, tmp_path / "new") == old

@@ -13,7 +13,7 @@ import pytest
 from kvstore.commands import CommandKind, later_kinds
 from kvstore.errors import ApiError
 from kvstore.pb import backup_pb2
-from kvstore.pb.command_pb2 import PACKING_ALLOWED, FormatCommand, PublishRequest
+from kvstore.pb.command_pb2 import FormatCommand, PublishRequest
 from kvstore.pb.rpc_pb2 import PutRequest, StatusRequest
 from kvstore.server import ApiContext
 from kvstore.server.services.backups import BackupService
@@ -171,12 +171,6 @@ async def test_the_estimate_is_repeated(context: ApiContext, peer, cause, monkey
 def test_the_grown_state_must_fit_the_quota_and_the_disk(quota_bytes, room_bytes, cure) -> None:
     found = obstacle(Estimate(1_000_000, 9_000_000, 8_500_000), quota_bytes, room_bytes)
     assert cure in found if cure else found is None
-
-
-async def test_the_previous_release_finds_what_it_reads(context: ApiContext) -> None:
-    own = context.store.published_members()[OWN]
-    assert own.predates_value_files and own.knows_journals and own.supports_stepping_aside
-    assert (own.packing, own.journal_format, own.etcd_patch) == (PACKING_ALLOWED, 6, 24)
 
 
 async def test_a_client_that_asks_for_an_old_backup_gets_no_new_one(context: ApiContext) -> None:

@@ -71,7 +71,7 @@ class Both:
         body = {"patience_ms": 600_000, "wait_ms": 0, "own": [], "functions": functions, "capacity": 100}
         real = json.loads((await self._request("poll", worker, **body)).text)
         found = await self.stand_in.poll("shop", worker, body)
-        assert found.keys() == real.keys() - {"outdated", "format"}  # the previous release reads this
+        assert found.keys() == real.keys()
         assert [found[name] for name in HINTS] == [real[name] for name in HINTS]
         return {name: real[name] for name in HINTS if real[name]}
 

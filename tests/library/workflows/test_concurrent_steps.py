@@ -11,7 +11,6 @@ import pytest
 from pydantic import SecretStr
 
 from quorumlog import NeedsAttention, Run
-from quorumlog._protocol.entries import FORMAT_FINGERPRINTS
 from tests.library.workflows.fingerprints import TICKS, VALUES
 from tests.library.workflows.operators import act, rerun
 from tests.library.workflows.world import World, outcome, run_for, running, virtually
@@ -134,23 +133,6 @@ async def test_an_operator_can_let_such_a_workflow_go_on(world: World) -> None:
         await act(world, "accept?")
         await asyncio.sleep(5)
     assert await world.status("1") == "succeed"
-
-
-@pytest.mark.parametrize("combine", [in_tasks, in_branches, in_a_loop])
-@pytest.mark.parametrize("in_digest", [True, False])
-@virtually
-async def test_a_journal_needs_a_new_worker_only_if_digests_confuse_its_steps(world, combine, in_digest):
-    async def one(n: int, run: Run) -> None:
-        await run.step(lambda name: None, f"{n}.pdf") if in_digest else await run.step(
-            lambda key: None, f"{n}.pdf"
-        )
-
-    async def archive(run: Run) -> None:
-        await combine(run, one, (1, 2))
-        await run.event("go")
-
-    await run_for(1, world, archive)
-    assert (world.state("1").format == FORMAT_FINGERPRINTS) == (not in_digest)
 
 
 SEATS = range(4)

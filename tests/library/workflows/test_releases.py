@@ -9,7 +9,7 @@ import pytest
 
 from coordinator.workflows.watchdog import UNSERVED_GRACE_S
 from quorumlog import NeedsAttention, Rejected, Run
-from quorumlog._protocol.entries import FORMAT_FINGERPRINTS
+from quorumlog._protocol.entries import FORMAT, FORMAT_FINGERPRINTS
 from quorumlog._protocol.release import RELEASE
 from quorumlog.workflows.worker import worker
 from tests.library.workflows.clients import connected, serving
@@ -49,13 +49,6 @@ async def test_who_gets_a_lease(world: World, caplog, named: dict[str, int], is_
     if not is_served:
         assert "the worker w1 of shop on h7 runs release" in reply.text and "install" in reply.text
         assert caplog.text.count("the worker w1 of shop on h7") == 1
-
-
-@virtually
-async def test_a_lease_from_a_node_of_the_previous_release_does_not_count(world: World) -> None:
-    await world.start()
-    await world.coordinator.workflows.heartbeats.renew("shop", "w1", 5_000, journal_format=5)
-    assert await start(world) == "busy"
 
 
 @virtually
@@ -107,12 +100,19 @@ async def test_a_journal_waits_for_a_worker_that_reads_its_format(world, monkeyp
         assert await world.status("1") == "succeed"
 
 
+async def fetch_one(run: Run) -> None:
+    await run.step(lambda name: None, "a.pdf")
+    await run.event("go")
+
+
+@pytest.mark.parametrize(
+    ("named", "answer"),
+    [({}, "busy"), ({"format": FORMAT_FINGERPRINTS - 1}, "busy"), ({"format": FORMAT}, "claimed")],
+)
 @virtually
-async def test_an_older_worker_does_not_get_such_a_journal_by_starting_it(world: World) -> None:
-    async with running(world, fetch_both) as flow:
+async def test_only_a_worker_that_reads_fingerprints_gets_a_journal_with_one(world, named, answer) -> None:
+    async with running(world, fetch_one) as flow:
         await flow.start("1")
         await asyncio.sleep(5)
-    await world.request(
-        "poll", json.dumps(SENDER | {"patience_ms": 5_000, "format": FORMAT_FINGERPRINTS - 1})
-    )
-    assert await start(world, "fetch_both") == "busy"
+    await world.request("poll", json.dumps(SENDER | {"patience_ms": 5_000, **named}))
+    assert await start(world, "fetch_one") == answer

@@ -6,14 +6,11 @@ import pytest
 
 from raft.pb import peer_pb2 as pb
 from raft.release import RELEASE
-from raft.transport import codec
 from raft.transport.outsiders import OutsiderKind
-from tests.raft.transport.members import heartbeat
-from tests.raft.transport.raw_stream import RawStream, hello
-from tests.support.raft.cluster import until
+from tests.raft.transport.raw_stream import RawStream
 
 
-@pytest.mark.parametrize("release", [0, RELEASE - 1, RELEASE, RELEASE + 1])
+@pytest.mark.parametrize("release", [RELEASE - 1, RELEASE, RELEASE + 1])
 async def test_a_neighbouring_release_is_accepted(start, ports, release):
     await start(2, ports)
     async with RawStream(ports[2]) as raw:
@@ -32,12 +29,11 @@ async def test_a_distant_release_is_refused_by_name(start, ports, caplog, releas
     assert not member.handler.handshakes and not member.handler.fatal
 
 
-async def test_a_handshake_that_lacks_what_the_previous_release_sends_is_refused(start, ports):
+async def test_a_member_that_names_no_release_is_refused(start, ports):
     await start(2, ports)
-    frame = pb.PeerFrame.FromString(codec.encode_handshake(hello(release=0)))
-    frame.handshake.answers_votes = False
     async with RawStream(ports[2]) as raw:
-        assert (await raw.say(frame.SerializeToString())).refusal == pb.REFUSAL_PROTOCOL_VERSION
+        reply = await raw.shake_hands(release=0)
+    assert reply.refusal == pb.REFUSAL_PROTOCOL_VERSION and "0.12 or earlier" in reply.text
 
 
 async def test_a_removed_member_of_a_distant_release_learns_of_its_removal(start, ports):
@@ -45,21 +41,3 @@ async def test_a_removed_member_of_a_distant_release_learns_of_its_removal(start
     member.transport.set_peers([], [1])
     async with RawStream(ports[2]) as raw:
         assert (await raw.shake_hands(release=RELEASE - 2)).refusal == pb.REFUSAL_REMOVED
-
-
-async def test_a_member_that_turns_out_to_be_outdated_is_not_heard_until_it_is_upgraded(start, ports):
-    outdated = set()
-    member = await start(2, ports, options={"outdated": outdated})
-    async with RawStream(ports[2]) as raw:
-        assert not (await raw.shake_hands(release=0)).refusal
-        outdated.add(1)
-        await raw.write(heartbeat(1, 2))
-        assert "too old" in (await raw.ending())[1]
-    async with RawStream(ports[2]) as raw:
-        assert (await raw.shake_hands(release=0)).refusal == pb.REFUSAL_PROTOCOL_VERSION
-    assert not member.handler.messages
-
-    async with RawStream(ports[2]) as raw:
-        assert not (await raw.shake_hands()).refusal
-        await raw.write(heartbeat(1, 2))
-        await until(lambda: member.handler.messages, "it is heard")

@@ -363,8 +363,7 @@ class FakeCoordinator:
             {name: value for name, value in each.items() if name not in ("calls", "timeline")}
             for each in self.transactions.values()
             if ("id" not in wanted or each["gid"] in wanted.getall("id"))
-            and wanted.get("status", each["status"])
-            in (each["status"], each.get("explanation", each)["status"])
+            and wanted.get("status", each["status"]) in (each["status"], each["explanation"]["status"])
             and wanted.get("type", each["type"]) == each["type"]
             and ("tag" not in wanted or wanted["tag"] in each["tags"])
             and ("attention" not in wanted or each["attention"])

@@ -335,7 +335,7 @@ class Resender:
     async def _check(self, requests: WorkflowRequests) -> None:
         try:
             restore = await requests.last_restore()
-        except TransactionError:  # the coordinator is down, paused, or on the previous release
+        except TransactionError:  # the coordinator is down or paused
             return
         if restore.id and restore.id != requests.known_restore:
             reopened = 0

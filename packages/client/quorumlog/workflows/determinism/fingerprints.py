@@ -19,7 +19,7 @@ from functools import cached_property, lru_cache
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
-from ..._protocol.entries import FINGERPRINT_START, Entry
+from ..._protocol.entries import FINGERPRINT_NEEDED, FINGERPRINT_START, Entry
 from ..introspection.functions import literals_in
 from ..introspection.shared_state import find_shared, nonlocal_names
 from ..migrations.digests import Digest
@@ -47,8 +47,8 @@ class Fingerprint(NamedTuple):
     fields: str
     """The concatenated tags (short hashes of the names) of the inputs and their fields."""
 
-    def encode(self, mark: str = FINGERPRINT_START) -> str:
-        return ",".join((mark, *self))
+    def encode(self) -> str:
+        return ",".join((FINGERPRINT_NEEDED, *self))
 
     @property
     def value_hashes(self) -> frozenset[str]:
