@@ -64,13 +64,28 @@ def parameters_of(function: Callable[..., Any], *, follow_wrapped: bool = True) 
     key = is_method, follow_wrapped
     if key not in cache:
         try:
-            signature = inspect.signature(
-                function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF
-            )
-        except ValueError:
-            signature = inspect.signature(lambda *args, **kwargs: None)
-        cache[key] = Parameters(signature)
+            cache[key] = Parameters(inspect.signature(function, follow_wrapped=follow_wrapped))
+        except Exception:  # usually an annotation that names an import under TYPE_CHECKING
+            parameters = Parameters(_lenient_signature(function, follow_wrapped=follow_wrapped))
+            # A forward reference holds its function, which the cache would therefore never release.
+            if _is_local(inspect.unwrap(function) if follow_wrapped else function):
+                return parameters
+            cache[key] = parameters
     return cache[key]
+
+
+def _lenient_signature(function: Callable[..., Any], *, follow_wrapped: bool) -> inspect.Signature:
+    """Return a signature with a forward reference for each annotation that cannot be evaluated."""
+    try:
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+    except ValueError:
+        return inspect.signature(lambda *args, **kwargs: None)
+
+
+def _is_local(function: object) -> bool:
+    """Return False only for a function that is defined once, in its module or in a class there."""
+    code = getattr(function, "__code__", None)
+    return code is None or "<locals>" in code.co_qualname
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
