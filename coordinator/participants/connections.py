@@ -25,6 +25,7 @@ import httptools
 
 from coordinator.participants.target import Address, Origin
 from quorumlog.keepalive import enable_keepalive
+from quorumlog.tls import client_context
 
 CONNECTIONS_MAX: Final = 512
 """The most connections to all participants together, including idle ones: half of the usual limit on open
@@ -203,8 +204,7 @@ class Connections:
         self._check_open()
         self._evict_idle()
         if origin.is_tls and self._tls is None:
-            self._tls = ssl.create_default_context()
-            self._tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA is enough
+            self._tls = client_context(trusts_system=True)
         try:
             address = await first_reachable(addresses, origin.port)
             # Let the event loop create the socket. If we passed one in and the peer closed the connection at

@@ -11,9 +11,10 @@ import os
 import ssl
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from ngrpc.tls.restrictions import UNRESTRICTED, Restrictions
+from quorumlog.tls import client_context
 
 logger = logging.getLogger(__name__)
 
@@ -65,6 +66,11 @@ class _Files(NamedTuple):
             return (error.filename,)
         return tuple((status.st_ino, status.st_mtime_ns, status.st_size) for status in stats)
 
+    def new_context(self, kind: type[ssl.SSLContext] = ssl.SSLContext) -> ssl.SSLContext:
+        if self.is_server:
+            return kind(ssl.PROTOCOL_TLS_SERVER)
+        return client_context(trusts_system=not self.authorities, kind=kind)
+
     def load_into(self, context: ssl.SSLContext) -> tuple[bytes, bytes]:
         """Load the files, and return the contents of `certificate` and `authorities`."""
         (self._load_server if self.is_server else self._load_client)(context)
@@ -74,9 +80,6 @@ class _Files(NamedTuple):
     def _load_client(self, context: ssl.SSLContext) -> None:
         if self.authorities:
             _load_authorities(context, self.authorities)
-        else:
-            context.load_default_certs()
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         if self.certificate:
             _load_certificate(context, self.certificate, self.key)
 
@@ -108,7 +111,7 @@ class _ReloadingContext(ssl.SSLContext):
     @classmethod
     def of(cls, files: _Files) -> _ReloadingContext:
         stamp = files.stamp()
-        context = cls(ssl.PROTOCOL_TLS_SERVER if files.is_server else ssl.PROTOCOL_TLS_CLIENT)
+        context = cast("_ReloadingContext", files.new_context(cls))
         context._pem = files.load_into(context)
         context._files, context._stamp = files, stamp
         return context
@@ -140,7 +143,7 @@ class _ReloadingContext(ssl.SSLContext):
             if stamp == self._stamp:
                 return
             self._stamp = stamp
-            fresh = ssl.SSLContext(self.protocol)
+            fresh = self._files.new_context()
             self._pem = self._files.load_into(fresh)
             fresh.set_alpn_protocols(self._protocols)
             self._newest = fresh

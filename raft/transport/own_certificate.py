@@ -10,6 +10,7 @@ import ssl
 from typing import Final, NamedTuple
 
 from ngrpc.tls.restrictions import Restrictions
+from quorumlog.tls import client_context
 
 _WRONG_PURPOSE: Final = "unsuitable certificate purpose"
 
@@ -37,13 +38,13 @@ def examine(certificate: str, key: str, authorities: str, restrictions: Restrict
 
 
 def _shake_hands(certificate: str, key: str, authorities: str, restrictions: Restrictions) -> OwnCertificate:
-    server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), client_context(trusts_system=False)
     client.check_hostname = False
     server.verify_mode = ssl.CERT_REQUIRED
+    server.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     for context in (server, client):
         context.load_cert_chain(certificate, key, password="")
         context.load_verify_locations(authorities)
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         restrictions.apply(context)
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     client_end = client.wrap_bio(to_client, to_server)

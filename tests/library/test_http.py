@@ -22,7 +22,7 @@ from quorumlog.io import BlockingIo, LoopIo, run, run_outside_loop
 from quorumlog.tls import TlsFiles
 from quorumlog.workflows.journal import connection
 from quorumlog.workflows.journal.connection import HttpTransport
-from tests.support.certificates import make_authority, make_certificate
+from tests.support.certificates import make_certificate, make_intermediate_authority, make_plain_authority
 from tests.support.endpoints import silent_endpoint
 from tests.support.ports import free_port
 
@@ -227,11 +227,11 @@ async def test_answers_that_are_none(
     assert (reply.status, reply.was_sent, problem in reply.text) == (0, True, True), reply
 
 
+@pytest.mark.parametrize("make_ca", [make_intermediate_authority, make_plain_authority])
 async def test_https_needs_a_certificate_that_the_system_trusts(
-    send: Send, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    send: Send, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, make_ca
 ) -> None:
-    make_authority(tmp_path, "root")
-    make_authority(tmp_path, "ca", "root")  # an intermediate CA is enough
+    make_ca(tmp_path)
     make_certificate(tmp_path, "server")
     tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     tls.load_cert_chain(tmp_path / "server.crt", tmp_path / "server.key")

@@ -289,6 +289,21 @@ def no_print_in_libraries(source: Source) -> Iterator[str]:
             yield f"{source.path}:{node.lineno}: a library prints"
 
 
+_CLIENT_CONTEXTS = {"create_default_context", "_create_unverified_context", "PROTOCOL_TLS_CLIENT"}
+
+
+def one_tls_context_for_clients(source: Source) -> Iterator[str]:
+    """A second way to build a context would accept other certificates than the first."""
+    is_product = source.layer in (*LAYERS, "ngrpc")
+    if not is_product or not source.is_python or source.path == "packages/client/quorumlog/tls.py":
+        return
+    names = [(node.lineno, node.attr) for node in _nodes(source, ast.Attribute)]
+    names += [(line, name) for line, _, name in _imports(source) if name]
+    for line, name in names:
+        if name in _CLIENT_CONTEXTS:
+            yield f"{source.path}:{line}: uses {name} instead of quorumlog.tls.client_context"
+
+
 _NOT_INSTALLED = re.compile(r"\b(docs|design)/[\w/-]+\.md|\bsetup\.sh\b|\b(bench|examples|tests)/\w")
 
 

@@ -30,6 +30,7 @@ RULES = [
     rules.no_code_from_data,
     rules.introspection_in_one_folder,
     rules.no_print_in_libraries,
+    rules.one_tls_context_for_clients,
     rules.messages_name_what_is_installed,
     rules.no_unfinished_work,
     rules.no_expired_markers(RELEASE - 1),

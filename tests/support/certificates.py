@@ -10,8 +10,19 @@ def make_authority(directory: Path, name: str = "ca", issuer: str = "") -> None:
     """Write NAME.crt and NAME.key. With `issuer`, it is an intermediate CA."""
     signed_by = ("-CA", f"{issuer}.crt", "-CAkey", f"{issuer}.key") if issuer else ()
     written = ("-out", f"{name}.crt", "-subj", f"/CN={name}")
-    usage = ("-addext", "keyUsage=digitalSignature,keyCertSign,cRLSign")  # Python requires it
+    usage = ("-addext", "keyUsage=digitalSignature,keyCertSign,cRLSign")  # Python's default needs it
     _openssl(directory, "req", "-x509", *_new_key(name), *written, *usage, *signed_by)
+
+
+def make_intermediate_authority(directory: Path) -> None:
+    """Write ca.crt and ca.key, signed by root.crt."""
+    make_authority(directory, "root")
+    make_authority(directory, "ca", "root")
+
+
+def make_plain_authority(directory: Path) -> None:
+    """Write ca.crt and ca.key with OpenSSL's defaults, which omit the extension keyUsage."""
+    _openssl(directory, "req", "-x509", *_new_key("ca"), "-out", "ca.crt", "-subj", "/CN=ca")
 
 
 def make_crl(directory: Path, name: str, *revoked: str, authority: str = "ca") -> None:

@@ -17,7 +17,7 @@ from ._protocol.answers import verdict
 from ._protocol.headers import merged
 from .io import Io, Stream
 from .names import host_named
-from .tls import ClientTls, handshake_failure
+from .tls import ClientTls, client_context, handshake_failure
 
 CONNECT_TIMEOUT_S: Final = 2.0
 """The timeout for each address of a host. It does not include the lookup."""
@@ -290,9 +290,7 @@ class HttpClient:
 
 @cache
 def _default_tls_context() -> ssl.SSLContext:
-    context = ssl.create_default_context()
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA is enough
-    return context
+    return client_context(trusts_system=True)
 
 
 def split_url(url: str) -> SplitResult:

@@ -1,4 +1,4 @@
-"""TLS for connections to the coordinator: the client's certificate files, and handshake diagnostics."""
+"""TLS for clients: the context that all layers use, certificate files, and handshake diagnostics."""
 
 from __future__ import annotations
 
@@ -14,6 +14,20 @@ type File = str | os.PathLike[str] | None
 _REJECTION: Final = re.compile(r"ALERT_(\w*CERTIFICATE\w*|UNKNOWN_CA|DECRYPT_ERROR|HANDSHAKE_FAILURE)")
 """The alerts with which a server aborts a handshake, before it has read any request."""
 _NOT_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
+
+
+def client_context(*, trusts_system: bool, kind: type[ssl.SSLContext] = ssl.SSLContext) -> ssl.SSLContext:
+    """Return a new TLS context of class `kind` for a client. Every connection uses one, so all accept the
+    same certificates. With `trusts_system`, it has the system's CAs, or those of SSL_CERT_FILE.
+
+    `ssl.create_default_context` would reject a CA without the extension keyUsage, such as one from
+    `openssl req -x509`.
+    """
+    context = kind(ssl.PROTOCOL_TLS_CLIENT)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA is enough
+    if trusts_system:
+        context.load_default_certs()
+    return context
 
 
 class TlsFiles(NamedTuple):
@@ -71,10 +85,7 @@ def _context(
     """
     if bool(cert) != bool(key):
         raise ValueError(f"{cert or key}: a certificate and its key must be given together")
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate CA is enough
-    if system:
-        context.load_default_certs()
+    context = client_context(trusts_system=system is not None)
     try:
         if cacert:
             context.load_verify_locations(cacert)

@@ -13,7 +13,11 @@ import pytest
 
 from coordinator.participants import connections as module
 from coordinator.participants.connections import Broken, Connections, NoConnection, NotHttp, Origin, calls_max
-from tests.support.certificates import make_authority, make_certificate
+from tests.support.certificates import (
+    make_certificate,
+    make_intermediate_authority,
+    make_plain_authority,
+)
 
 REQUEST = b"GET / HTTP/1.1\r\nHost: test\r\n\r\n"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
@@ -135,9 +139,9 @@ async def test_over_tls_an_early_answer_does_not_delay_other_requests(
     pool.close()
 
 
-async def test_an_intermediate_ca_of_the_system_is_enough(tmp_path, pool, serve, monkeypatch):
-    make_authority(tmp_path, "root")
-    make_authority(tmp_path, "ca", "root")
+@pytest.mark.parametrize("make_ca", [make_intermediate_authority, make_plain_authority])
+async def test_any_ca_of_the_system_is_enough(tmp_path, pool, serve, monkeypatch, make_ca):
+    make_ca(tmp_path)
     make_certificate(tmp_path, "server")
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.crt"))
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
