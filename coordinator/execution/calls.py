@@ -172,6 +172,8 @@ class Calls:
             digest,
             transaction.fingerprint_hash,
         )
+        if key.op == "compensate":
+            request.is_action_done = transaction.is_done(CallKey(key.branch_id, "action"))
         request.is_idempotent = not (branch and branch.check_back)
         # Retry a non-idempotent call on a new connection. If the retry failed on a stale connection, the
         # check-back that follows could report the refusal of an earlier attempt.

@@ -18,6 +18,7 @@ from coordinator.execution import message_attempts, reused_ids
 from coordinator.models import Model
 from coordinator.transaction import TWO_PHASE, Call, CallKey, CallStatus, Options, Result, Transaction
 from quorumlog._protocol.answers import CONFLICT, LOST_BRANCH
+from quorumlog._protocol.grpc_calls import method_of
 from quorumlog._protocol.hints import tx_command
 from quorumlog._protocol.refusals import Refusal
 
@@ -159,10 +160,19 @@ def _describe_loss(transaction: Transaction, key: CallKey) -> str:
     """Return the error and recovery steps for a participant whose database lost a branch's first phase."""
     first_phase = "try" if transaction.model == "tcc" else "prepared transaction"
     done = tx_command("done", "ID", str(key), options="--reason TEXT")
-    return (
+    loss = (
         f"{key}: {LOST_BRANCH}: the participant's database does not have the {first_phase}, as can happen"
         f" after a failover or restore of that database. Apply the branch's work by hand and run `{done}`"
     )
+    if transaction.model != "tcc":
+        return loss
+    is_grpc = method_of(transaction.url(key))
+    remedy = (
+        "give the method `require_try=False`"
+        if is_grpc
+        else "redirect the call to its URL with `?require_try=0`"
+    )
+    return f"{loss}. If the try has no barrier in that database, {remedy} instead"
 
 
 def clear_conflict(transaction: Transaction, key: CallKey) -> None:

@@ -16,6 +16,7 @@ from quorumlog._protocol.redeliveries import (
     ACTION_DONE,
     CAN_LOOK_UP_PARAMETER,
     LOOKED_UP_OPS,
+    NEEDS_TRY_PARAMETER,
     RESTORED_PARAMETER,
 )
 from quorumlog._protocol.refusals import Refusal
@@ -32,6 +33,8 @@ def add_parameters(request: Request, transaction: Transaction) -> None:
             request.digest, request.extra_parameters = transaction.earlier_digest, {ACTION_DONE: "1"}
         return
     request.extra_parameters = more = {CAN_LOOK_UP_PARAMETER: "1"} if transaction.can_look_up else {}
+    if transaction.needs_tries and request.op == "confirm":
+        more[NEEDS_TRY_PARAMETER] = "1"
     if transaction.restored_unix_s and not (request.op == "compensate" and _is_full_rollback(transaction)):
         more[RESTORED_PARAMETER] = str(transaction.restored_unix_s)
 

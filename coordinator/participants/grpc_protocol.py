@@ -39,7 +39,9 @@ def build_request(request: Request, method: str, keys: Keys) -> tuple[bytes, Met
     if request.fingerprint_hash:
         params[fingerprints.PARAMETER] = request.fingerprint_hash
     params.update(request.extra_parameters or ())
-    metadata = to_metadata(method, params, request.headers, message, keys)
+    metadata = to_metadata(
+        method, params, request.headers, message, keys, is_action_done=request.is_action_done
+    )
     metadata += (("x-quorumlog-epoch", str(request.epoch)), ("x-quorumlog-attempt", str(request.attempt)))
     return message, metadata
 

@@ -23,7 +23,7 @@ from coordinator.transaction import Result
 from quorumlog._protocol import fingerprints, payload_digests, redeliveries
 from quorumlog._protocol.answers import UNCLEAR, parse_result, verdict
 from quorumlog._protocol.grpc_calls import method_of
-from quorumlog._protocol.headers import check_headers, merged
+from quorumlog._protocol.headers import check_headers
 from quorumlog._protocol.payloads import Payload, as_bytes
 from quorumlog._protocol.signing import Keys, signature_headers
 
@@ -74,6 +74,8 @@ class Request:
     compares it instead of the digest if it has stored one too."""
     extra_parameters: Mapping[str, str] | None = None
     """Additional query parameters that let the barrier recognize an earlier attempt."""
+    is_action_done: bool = False
+    """For a compensation: whether its action is done, so that it must run even without a record of that."""
     is_idempotent: bool = True
     """Whether the call can safely be resent. False if the step has a check-back URL to query first."""
     needs_new_connection: bool = False
@@ -156,11 +158,16 @@ def build_request(request: Request, target: Target, keys: Keys = ()) -> bytes:
             )
             call += "".join(f"&{name}={_quote(value)}" for name, value in query.items())
             extra_lines = "".join(f"{name}: {value}\r\n" for name, value in extra_headers.items())
+        if request.is_action_done and not keys:
+            call += f"&{redeliveries.ACTION_DONE}=1"
         if not target.query.endswith(call):  # after a redirect, the query may already have it
             path += f"{'&' if target.query else '?'}{call}"
     method, length = ("POST", f"Content-Length: {len(body)}\r\n") if request.is_post() else ("GET", "")
     if keys:
-        headers = merged(headers, signature_headers(keys, method, f"//{target.authority}{path}", {}, body))
+        url = f"//{target.authority}{path}"
+        signature = signature_headers(keys, method, url, {}, body, is_action_done=request.is_action_done)
+        extra_lines += "".join(f"{name}: {value}\r\n" for name, value in signature.items())
+        headers = {name: value for name, value in headers.items() if name.lower() not in signature}
     head = (
         f"{method} {path} HTTP/1.1\r\n"
         f"Host: {target.authority}\r\n"

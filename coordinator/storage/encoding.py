@@ -232,6 +232,8 @@ def encode_request(transaction: Transaction) -> bytes:
     for name in ("payload_digest", "fingerprint_hash", "canonical_digest", "canonical_payload_digest"):
         if value := getattr(transaction, name):
             request[name] = value
+    if transaction.needs_tries:
+        request["needs_tries"] = True
     if transaction.trace:
         request |= trace_fields(transaction.trace)
     return encode(request)
@@ -369,6 +371,7 @@ def transaction_from(
         canonical_digest=request.get("canonical_digest", ""),
         canonical_payload_digest=request.get("canonical_payload_digest", ""),
         fingerprint_hash=request.get("fingerprint_hash", ""),
+        needs_tries=request.get("needs_tries", False),
         effects=_effects(state),
     )
     return old_records.complete(transaction)

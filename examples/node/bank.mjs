@@ -48,11 +48,11 @@ const undoDeposit = (db, { account, euros }) => addToBalance(db, account, -euros
 
 /** Returns the handler for an action or a compensation whose work is `work(db, payload)`. */
 function participant(work) {
-  return (query, body) => {
+  return (query, body, headers) => {
     const call = parseCall(query);
     // TCC's operations need more cases than this barrier has.
     if (!["action", "compensate"].includes(call.op)) throw new BadRequest("op must be action or compensate");
-    const actionDone = query.get("action_done") === "1";
+    const actionDone = query.get("action_done") === "1" || "x-quorumlog-action-done" in headers;
     // The invalid payload of a message is not refused, since the next deploy may know it.
     const Invalid = call.trans_type === "msg" ? BadRequest : Refused;
     return handleCall(call, (db) => work(db, parsePayload(body, ["account"], Invalid)), { actionDone });
@@ -173,7 +173,7 @@ async function respondTo(request) {
     const url = new URL(request.url, ownUrl);
     const handler = routes[`${request.method} ${url.pathname}`];
     if (!handler) return { status: 404, body: { message: "no such route" } };
-    return await handler(url.searchParams, await readBody(request));
+    return await handler(url.searchParams, await readBody(request), request.headers);
   } catch (error) {
     if (error instanceof BadRequest) return { status: 400, body: { message: error.message } };
     if (error instanceof Refused) return { status: 409, body: { message: error.message } };

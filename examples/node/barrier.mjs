@@ -42,7 +42,9 @@ export function handleCall(call, work, { actionDone = false } = {}) {
       if (reason === "refused") throw new Refused(JSON.parse(answer));
       return { status: 200, body: JSON.parse(answer) };
     }
-    if (call.op === "compensate" && !isDone(rows.action)) return { status: 200, body: null };
+    // An action that is done may have no row, for example if an operator did it by hand.
+    const hasNothingToUndo = call.op === "compensate" && !isDone(rows.action) && !actionDone;
+    if (hasNothingToUndo) return { status: 200, body: null };
     if (call.op === "action" && actionDone) throw new Refused("the barrier has no record of this action");
 
     await db.query("SAVEPOINT work");

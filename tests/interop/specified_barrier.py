@@ -79,9 +79,12 @@ class SpecifiedBarrier:
                 return session.end("ROLLBACK", 409, f"too late, after {_UNDONE_BY[op]}")
             if not is_new:
                 return session.end("ROLLBACK", 409 if reasons[op] == "refused" else 200, answers[op])
-            if op in _ROWS and reasons[_ROWS[op][0]] != _ROWS[op][0]:
+            if op == "confirm" and query.get("require_try") != "0" and reasons.get("try") != "try":
+                return session.end("ROLLBACK", 409, "lost branch")
+            is_action_done = query.get("action_done") == "1"
+            if op in _ROWS and not is_action_done and reasons[_ROWS[op][0]] != _ROWS[op][0]:
                 return session.end("COMMIT", 200)
-            if op not in _ROWS and query.get("action_done") == "1":
+            if op not in _ROWS and is_action_done:
                 return session.end("ROLLBACK", 409, "the barrier has no record of this action")
             session.cursor.execute("SAVEPOINT work")
             try:

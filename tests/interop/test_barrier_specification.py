@@ -80,14 +80,14 @@ def test_the_table_is_that_of_the_library():
 @pytest.mark.parametrize(
     ("trans_type", "calls"),
     [
-        ("saga", "action action! action? compensate compensate!"),
+        ("saga", "action action! action? compensate compensate! compensate?"),
         ("tcc", "try try! confirm cancel"),
         ("msg", "action action!"),
         ("saga", "then then! then?"),
     ],
 )
 def test_any_three_calls_are_answered_as_by_the_library(service, trans_type, calls):
-    """With `!` the work refuses, and with `?` the call only asks for a recorded result."""
+    """With `!` the work refuses, and with `?` the call says that the action is done."""
 
     def library(query, work):
         status, body, _ = answer_call(service.server.connect, work, query, b"{}")
@@ -102,7 +102,7 @@ def test_any_three_calls_are_answered_as_by_the_library(service, trans_type, cal
         return responses, service.ledger()
 
     for sequence in product(calls.split(), repeat=3):
-        if sequence[0] != "confirm":  # its try has succeeded before
+        if sequence[0] != "confirm" or "try" not in " ".join(sequence):  # no try follows its confirm
             assert story(service.barrier.call, sequence) == story(library, sequence), sequence
 
 

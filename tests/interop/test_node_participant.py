@@ -309,6 +309,12 @@ async def test_a_lost_connection_is_no_refusal(bank):
     assert (await call, bank.balances()) == ((200, {"balance": 7}), {"alice": 7, "bob": 10})
 
 
+async def test_an_action_that_was_done_by_hand_is_compensated_once(bank):
+    for _ in range(2):
+        assert await bank.call("/undo_withdraw", "compensate", action_done=1) == (200, {"balance": 13})
+    assert (await bank.call("/withdraw", "action"))[0] == 409
+
+
 async def test_bad_requests_change_nothing(bank):
     payloads = [None, {"euros": 3}, {"account": "a\0", "euros": 3}]
     payloads += [{"account": "alice", "euros": euros} for euros in (-3, 0.5, "3")]

@@ -98,12 +98,38 @@ def test_calls_that_cannot_be_refused_are_retried_until_they_succeed(bank: Bank,
     assert bank.rows() == rows | {op}
 
 
-def test_a_confirm_runs_unless_its_try_is_known_to_be_lost(bank: Bank) -> None:
-    assert bank.call("confirm", kind="tcc", gid="plain") == "answers 1"
-    query = {"gid": "g", "trans_type": "tcc", "branch_id": "01", "op": "confirm", "require_try": "1"}
-    with pytest.raises(Refused, match="lost branch"):
-        Barrier.from_query(query).call(bank.connect, lambda cursor: None)
-    assert bank.call("confirm", kind="tcc").startswith("no: lost branch"), "every process knows it now"
+@pytest.mark.parametrize("before", ["", "action", "action refuses"])
+def test_a_compensation_runs_once_if_its_action_is_said_to_be_done(bank: Bank, before: str) -> None:
+    run(bank, before)
+    runs = []
+    for _ in range(2):
+        Barrier("g", "saga", "01", "compensate", action_done=True).call(bank.connect, runs.append)
+    assert len(runs) == 1
+    assert bank.call("action") == "no: too late, after compensate"
+
+
+def confirm(bank: Bank, **parameters: str) -> str:
+    query = {"gid": "g", "trans_type": "tcc", "branch_id": "01", "op": "confirm", **parameters}
+    try:
+        return str(Barrier.from_query(query).call(bank.connect, lambda cursor: "confirmed"))
+    except Refused as refusal:
+        return str(refusal).partition(":")[0]
+
+
+@pytest.mark.parametrize("before", ["", "try refuses", "try fails"])
+def test_a_confirm_needs_its_try_until_it_says_otherwise(bank: Bank, before: str) -> None:
+    run(bank, before, kind="tcc")
+    assert [confirm(bank), confirm(bank)] == ["lost branch"] * 2
+    assert [confirm(bank, require_try="0"), confirm(bank)] == ["confirmed"] * 2
+
+
+def test_a_block_from_before_the_upgrade_needs_no_try_unless_it_asks_for_one(bank: Bank) -> None:
+    old = {"quorumlog_digest": "0123abcd"}
+    assert confirm(bank, **old, gid="old") == "confirmed"
+    assert confirm(bank, **old, gid="asks", require_try="1") == "lost branch"
+    assert confirm(bank, **old, quorumlog_needs_try="1") == "lost branch"
+    assert confirm(bank, **old) == "lost branch", "a member of the previous release may make the retry"
+    assert confirm(bank, **old, quorumlog_needs_try="1", require_try="0") == "confirmed"
 
 
 @pytest.mark.parametrize(("tried", "confirmed"), [("a", "b"), ("a", "aa"), ("a", "ab"), ("ab", "b")])
@@ -112,7 +138,7 @@ def test_a_confirm_may_use_its_barrier_otherwise_than_the_try(
 ) -> None:
     sources = {name: partial(sqlite3.connect, tmp_path / name) for name in "ab"}
     for op, databases in (("try", tried), ("confirm", confirmed)):
-        barrier = Barrier("g", "tcc", "01", op)
+        barrier = Barrier("g", "tcc", "01", op, require_try=False)
         for name in databases:
             create_table(sources[name])
             assert barrier.call(sources[name], lambda cursor: "done") == "done"

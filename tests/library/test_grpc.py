@@ -8,7 +8,7 @@ import sys
 from base64 import b64decode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import grpc
 import pytest
@@ -159,6 +159,27 @@ async def test_work_that_reports_an_error_is_not_committed(kind, bank, tmp_path)
         assert await call(address, "g2", "action") == START - 30
 
 
+@pytest.mark.parametrize(("sent", "required"), [(None, None), (SECRET, None), (SECRET, SECRET)], ids=range(3))
+async def test_a_compensation_runs_if_its_action_is_done_and_a_confirm_needs_its_try(
+    bank, tmp_path, sent, required
+):
+    participants = Participants(AllowList(["127.0.0.1"]), signing_keys=lambda: configured_keys(sent))
+    await participants.start()
+    interceptors = [grpc_signature_interceptor()]
+    async with service(
+        "threads", bank.connect, tmp_path, interceptors=interceptors, secret=required
+    ) as address:
+        payload = pb.Moves(amounts=[3]).SerializeToString()
+        request = Request(f"{address}/bank.Bank/Move", "g", "saga", "01", "compensate", payload, {}, 20, 1, 1)
+        confirm = replace(
+            request, gid="h", op="confirm", digest="0123abcd", extra_parameters={"quorumlog_needs_try": "1"}
+        )
+        requests = request, replace(request, gid="done", is_action_done=True), confirm
+        results = [(await participants.call(each)).result for each in requests]
+        await participants.close()
+    assert (results, bank.balance()) == ([Result.DONE, Result.DONE, Result.REFUSED], START + 3)
+
+
 @pytest.mark.parametrize("kind", KINDS)
 async def test_signed_calls(kind, bank, tmp_path):
     async def answer(address, secret, op="action", method="Move"):
@@ -194,7 +215,7 @@ async def abandoned_call(bank, tmp_path, op, account=None):
     began, ended, may_end = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
     class Slow(bank_services.BankServicer):
-        @grpc_participant(engine)
+        @grpc_participant(engine, require_try=False)
         async def Move(self, connection, request, context):
             assert not began.is_set(), "the work runs once"
             context.add_done_callback(lambda _: ended.set())

@@ -237,4 +237,4 @@ async def test_other_clusters_send_no_further_parameter(kind: str, cluster: str)
             transfers.world.node.wall_clock_ahead_ms = REDELIVERY_S * 1000
         assert await transfers.deliver(FIRST) == "succeed"
         names = {name for query in transfers.queries for name in query if name.startswith("quorumlog")}
-        assert names <= {"quorumlog_digest", "quorumlog_fingerprint", "quorumlog_step"}
+        assert names <= {"quorumlog_digest", "quorumlog_fingerprint", "quorumlog_step", "quorumlog_needs_try"}

@@ -21,7 +21,13 @@ from standardwebhooks import Webhook
 import quorumlog
 from quorumlog import Barrier, NotVerified, answer_call, answer_check_back, sign_call, verify_call, xa_branch
 from quorumlog._protocol.answers import verdict
-from quorumlog._protocol.signing import MODE_VARIABLE, PREFIX_VARIABLE, SECRET_VARIABLE
+from quorumlog._protocol.signing import (
+    MODE_VARIABLE,
+    PREFIX_VARIABLE,
+    SECRET_VARIABLE,
+    parse_secrets,
+    signature_headers,
+)
 from tests.library.bank import START, Bank
 from tests.library.web import FRAMEWORKS, Request, ask_aiohttp, ask_asgi, ask_django, ask_flask, set_up_django
 from tests.support import ROOT
@@ -103,6 +109,27 @@ def test_a_changed_call_is_rejected(change: Any, reason: str) -> None:
 def test_a_malformed_header_is_rejected(name: str, value: str) -> None:
     with pytest.raises(NotVerified):
         verify(CALL._replace(headers=(signed(CALL).headers or {}) | {name: value}))
+
+
+def test_only_its_sender_can_say_that_the_action_of_a_compensation_is_done(bank: Bank) -> None:
+    call, name = CALL._replace(query=QUERY.replace("action", "compensate")), "x-quorumlog-action-done"
+
+    def sign(request: Request) -> dict[str, str]:
+        url = f"{request.path}?{request.query}"
+        return signature_headers(parse_secrets(SECRET), "POST", url, {}, b"3", is_action_done=True)
+
+    headers = sign(call)
+    assert headers["webhook-id"] == id_of(call)
+    assert verify(call._replace(headers=headers))["action_done"] == "1"
+    assert "action_done" not in verify(signed(call))
+    as_in_the_manual = {"webhook-id": f"done_{id_of(call)}", "webhook-signature": headers[name]}
+    assert Webhook(SECRET).verify(b"3", headers | as_in_the_manual) == 3
+    for wrong in ("", "1", headers["webhook-signature"], sign(CALL)[name]):
+        with pytest.raises(NotVerified, match=f"signed without {name}"):
+            verify(call._replace(headers=headers | {name: wrong}))
+
+    answer_call(bank.connect, take, parse_qs(call.query), b"3", headers=headers)  # it has no secret
+    assert bank.balance() == START - 3
 
 
 def test_the_order_of_names_does_not_count_but_that_of_repeated_values_does() -> None:

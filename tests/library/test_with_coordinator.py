@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from coordinator.api import dtm
+from coordinator.transaction import CallKey
 from quorumlog import (
     AlreadyCommitted,
     Found,
@@ -22,6 +23,7 @@ from quorumlog import (
     Rejected,
     RolledBack,
     RollingBack,
+    Saga,
     Stopped,
     Tcc,
     Xa,
@@ -59,6 +61,20 @@ async def test_a_saga_that_is_still_being_rolled_back(town: Town, monkeypatch: p
     with pytest.raises(RollingBack, match="being rolled back: not enough money"):
         await asyncio.to_thread(town.client.run, town.saga(30, START + 1))
     assert town.bank.balance() == START - 30
+
+
+async def test_only_a_step_that_is_done_is_compensated_without_a_record(town: Town) -> None:
+    """The first action has no barrier, the second is done by hand, and the third never arrives."""
+    saga, nowhere, give = Saga(gid="g"), f"{town.url}/nowhere", f"{town.url}/give"
+    for action, amount in ((f"{town.url}/plain", 1), (nowhere, 2), (nowhere, 4)):
+        saga.step(action, compensate=give, payload=amount)
+    await asyncio.to_thread(town.client.submit, saga)
+    await town.wait_for_failure("g", CallKey("02", "action"))
+    await town.coordinator.repair("g", CallKey("02", "action"), "done", "ada", "by hand")
+    await town.wait_for_failure("g", CallKey("03", "action"))
+    await town.coordinator.roll_back("g", "ada")
+    assert not (await town.coordinator.wait("g", 60)).may_be_committed
+    assert town.bank.balance() == START + 1 + 2
 
 
 async def test_a_saga_that_an_operator_stops(town: Town) -> None:
@@ -197,4 +213,9 @@ async def test_a_lost_try_needs_attention_at_once(town: Town) -> None:
         while not (why := (await town.coordinator.get("g")).attention()):  # noqa: ASYNC110 - no event tells
             await asyncio.sleep(0.01)
     assert "database does not have the try" in why and "tx done ID 01/confirm" in why
-    assert town.bank.balance() == START
+    assert town.bank.balance() == START and "?require_try=0" in why
+    await town.coordinator.repair(
+        "g", CallKey("01", "confirm"), "redirect", "ada", "why", f"{town.url}/take?require_try=0"
+    )
+    assert (await town.coordinator.wait("g", 60)).has_succeeded
+    assert town.bank.balance() == START - 30

@@ -13,6 +13,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from coordinator.acks import Ack
+from coordinator.transaction import CallKey
 from kvstore.store import Store
 from quorumlog import (
     Refused,
@@ -24,6 +25,10 @@ from quorumlog import (
 from tests.library.bank import START, Bank
 from tests.support.coordinator.real import coordinator_on
 from tests.support.coordinator.serving import SETTINGS, ApiServer
+
+
+async def _succeed(request: web.Request) -> web.Response:
+    return web.json_response({})
 
 
 class Town:
@@ -59,6 +64,7 @@ class Town:
                 web.post("/take", self.moves(-1)),
                 web.post("/give", self.moves(1)),
                 web.post("/keep", self.moves(0)),
+                web.post("/plain", _succeed),
                 web.get("/check", aiohttp_check_back(self.bank.connect)),
             ]
         )
@@ -85,6 +91,11 @@ class Town:
     async def wait_for_balance(self, balance: int) -> None:
         async with asyncio.timeout(20), self.moved:
             await self.moved.wait_for(lambda: self.bank.balance() == balance)
+
+    async def wait_for_failure(self, gid: str, key: CallKey) -> None:
+        async with asyncio.timeout(60):
+            while not (await self.coordinator.get(gid)).call(key).failures:  # noqa: ASYNC110 - no event tells
+                await asyncio.sleep(0.01)
 
     def saga(self, *amounts: int) -> Saga:
         saga = Saga(request_timeout_s=1, retry_interval_s=1)

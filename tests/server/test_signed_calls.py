@@ -132,6 +132,26 @@ async def test_a_restore_changes_no_webhook_id(service: Service, monkeypatch: py
             check_last_call()
 
 
+async def test_what_barriers_are_told_changes_no_webhook_id(service: Service) -> None:
+    def check_last_call(parameter: str) -> None:
+        call_id, query = service.last
+        assert query.pop(parameter) == "1"
+        assert (
+            call_id == sign_call("POST", f"/do?{urlencode(query)}", b"", signing_secret=SECRET)["webhook-id"]
+        )
+
+    do = f"{service.url}/do"
+    async with asyncio.timeout(60), Coordinator(service.coordinator, signing_secret=SECRET) as client:
+        with pytest.raises(RolledBack):
+            await client.run(Saga().step(do, compensate=do).step(f"{service.url}/refuse"))
+        await service.expect("POST saga action", "POST saga compensate")
+        check_last_call("action_done")
+        async with client.tcc() as tries:
+            await tries.call(do)
+        await service.expect("POST tcc try", "POST tcc confirm")
+        check_last_call("quorumlog_needs_try")
+
+
 async def test_the_calls_of_each_kind_of_transaction_are_signed(service: Service) -> None:
     do = f"{service.url}/dö it?shop=a+b&shop=&x"
     async with asyncio.timeout(60), Coordinator(service.coordinator, signing_secret=SECRET) as client:

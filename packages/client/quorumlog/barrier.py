@@ -17,12 +17,13 @@ transaction as the work, so they commit atomically.
     compensate, cancel  action done                 runs the work                   done, with its result
                         action refused              succeeds without the work       done
                         no action                   succeeds without the work       done; action blocked
+                        either, with `action_done`  runs the work                   done, with its result
                         done                        returns the recorded result
                         the work refuses or fails   rolls back, fails               nothing: retry
     confirm, and the    not done                    runs the work                   done, with its result
     steps of a message  done                        returns the recorded result
                         the work refuses or fails   rolls back, fails               nothing: retry
-    confirm             try known but missing       refuses: the branch is lost     try lost
+    confirm             try not done                refuses: the branch is lost     try lost
     confirm, cancel     opposite decision done      refuses: a conflict             nothing
     local transaction   as for an action            as for an action                as for an action
     of a message
@@ -58,13 +59,10 @@ replicated in order, the standby then has the original commit too.
 from __future__ import annotations
 
 import json
-import logging
 import time
 from collections.abc import Awaitable, Mapping
-from functools import cache
 from typing import Any, Final, NamedTuple, overload
 
-from . import recent_tries
 from ._protocol import fingerprints, payload_digests, redeliveries, starts, step_rows
 from ._protocol.answers import CONFLICT, LOST_BRANCH, NO_RECORD
 from ._protocol.identity import Identity, Match
@@ -86,7 +84,7 @@ ANSWER_BYTES_MAX: Final = 65_535
 """The maximum JSON size of a result, which is the limit of a MySQL TEXT column."""
 
 REQUIRE_TRY: Final = "require_try"
-"""The query parameter in a confirm's URL declaring that its try has a barrier in the same database."""
+"""A query parameter for a confirm's URL: 0 declares that its try has no barrier in the same database."""
 
 KEEP_S: Final = 90 * 24 * 3600
 
@@ -133,10 +131,11 @@ class Barrier:
     """Makes one request to a participant idempotent, by recording it in the same transaction as its work.
 
     * A duplicate returns the recorded result, and does not run the work again.
-    * A compensation whose action never ran succeeds, and does not run its work.
+    * A compensation whose action never ran succeeds, and does not run its work. But if the caller says that
+      the action is done, by hand for example, the work runs.
     * An action that arrives after its compensation is refused.
     * A cancel after a confirm is refused, and so is a confirm after a cancel.
-    * A confirm is refused if the database is known to have lost its try.
+    * A confirm is refused unless its try is recorded as done, or its URL has `?require_try=0`.
     * A call is refused if its id was used before with another payload, and the earlier work is not undone.
 
     The records are rows in your own database's `dtm_barrier` table, which `create_table` creates.
@@ -156,6 +155,7 @@ class Barrier:
         op: str,
         *,
         action_done: bool = False,
+        require_try: bool = True,
         digest: str = "",
         fingerprint_hash: str = "",
         canonical_digest: str = "",
@@ -168,8 +168,10 @@ class Barrier:
             branch_id: The id of the branch, such as "01", up to 128 characters.
             op: The operation, such as "action", "compensate", "try", "confirm" or "cancel", up to 45
                 characters.
-            action_done: Whether the caller knows that the action succeeded. If so, a compensation runs even
-                if `forget` has deleted the action's row, and the action itself never runs again.
+            action_done: Whether the caller knows that the action is done. If so, a compensation runs even
+                without a record of that, and the action itself never runs again.
+            require_try: Whether a confirm is refused without its try. Pass False if the try has no barrier in
+                the same database.
             digest: The `quorumlog_digest` query parameter, which distinguishes two uses of a `gid`. By
                 default, every call with this `gid` belongs to the same transaction.
             fingerprint_hash: The optional `quorumlog_fingerprint` query parameter. If both uses have one, it
@@ -195,7 +197,8 @@ class Barrier:
         self._branch_id = check_name("branch_id", branch_id, 128)
         self._op = check_name("op", op, 45)
         self._is_action_done = action_done
-        self._requires_try = False
+        self._requires_try = require_try
+        self._tolerates_missing_try = False
         self._can_look_up = False
         self._restored_unix_s = 0
         self._step_label = ""
@@ -237,11 +240,16 @@ class Barrier:
         barrier = cls(
             *(gid, trans_type, branch_id, op),
             action_done=parameter(query, ACTION_DONE) == "1",
+            require_try=parameter(query, REQUIRE_TRY) != "0",
             digest=parameter(query, payload_digests.PARAMETER),
             fingerprint_hash=parameter(query, fingerprints.PARAMETER),
             canonical_digest=parameter(query, starts.CANONICAL_PARAMETER),
         )
-        barrier._requires_try = parameter(query, REQUIRE_TRY) == "1"
+        if op == "confirm" and barrier._digest:
+            # A block that began before the upgrade may rely on a try without a barrier. Its confirm has a
+            # digest like all of our coordinator's, but neither parameter: release 0.13 needs this.
+            names = REQUIRE_TRY, redeliveries.NEEDS_TRY_PARAMETER
+            barrier._tolerates_missing_try = not any(parameter(query, name) for name in names)
         barrier._can_look_up = parameter(query, redeliveries.CAN_LOOK_UP_PARAMETER) == "1"
         barrier._restored_unix_s = _unix_time(query, redeliveries.RESTORED_PARAMETER)
         if trans_type == "workflow":
@@ -267,7 +275,7 @@ class Barrier:
 
         Raises:
             Refused: `work` refused (now or on the first call), the compensation or the opposite decision
-                arrived first, the try was lost, or the id was used before with a different payload. Respond
+                arrived first, the try is missing, or the id was used before with a different payload. Respond
                 with 409 and the message in the body.
             Exception: Anything else that `work` or the database raises. Respond with 500: the coordinator
                 retries, and nothing takes effect twice.
@@ -283,11 +291,9 @@ class Barrier:
         if row.reason == REFUSED:
             raise Refused(json.loads(row.answer))
         if row.reason == _LOST:
-            raise Refused(f"{LOST_BRANCH}: this database has lost the try")
+            raise Refused(f"{LOST_BRANCH}: this database has lost the try, or never had it")
         if row.reason != self._op:
             raise Refused(f"too late, after {row.reason}")
-        if self._op == "try":
-            recent_tries.add(database, self._key("try"))
         self._use_count += 1
         return from_stored(row.answer, Any if returns is UNKNOWN else returns)
 
@@ -439,7 +445,8 @@ class Barrier:
         try:
             rows = await self._select_rows(database)
         except IdReused as error:
-            if self._op in _COMPENSATES and (not error.refusal.work_stands or self._trans_type == "workflow"):
+            has_work = error.refusal.work_stands or self._is_action_done
+            if self._op in _COMPENSATES and (not has_work or self._trans_type == "workflow"):
                 return _Row(self._op)  # a no-op: the action was refused for the same reason
             return self._id_reused_row(str(error))
         if refusal := self._other_attempt_refusal(rows) or await self._list_steps(database):
@@ -456,20 +463,19 @@ class Barrier:
             return self._id_reused_row(refusal)
         await database.restart()  # safe: a row inserted concurrently makes our own insert fail
         await database.limit_lock_waits()
-        if self._op == "confirm" and await self._detect_lost_try(database, rows.get("try")):
+        if self._op == "confirm" and await self._lacks_try(database, rows.get("try")):
             return _Row(_LOST)
         if self._op == "cancel" and "confirm" not in rows:
             await self._insert(database, "confirm", _Row(self._op))
-        action = _COMPENSATES.get(self._op)
-        if action is not None and action not in rows and self._is_action_done:
-            rows[action] = _Row(action)
-            await self._insert(database, action, rows[action])  # a late duplicate must not run again
-        if action is not None and (action not in rows or rows[action].reason != action):
-            if action not in rows:
-                await self._insert(database, action, _Row(self._op))
-            await self._insert(database, self._op, _Row(self._op))
-            return _Row(self._op)
-        self.action_result = rows[action].answer if action else "null"
+        if action := _COMPENSATES.get(self._op):
+            if action not in rows:  # if it arrives late, it must not run
+                rows[action] = _Row(action if self._is_action_done else self._op)
+                await self._insert(database, action, rows[action])
+            has_run = rows[action].reason == action
+            if not (has_run or self._is_action_done):
+                await self._insert(database, self._op, _Row(self._op))
+                return _Row(self._op)
+            self.action_result = rows[action].answer if has_run else "null"
         return await self._run_and_record(database, work, returns)
 
     async def _run_and_record(self, database: Database, work: Work, returns: Any) -> _Row:
@@ -543,15 +549,15 @@ class Barrier:
             return None  # the step numbering is unchanged
         return reuse_refusal(self._digest, self._op, work_stands=True)
 
-    async def _detect_lost_try(self, database: Database, row: _Row | None) -> bool:
-        """Return whether the try is known to be lost, recording the loss so all processes refuse retries."""
-        if row is not None:
-            return row.reason == _LOST
-        if not (self._requires_try or recent_tries.has(database, self._key("try"))):
-            _warn_missing_try()
+    async def _lacks_try(self, database: Database, row: _Row | None) -> bool:
+        """Return whether a confirm must be refused for want of its try, and record a missing one as lost."""
+        if not self._requires_try:
             return False
-        await self._insert(database, "try", _Row(_LOST))  # fails on a replica that is merely lagging
-        return True
+        if self._tolerates_missing_try:
+            return row is not None and row.reason == _LOST
+        if row is None:
+            await self._insert(database, "try", _Row(_LOST))  # fails on a replica that is merely lagging
+        return row is None or row.reason != "try"
 
     async def _run(self, database: Database, work: Work, returns: Any) -> _Row:
         await database.set_savepoint()
@@ -634,15 +640,6 @@ def _parse_identity(trans_type: str) -> Identity:
     head, _, digest = trans_type.partition(" ")
     head, _, fingerprint_hash = head.partition("#")
     return Identity(fingerprint_hash, (digest, head.partition("~")[2]) if digest else None)
-
-
-@cache  # once per process: if tries have no barrier, every confirm gets here
-def _warn_missing_try() -> None:
-    logging.getLogger("quorumlog.client").warning(
-        "running a TCC confirm although its database has no record of the try. If the try uses a barrier"
-        " there, the database lost it. To refuse such confirms, add ?%s=1 to their URL",
-        REQUIRE_TRY,
-    )
 
 
 def conflict(op: str, earlier: str) -> Refused:

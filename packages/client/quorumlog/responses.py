@@ -15,7 +15,14 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from typing import Annotated, Any, NamedTuple, get_args, get_origin, overload
 
 from ._protocol.answers import DATABASE_FAILURE, DATABASE_OUTAGE, NEVER_CAME, escape
-from ._protocol.signing import Secrets, needs_verification, reject, verify_call
+from ._protocol.signing import (
+    Secrets,
+    VerifiedQuery,
+    needs_verification,
+    reject,
+    verify_call,
+    with_header_parameters,
+)
 from .barrier import Barrier, Json, parameter
 from .databases import (
     AsyncSource,
@@ -128,7 +135,7 @@ def answer_call(
             transaction.
         method: The HTTP method of the request, for its signature. Defaults to POST.
         path: The percent-decoded path, for the signature. Required if there is a secret.
-        headers: The request headers. Required if there is a secret.
+        headers: The request headers. Required if there is a secret, or the caller signs its calls.
         signing_secret: One or more secrets for verifying the call. Defaults to the environment variable
             QUORUMLOG_SIGNING_SECRET, if it is set.
 
@@ -147,6 +154,8 @@ def answer_call(
             query = _verify(method, path, query, headers, body, signing_secret)
         except NotVerified as error:
             return unauthorized(error)
+    elif headers and not isinstance(query, VerifiedQuery):
+        query = with_header_parameters(query, headers)
 
     def run_work(database: Database) -> Coroutine[Any, Any, Response]:
         return _answer(

@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from .redeliveries import query_and_headers
+from .redeliveries import ACTION_DONE, query_and_headers
 from .signing import Keys, signature_headers
 
 type Metadata = list[tuple[str, str | bytes]]
@@ -47,15 +47,25 @@ def method_of(url: str) -> str:
 
 
 def to_metadata(
-    method: str, params: Mapping[str, str], headers: Mapping[str, str], message: bytes, keys: Keys
+    method: str,
+    params: Mapping[str, str],
+    headers: Mapping[str, str],
+    message: bytes,
+    keys: Keys,
+    *,
+    is_action_done: bool = False,
 ) -> Metadata:
     """Return the metadata of a call, which is signed like a POST to the path `method`. Raises ValueError."""
     metadata: Metadata = []
     if keys:
         params, signed_headers = query_and_headers(params, is_signed=True)
-        signed_headers |= signature_headers(keys, "POST", method, params, message)
+        signed_headers |= signature_headers(
+            keys, "POST", method, params, message, is_action_done=is_action_done
+        )
         headers = {name: value for name, value in headers.items() if name.lower() not in signed_headers}
         metadata += signed_headers.items()
+    elif is_action_done:
+        params = {**params, ACTION_DONE: "1"}
     if not "".join(params.values()).isascii():
         raise ValueError("transaction ids and workflow names must be ASCII for gRPC")
     metadata += [(_PREFIX + name, value) for name, value in params.items()]

@@ -18,7 +18,10 @@ from urllib.parse import parse_qsl, urlencode
 from .step_rows import LIST_PARAMETER, ONLY_LIST_PARAMETER, STEP_PARAMETER
 
 ACTION_DONE: Final = "action_done"
-"""The query parameter stating that a step's action already succeeded and must not run again."""
+"""The query parameter stating that a step's action is done: it must not run again, and its compensation must
+run, whatever the barrier has recorded of the action."""
+NEEDS_TRY_PARAMETER: Final = "quorumlog_needs_try"
+"""1 in a confirm, unless its block began at a member of an earlier release: release 0.13 needs this."""
 LOOKED_UP_OPS: Final = frozenset({"action", "then", "instead", "msg"})
 
 CAN_LOOK_UP_PARAMETER: Final = "quorumlog_can_look_up"
@@ -29,12 +32,15 @@ RESTORED_FIELD: Final = "restored_unix_s"
 """The time when the cluster was resumed after a restore."""
 HEADER: Final = "x-quorumlog-redelivery"
 HEADER_PARAMETERS: Final[tuple[str, ...]] = (
-    *(CAN_LOOK_UP_PARAMETER, RESTORED_PARAMETER),
+    *(CAN_LOOK_UP_PARAMETER, RESTORED_PARAMETER, NEEDS_TRY_PARAMETER),
     *(STEP_PARAMETER, LIST_PARAMETER, ONLY_LIST_PARAMETER),
 )
 """Parameters that a signed call sends in `HEADER`. In the query string they would change the
 `webhook-id` of a repeated call, so a receiver that deduplicates by that id would do the work twice. They
 cannot trigger work, so they need no signature."""
+ACTION_DONE_HEADER: Final = "x-quorumlog-action-done"
+"""Takes the place of `ACTION_DONE` in the signed compensation of a saga, for the same reason. It can trigger
+work, so its value is a signature (`signing.py`)."""
 COMMITTED_FIELD: Final = "committed_digest"
 """The field of a message's submit request with the digest of the attempt that committed locally."""
 ACCEPTS_DIGEST_FIELD: Final = "accepts_digest"
@@ -52,8 +58,9 @@ def query_and_headers(params: Mapping[str, str], *, is_signed: bool) -> tuple[di
 
 
 def header_parameters(headers: Mapping[str, str]) -> dict[str, str]:
-    """Return the parameters that `query_and_headers` moved into the headers."""
+    """Return the parameters that a signed call has in its headers."""
     if isinstance(headers, dict):  # framework header mappings are already case-insensitive
         headers = {name.lower(): value for name, value in headers.items()}
     text = headers.get(HEADER)
-    return {name: value for name, value in parse_qsl(text) if name in HEADER_PARAMETERS} if text else {}
+    found = {name: value for name, value in parse_qsl(text) if name in HEADER_PARAMETERS} if text else {}
+    return found | {ACTION_DONE: "1"} if ACTION_DONE_HEADER in headers else found

@@ -7,6 +7,8 @@ digests, which the receiver recomputes from the request:
     call_<digest of the method and all query parameters>_<digest of the path>
 
 The path has its own digest because a proxy may rewrite it. All attempts of a call have the same id.
+That is why a saga's compensation says in a header that its action is done, and not in its query. The header
+holds a second signature of the call, for the id with the prefix `done_`.
 
 All code that acts on a query checks `needs_verification` first, so a service with a secret in its environment
 cannot skip verification by accident.
@@ -35,6 +37,8 @@ KEY_BYTES_MIN: Final = 24
 """The Standard Webhooks minimum. Anyone who captures a call can try to guess the key offline."""
 SECRETS_MAX: Final = 8
 """The most secrets in use at a time. A rotation needs two, and each adds a signature to every call."""
+
+_DONE_PREFIX: Final = "done_"
 
 type Secrets = str | Sequence[str] | None
 """One or more secrets, as a list or separated by commas or whitespace. None means the environment variable,
@@ -107,7 +111,7 @@ def sign_call(method: str, url: str, body: bytes, *, signing_secret: Secrets = N
 
 
 def signature_headers(
-    keys: Keys, method: str, url: str, params: Mapping[str, str], body: bytes
+    keys: Keys, method: str, url: str, params: Mapping[str, str], body: bytes, *, is_action_done: bool = False
 ) -> dict[str, str]:
     """Return the headers that sign a request to `url`, with `params` added, or {} without keys."""
     if not keys:
@@ -115,7 +119,11 @@ def signature_headers(
     parts = urlsplit(url)
     pairs = [*parse_qsl(parts.query, keep_blank_values=True), *params.items()]
     call_id = f"call_{_query_digest(method, pairs)}_{_path_digest(unquote(parts.path))}"
-    return webhooks.sign(keys, call_id, body, time.time())
+    headers = webhooks.sign(keys, call_id, body, now := time.time())
+    if is_action_done:
+        done = webhooks.sign(keys, _DONE_PREFIX + call_id, body, now)
+        headers[redeliveries.ACTION_DONE_HEADER] = done["webhook-signature"]
+    return headers
 
 
 def _query_digest(method: str, pairs: Iterable[tuple[str, str]]) -> str:
@@ -183,7 +191,9 @@ def verify_call(
     if isinstance(query, VerifiedQuery):
         return query
     try:
-        _check_id(webhooks.verify(keys, headers, body, time.time()), method, path, root_path, _pairs(query))
+        call_id = webhooks.verify(keys, headers, body, now := time.time())
+        _check_id(call_id, method, path, root_path, _pairs(query))
+        _check_action_done(keys, call_id, headers, body, now)
     except NotVerified as error:
         reject(query, str(error))
     return VerifiedQuery(_as_dict(with_header_parameters(query, headers)))
@@ -216,6 +226,17 @@ def _check_id(
             f"the call was signed for another path. If this service has a root path, or a proxy rewrites"
             f" paths, set {PREFIX_VARIABLE} in its environment"
         )
+
+
+def _check_action_done(keys: Keys, call_id: str, headers: Mapping[str, str], body: bytes, now: float) -> None:
+    """Raise NotVerified if a call says that its action is done, but its sender has not signed that."""
+    lowercased = {name.lower(): value for name, value in headers.items()}
+    if (signatures := lowercased.get(redeliveries.ACTION_DONE_HEADER)) is not None:
+        done = {"webhook-id": _DONE_PREFIX + call_id, "webhook-signature": signatures}
+        try:
+            webhooks.verify(keys, lowercased | done, body, now)
+        except NotVerified:
+            raise NotVerified(f"the call was signed without {redeliveries.ACTION_DONE_HEADER}") from None
 
 
 def _sent_paths(path: str, root_path: str | None, prefix: str) -> Iterator[str]:

@@ -67,8 +67,6 @@ class Database(ABC):
     """The cursor, connection or session passed to the work. It may change between transactions."""
     reopen: Callable[[], Awaitable[Any]] | None = None
     """Releases the connection and opens a new one. None if the caller passed an open connection."""
-    source: object = None
-    """The connection's source, or None if it was passed open. Equal sources mean the same database."""
     is_read_only: bool = False
     """Whether the next transactions are read-only, so `begin` does not wait for SQLite's write lock."""
     has_changed_rows: bool = False

@@ -28,7 +28,6 @@ class Django(Database):
 
     def __init__(self, connection: Any) -> None:
         self.alias: str = connection.alias
-        self.source = self.alias
         self._original = connection
         # `connections["billing"]` belongs to the thread that evaluated it. The proxy finds this thread's.
         self._connection: Any = ConnectionProxy(db.connections, self.alias)

@@ -104,7 +104,7 @@ def open_database(source: Source) -> tuple[AbstractAsyncContextManager[Database]
         return _release_on_exit(database), database.is_asynchronous
     opener = _opener(source)
     opened = opener()
-    return _open_adapter(source, opened, opener), inspect.isawaitable(opened) or hasattr(opened, "__aenter__")
+    return _open_adapter(opened, opener), inspect.isawaitable(opened) or hasattr(opened, "__aenter__")
 
 
 def join[Result](handle: Any, body: Callable[[Database], Coroutine[Any, Any, Result]]) -> Any:
@@ -143,7 +143,7 @@ async def _release_on_exit(database: Database) -> AsyncIterator[Database]:
 
 
 @asynccontextmanager
-async def _open_adapter(source: Source, opened: Any, opener: Callable[[], Any]) -> AsyncIterator[Database]:
+async def _open_adapter(opened: Any, opener: Callable[[], Any]) -> AsyncIterator[Database]:
     """Yield the adapter for the result of `opener`, set up so that it can replace its connection."""
     async with AsyncExitStack() as current:
 
@@ -153,7 +153,7 @@ async def _open_adapter(source: Source, opened: Any, opener: Callable[[], Any]) 
 
         connection = await current.enter_async_context(_manage_connection(opened))
         database = _require_adapter(connection)
-        database.source, database.reopen = source, reopen
+        database.reopen = reopen
         database.disconnects |= connection is opened and not database.is_asynchronous
         async with _release_on_exit(database):
             yield database

@@ -23,7 +23,8 @@ from typing import Any, Final, NoReturn
 
 from .._protocol.grpc_calls import from_metadata
 from .._protocol.payloads import as_text
-from .._protocol.signing import Secrets, needs_verification, reject
+from .._protocol.signing import Secrets, VerifiedQuery, needs_verification, reject
+from ..barrier import REQUIRE_TRY
 from ..databases import Source
 from ..errors import NotVerified, Refused
 from ..responses import Response, answer_call, answer_check_back, unauthorized
@@ -44,7 +45,7 @@ _RUNNING_TASKS: Final[set[asyncio.Task[Response]]] = set()
 
 
 def grpc_participant(
-    connect: Source, *, signing_secret: Secrets = None
+    connect: Source, *, signing_secret: Secrets = None, require_try: bool = True
 ) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Return a decorator that turns a unary method of a grpcio servicer into a participant.
 
@@ -66,6 +67,8 @@ def grpc_participant(
         signing_secret: One or more secrets for verifying calls. Unverified calls get UNAUTHENTICATED.
             Requires `grpc_signature_interceptor` on the server. Defaults to the environment variable
             QUORUMLOG_SIGNING_SECRET, if it is set.
+        require_try: Whether a TCC confirm is refused without its try, as it is by default. Pass False if the
+            try has no barrier in the same database.
 
     Raises:
         TypeError: `connect` cannot give each call its own connection.
@@ -74,7 +77,9 @@ def grpc_participant(
     check_settings(connect, signing_secret)
 
     def decorate(work: Callable[..., Any]) -> Callable[..., Any]:
-        method = _method(work, connect, signing_secret, inspect.iscoroutinefunction(work))
+        method = _method(
+            work, connect, signing_secret, inspect.iscoroutinefunction(work), require_try=require_try
+        )
         copy_names(work, method)
         return method
 
@@ -175,19 +180,24 @@ def _capture_raw_request(handler: Any, details: Any) -> Any:
 
 
 def _method(
-    work: Callable[..., Any] | None, connect: Source, secrets: Secrets, is_async: bool
+    work: Callable[..., Any] | None,
+    connect: Source,
+    secrets: Secrets,
+    is_async: bool,
+    *,
+    require_try: bool = True,
 ) -> Callable[..., Any]:
     """Return the method that runs `work`, or that answers check-backs if `work` is None."""
 
     def method(*args: Any) -> Any:
-        invocation = _Invocation(work, *args)
+        invocation = _Invocation(work, *args, require_try=require_try)
         try:
             return invocation.finish(invocation.call(secrets).respond(invocation.answer, connect, secrets))
         except (_Aborted, NotVerified) as error:
             return invocation.fail(error)
 
     async def method_on_loop(*args: Any) -> Any:
-        invocation = _Invocation(work, *args)
+        invocation = _Invocation(work, *args, require_try=require_try)
         try:
             responding = invocation.call(secrets).respond_on_loop(invocation.answer, connect, secrets)
             return invocation.finish(await _run_shielded(responding))
@@ -255,9 +265,10 @@ class _Context:
 class _Invocation:
     """One gRPC call, adapted to the HTTP-style `Call` and `Response`."""
 
-    def __init__(self, work: Callable[..., Any] | None, *args: Any) -> None:
+    def __init__(self, work: Callable[..., Any] | None, *args: Any, require_try: bool) -> None:
         """Wrap a call. `args` are the servicer, if there is one, the request, and the context."""
         self._work = work
+        self._requires_try = require_try
         *self._servicer, self._request, self._context = args
         self._responses: dict[str, Any] = {}
         """The responses returned by the work, keyed by their recorded form."""
@@ -275,7 +286,8 @@ class _Invocation:
         """Return the `Response`, or an awaitable of it."""
         if self._work is None:
             return answer_check_back(connect, call.query)
-        return answer_call(connect, self._run, call.query, b"")
+        query = call.query if self._requires_try else VerifiedQuery({**call.query, REQUIRE_TRY: "0"})
+        return answer_call(connect, self._run, query, b"")
 
     def _run(self, handle: Any, _: Any) -> Any:
         assert self._work is not None
