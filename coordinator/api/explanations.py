@@ -22,7 +22,7 @@ from coordinator.runtime import State
 from coordinator.storage.workflows import RunState
 from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Result, Status, Transaction
 from coordinator.workflows.responses import Location
-from quorumlog._protocol.holds import DIFFERS, REASONS_AFTER_RESTORE, WENT_ON
+from quorumlog._protocol.holds import DIFFERS, REASONS_AFTER_RESTORE, SENT_AGAIN, WENT_ON
 from quorumlog._protocol.redaction import redact_url
 from quorumlog._protocol.refusals import Refusal
 
@@ -244,7 +244,7 @@ def _next_without_call(situation: Situation) -> Next:
 def _next_workflow_event(situation: Situation, location: Location) -> str:
     if situation.has_reason(*REASONS_AFTER_RESTORE):
         return "held after a restore, until an operator decides"
-    command = "accept" if situation.has_reason(DIFFERS) else "retry"
+    command = "accept" if situation.has_reason(DIFFERS, SENT_AGAIN) else "retry"
     match location.waits_for:
         case "operator":
             other = "stop" if why_no_rollback(situation) else "rollback"
@@ -315,7 +315,7 @@ def _repair_advice(address: str) -> Advice:
 
 def _advice_for_workflow(situation: Situation, location: Location, expected: str) -> Advice:
     owner = f"whoever runs the service {location.service}"
-    if situation.has_reason(*REASONS_AFTER_RESTORE, WENT_ON, DIFFERS):
+    if situation.has_reason(*REASONS_AFTER_RESTORE, WENT_ON, DIFFERS, SENT_AGAIN):
         return Advice("an operator: see the reason for attention")
     if location.waits_for == "operator":
         return Advice("an operator, after checking what the service has done")

@@ -100,11 +100,11 @@ class Workflows:
         await self._check_known_restore(request)
         body = bodies.read_body(request)
         name, data, message_id = read_message(body)
-        await self._coordinator.workflows.send_message(
+        is_new = await self._coordinator.workflows.send_message(
             *(read_name(body, "service"), bodies.read_gid(body), name, data, message_id),
             is_resent=request.path == holds.RESEND_MESSAGE_PATH,
         )
-        return answer({})
+        return answer({"is_new": is_new})
 
     async def last_restore(self, request: Request) -> Response:
         restore = await self._coordinator.last_restore()

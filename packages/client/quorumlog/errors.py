@@ -20,6 +20,7 @@ Before you do the work again under a new id, check that the error's `may_be_comm
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from ._protocol.refusals import Refusal
@@ -32,6 +33,20 @@ class Refused(Exception):
     back, the coordinator gets status 409 with the reason, and it rolls the distributed transaction back. Any
     other exception counts as transient, and the call is retried.
     """
+
+
+def find_refusals(
+    error: BaseException, also: Callable[[BaseException], bool] = lambda _: False
+) -> list[BaseException]:
+    """Internal: return the refusals that an error from user code consists of, or [] if it is a failure.
+
+    A refusal is a `Refused`, or an error that `also` accepts. A task group wraps the errors of its tasks in
+    an exception group, which is a refusal only if all its members are.
+    """
+    if isinstance(error, BaseExceptionGroup):
+        members = [find_refusals(member, also) for member in error.exceptions]
+        return [refusal for member in members for refusal in member] if all(members) else []
+    return [error] if isinstance(error, Refused) or also(error) else []
 
 
 class InvalidPayload(Refused):

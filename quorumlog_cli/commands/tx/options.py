@@ -95,6 +95,8 @@ difference is harmless. `tx retry` and `tx release` never accept such a differen
 Replays then stop checking the steps and calls recorded so far, and finished ones keep their results. New
 steps and undos get the new data. A child or a message whose id has changed is started or sent a second time.
 
+A workflow that halted with "a retry may repeat a message" goes on, and the equal message is dropped.
+
 After a restore, this also lets a workflow run one step, or finish, even though its databases record other
 steps that its journal lacks. Such a workflow must be named by id; filters skip it. All others are unaffected.
 

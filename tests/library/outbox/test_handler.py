@@ -48,6 +48,18 @@ async def test_messages_keep_the_order_of_their_keys(account, shares, sizes, key
     assert [outcomes(account.connect, f"m{n}@account")[0].state for n in (39, 40)] == ["done", "refused"]
 
 
+async def test_a_refusal_in_an_exception_group_is_not_retried(account, shares):
+    def pay(cursor, order):
+        try:
+            account.pay(cursor, order)
+        except Refused as refusal:
+            raise ExceptionGroup("tasks", [refusal]) from None
+
+    await consume(account, *orders(20, 2, m7="refuse"), function=pay)
+    assert {number: each.cause for number, each in account.reversals.items()} == {7: "refused"}
+    assert len(account.payloads) == len(account.paid()) + 1 == 20
+
+
 async def test_by_default_a_message_sees_the_commits_and_none_of_the_state_of_earlier_ones(account):
     def pay(cursor, order):
         seen.append((len(account.paid()), tenant.get()))

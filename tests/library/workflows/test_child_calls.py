@@ -8,6 +8,7 @@ from contextlib import suppress
 import pytest
 
 from quorumlog import NeedsAttention, Refused, Rejected, Retry, RolledBack, Run, StepFailed, Stopped
+from quorumlog.workflows.calls.service_client import ServiceClient
 from tests.library.workflows.clients import connected, serving
 from tests.library.workflows.diary import Diary
 from tests.library.workflows.operators import act, refusal
@@ -153,27 +154,107 @@ async def test_a_function_still_sends_in_a_finally_block_after_a_cancel(world: W
             assert await child.result("a") == 0
 
 
+# --- messages without an id ---------------------------------------------------------------------------------
+
+
+async def collect(run: Run) -> list[int]:
+    numbers = []
+    while number := await run.receive("number"):
+        numbers.append(number)
+    return numbers
+
+
+async def collected(sink) -> list[int]:
+    await sink.send_message("sink", "number", 0)
+    return await sink.result("sink")
+
+
+def paying(sink, diary: Diary, unsent: dict[str, int], *, has_ids: bool = False, where: str = "step"):
+    """Return a workflow with a step that sends what is unsent, and so goes on where it failed."""
+
+    async def send() -> None:
+        for name, number in [*unsent.items()]:
+            sending = sink.send_message("sink", "number", number, message_id=name if has_ids else None)
+            with suppress(Exception):  # the halt cannot be caught
+                if where == "task group":
+                    async with asyncio.TaskGroup() as group:
+                        group.create_task(sending)
+                else:
+                    await sending
+            del unsent[name]
+            diary.write(name)
+
+    async def order(run: Run) -> None:
+        if where == "undo":
+            await run.step(lambda: None, undo=send)
+            raise Refused("no")
+        await run.step(send)
+
+    return order
+
+
+@pytest.mark.parametrize("where", ["step", "task group", "undo"])
 @virtually
-async def test_a_retry_of_a_step_sends_no_message_twice(world: World, diary: Diary) -> None:
-    diary.errors["sent"] = [ConnectionError()]
+async def test_a_retry_halts_at_an_equal_message_until_it_has_an_id(
+    world: World, diary: Diary, where
+) -> None:
+    diary.errors["a"], unsent = [ConnectionError()], {"a": 10, "b": 20, "c": 10}
+    async with running(world, collect, service="sink") as sink:
+        await sink.start("sink")
+        with pytest.raises(NeedsAttention, match=r"may repeat a message.*tx accept 1.*message_id=.*tx retry"):
+            await outcome(world, paying(sink, diary, unsent, where=where))
+        assert unsent == {"c": 10}
+        async with running(world, paying(sink, diary, unsent, has_ids=True, where=where)):
+            await asyncio.sleep(60)
+            assert unsent, "only an operator knows whether the step repeats its messages"
+            await act(world, "retry?")
+            assert await ends(world, "1") == ("failed" if where == "undo" else "succeed")
+        assert await collected(sink) == [10, 20, 10]
 
-    async def collect(run: Run) -> list[int]:
-        return [await run.receive("number") for _ in range(4)]
 
+@virtually
+async def test_an_operator_can_say_that_equal_messages_are_repeats(world: World, diary: Diary) -> None:
+    diary.errors = {"first": [ConnectionError()], "second": [ConnectionError()]}
     async with running(world, collect, service="sink") as sink:
 
-        async def send() -> None:
+        async def send(name: str) -> None:
             for number in (1, 1, 2):
                 await sink.send_message("sink", "number", number)
-            diary.write("sent")
+            diary.write(name)
 
         async def order(run: Run) -> None:
-            await run.step(send)
-            await run.step(sink.send_message, "sink", "number", 3)
+            await run.step(send, "first")
+            await run.step(send, "second")
 
         await sink.start("sink")
+        for step in ("01", "02"):
+            with pytest.raises(NeedsAttention, match=f"may repeat a message: step {step}"):
+                await outcome(world, order)
+            await act(world, "accept?")
         await outcome(world, order)
-        assert await sink.result("sink") == [1, 1, 2, 3]
+        assert await collected(sink) == [1, 1, 2] * 2
+
+
+@virtually
+async def test_a_step_that_only_sends_needs_no_id(world: World, monkeypatch) -> None:
+    async def lose_first_answer(self, gid, route, body):
+        answer = await send_request(self, gid, route, body)
+        if route == "message" and answer["is_new"] and body["data"] != "0":
+            raise ConnectionError
+        return answer
+
+    send_request = ServiceClient.send_request
+    monkeypatch.setattr(ServiceClient, "send_request", lose_first_answer)
+    async with running(world, collect, service="sink") as sink:
+
+        async def order(run: Run) -> None:
+            for _ in range(2):
+                await run.step(sink.send_message, "sink", "number", 1, undo=sink.send_message)
+            raise Refused("no")
+
+        await sink.start("sink")
+        assert await outcome(world, order) == "rolled back: no"
+        assert await collected(sink) == [1] * 4
 
 
 # --- when the parent rolls back -----------------------------------------------------------------------------

@@ -111,8 +111,9 @@ BODIES = {
     "one that leaves work then": (lambda run, pack: start_in_a_step(run, pack, "leaves work, waits"), True),
     "an undo cannot cover a child that was rolled back": (await_in_own_step, True),
     "a step that refuses after a start": (start_and_refuse, True),
-    "a saga that is undone": (lambda run, _: run.step(run_a_saga, False), False),
-    "a saga that leaves work": (lambda run, _: run.step(run_a_saga, True), True),
+    "a saga that is undone": (lambda run, _: run.step(run_a_saga, False, undo=nothing), False),
+    "a saga that is undone, in a step without an undo": (lambda run, _: run.step(run_a_saga, False), True),
+    "a saga that leaves work": (lambda run, _: run.step(run_a_saga, True, undo=nothing), True),
 }
 
 

@@ -31,7 +31,7 @@ def test_the_order_within_a_dict_or_a_set_does_not_count(size: int) -> None:
 def test_the_format_is_fixed() -> None:
     assert (
         stored({"euros": 9, "at": 1.5}, "https://shop/orders")
-        == ":=,52LS+RCt,yVZAO1nO,gtAgobCR,J8+e8VMx,hC0UUiYq,SzS59EuruUUfDU6l,6gKpcdJI"
+        == ":=!,52LS+RCt,yVZAO1nO,gtAgobCR,J8+e8VMx,hC0UUiYq,SzS59EuruUUfDU6l,6gKpcdJI"
     )
 
 

@@ -10,6 +10,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, context
 from typing import Any, ClassVar, Final
 
 from ..cancellation import shielded
+from ..errors import find_refusals
 from . import drivers, semi_sync, text
 from .errors import InvalidUsage as InvalidUsage
 from .errors import RowExists as RowExists
@@ -262,8 +263,19 @@ class Database(ABC):
         """Release per-transaction resources, such as a cursor. The connection stays open."""
 
     async def do(self, work: Work) -> Any:
-        """Run the work. Raises InvalidUsage on a sync/async mismatch with the driver."""
+        """Run the work. Raises InvalidUsage on a sync/async mismatch with the driver.
+
+        A refusal is raised by itself, also if a task group has wrapped it.
+        """
         self.has_started_work = True
+        try:
+            return await self._run_work(work)
+        except ExceptionGroup as group:
+            if not (refusals := find_refusals(group)):
+                raise
+        raise refusals[0]  # outside the handler, so that it keeps its own context
+
+    async def _run_work(self, work: Work) -> Any:
         result = work(self.handle)
         if inspect.isawaitable(result) == self.is_asynchronous:
             result = await result if self.is_asynchronous else result

@@ -37,7 +37,7 @@ from .._protocol.signing import (
 )
 from ..databases import Source, check_source
 from ..databases.scopes import application_context
-from ..errors import NotVerified, Refused
+from ..errors import NotVerified, Refused, find_refusals
 from ..io import BlockingIo, LoopIo, run
 from ..reservations import Column
 from ..responses import (
@@ -92,7 +92,7 @@ class Call:
     """Wraps each run of the function, which is rerun after a transaction conflict."""
     is_committed: bool = field(default=False, init=False)
     """Whether this call ran the function and committed its changes."""
-    _refusal: Exception | None = field(default=None, init=False)
+    _refusal: BaseException | None = field(default=None, init=False)
 
     def respond(self, responder: Responder, connect: Source, secrets: Secrets) -> Response:
         """Answer the call in this thread."""
@@ -155,17 +155,24 @@ class Call:
         try:
             with self.attempt():
                 yield
-        except Exception as error:
-            status, text = self.read_exception(error) or (500, "")
+        except Exception as raised:
+            error = next(iter(find_refusals(raised, lambda each: self._read(each)[0] == 409)), raised)
+            status, text = self._read(error)
             if status == 409:
                 self._refusal = error
                 raise Refused(text) from error
+            if error is not raised:
+                raise error from raised
             if 200 <= status < 300:
                 raise RuntimeError(
                     f"the participant raised an exception with success status {status}, but any exception"
                     " rolls back its work. Return the result instead"
                 ) from error
             raise
+
+    def _read(self, error: BaseException) -> tuple[int, str]:
+        """Return the HTTP status and the text that an exception stands for."""
+        return (self.read_exception(error) if isinstance(error, Exception) else None) or (500, "")
 
     def _mark_committed(self) -> None:
         self.is_committed = True

@@ -112,6 +112,7 @@ class Coordinator:
         self._unix_ms = unix_ms
         self._on_start = on_start
         self._rounds = rounds
+        self._sent_elsewhere: set[tuple[str, str]] = set()
         self._functions: dict[str, Functions] = {}
         """The functions announced by each worker that holds a lease."""
         self._locks: defaultdict[str, Locks] = defaultdict(Locks)
@@ -198,19 +199,26 @@ class Coordinator:
                 )
                 record.events[name] = value
 
-    def send_message(self, gid: str, name: str, message_id: str, data: str) -> None:
-        """Accept a message. Raises Rejected."""
+    def send_message(self, gid: str, name: str, message_id: str, data: str) -> bool:
+        """Accept a message, and return whether it is new. Raises Rejected."""
         with _as_rejected(gid):
             fields = Fields({"name": name, "message_id": message_id, "data": data}, "")
             name, data, message_id = commands.read_message(fields)
             record, message = self._get_record(gid), (name, commands.canonical(data))
             if record.messages.get(message_id, message) != message:
                 raise Conflict(f"workflow {gid} already has a different message with this id")
-            if message_id not in record.messages:
+            if is_new := message_id not in record.messages:
                 self._deliver(
                     record, machine.send_message(record.run, name, data, self._now(), self._outcomes(record))
                 )
                 record.messages[message_id] = message
+            return is_new
+
+    def send_elsewhere(self, gid: str, message_id: str) -> bool:
+        """Accept a message for a workflow that the test does not run, and return whether it is new."""
+        is_new = (gid, message_id) not in self._sent_elsewhere
+        self._sent_elsewhere.add((gid, message_id))
+        return is_new
 
     def prevent_start(self, service: str, gid: str) -> None:
         """Store a workflow as rolled back unless its id is in use, so that a late start is rejected."""

@@ -158,10 +158,13 @@ class Process:
         if "gid" in request and request["gid"] not in coordinator.records and self is self.simulation.outside:
             raise NotFound(f"there is no transaction {request['gid']}")
         if request.get("gid") not in coordinator.records:  # it may be a workflow that the test does not run
+            if route == "message":
+                return {"is_new": coordinator.send_elsewhere(request["gid"], request["message_id"])}
             return {}
         if route == "message":
-            coordinator.send_message(request["gid"], request["name"], request["message_id"], request["data"])
-        elif route == "send" and request["event"] not in self.simulation.setup.events:  # preset ones win
+            message = (request[name] for name in ("gid", "name", "message_id", "data"))
+            return {"is_new": coordinator.send_message(*message)}
+        if route == "send" and request["event"] not in self.simulation.setup.events:  # preset ones win
             coordinator.send(request["gid"], request["event"], request["data"])
         elif route == "cancel":
             coordinator.cancel(request["gid"], request["data"])

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from functools import partial
 from hashlib import sha256
@@ -23,7 +22,9 @@ from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from ..._protocol.backoff import backoff_s
 from ..._protocol.entries import Entry
-from ...advice import warn_once
+from ..._protocol.hints import tx_command
+from ..._protocol.holds import SENT_AGAIN
+from ..._protocol.redaction import redact
 from ...errors import NeedsAttention, Rejected, Stopped, WorkflowNotFound
 from ..determinism.child_ids import data_of_start, describe_start, digest_of, key_of
 from ..determinism.fingerprints import Inputs
@@ -32,10 +33,10 @@ from ..execution.attempts import Attempts
 from ..execution.state import CALLER, Caller
 from ..journal.connection import AccessDenied, Answer, Cluster
 from ..migrations.digests import digest_of_post
-from ..replay.identity import identify, is_workflow_call
+from ..replay.identity import is_workflow_call
 from ..replay.outcomes import Ended, decode_ended, encode_ended
 from ..replay.scopes import Work
-from ..signals import Cancelled, Gone, Halted
+from ..signals import Cancelled, Gone, Halted, Held
 from ..steps.branches import Branch
 from .requests import Call
 
@@ -46,12 +47,11 @@ _ID_REUSED: Final = (
     "an earlier round has already used the id {gid} for a workflow that has ended, so this round would skip"
     " its work. Put the round into the id, or read the old outcome with `result`"
 )
-_RESENT: Final = (
-    "workflow %s: a retry of step %s is sending a message without an id. It is dropped if an earlier attempt"
-    " sent an identical one. If the step resumes where it failed, pass `message_id=` with every message"
+_SENT_AGAIN: Final = (
+    f"{SENT_AGAIN}: step {{id}}, {{step}}, sends `{{name}}` to {{gid}} without an id, and an earlier attempt"
+    " sent an equal message. If the step repeats all its messages, `{accept}` drops the repeats. If it goes"
+    " on where it failed, this is a new message: pass `message_id=`, deploy that, and run `{retry}`"
 )
-
-logger = logging.getLogger("quorumlog.workflows")
 
 
 class Client(Protocol):
@@ -126,16 +126,21 @@ class ChildCall:
         return await self._perform_wait(self._entry("result"), request)
 
     async def send(self, route: str, body: Mapping[str, str], *, has_id: bool = True) -> None:
-        """Send an event or a message. If `has_id` is false, the message's id is random."""
+        """Send an event or a message. If `has_id` is false, the message's id is random.
+
+        A step replaces that id by one that follows from the content, and so is the same in each attempt.
+        """
 
         async def request(caller: Caller) -> None:
-            fields, nonce = dict(body), await self._record(caller, "send")
-            if nonce and not has_id and isinstance(caller, Attempts):
-                content = sha256(repr((nonce, self._gid, body["name"], body["data"])).encode()).hexdigest()
-                fields["message_id"] = f"{content[:24]}-{caller.count_send(content)}"
-                if caller.has_sent_before:
-                    _warn_about_resend(caller)
-            await self._dispatch(self._client.send_request(self._gid, route, fields))
+            nonce = await self._record(caller, "send")
+            if has_id or not (nonce and isinstance(caller, Attempts)):
+                await self._dispatch(self._client.send_request(self._gid, route, body))
+                return
+            content = sha256(repr((nonce, self._gid, body["name"], body["data"])).encode()).hexdigest()
+            fields = {**body, "message_id": f"{content[:24]}-{caller.count_send(content)}"}
+            answer = await self._dispatch(self._client.send_request(self._gid, route, fields))
+            if caller.may_lose_message and not answer.get("is_new"):
+                self._execution.fail(_sent_again_error(caller, self._gid, body["name"]))
 
         entry, name = self._entry("send"), body.get("name") or body["event"]
         if isinstance(self._caller, Branch):
@@ -354,12 +359,18 @@ class ChildCall:
         return _run_on_loop(self._client_loop, request)
 
 
-def _warn_about_resend(caller: Attempts) -> None:
-    """Warn that a retry sends a message without an id, unless the step is only `send_message`."""
-    step, function = caller.operation.entry, caller.operation.function
-    if function and (caller.is_undo or not is_workflow_call(step)):
-        key = identify(function), caller.is_undo
-        warn_once(logger, key, _RESENT, caller.execution.gid, step.undo if caller.is_undo else step.name)
+def _sent_again_error(caller: Attempts, gid: str, name: str) -> Held:
+    step, sender = caller.operation.entry, caller.execution.gid
+    return Held(
+        _SENT_AGAIN.format(
+            id=step.id,
+            step=redact(step.undo if caller.is_undo else step.name),
+            name=name,
+            gid=gid,
+            accept=tx_command("accept", sender, options="--reason TEXT"),
+            retry=tx_command("retry", sender),
+        )
+    )
 
 
 def _compensates_unfinished_step(caller: Caller) -> bool:

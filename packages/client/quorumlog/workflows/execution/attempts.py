@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import Context
 from pathlib import Path
@@ -22,14 +22,14 @@ from ..._protocol.limits import MESSAGE_CHARACTERS_MAX, TRACEBACK_CHARACTERS_MAX
 from ..._protocol.redaction import redact
 from ..._protocol.refusals import Refusal
 from ...databases import InvalidUsage
-from ...errors import Refused, RolledBack, Stopped, UnclearAnswer
+from ...errors import Refused, RolledBack, Stopped, UnclearAnswer, find_refusals
 from ...tracing import has_tracer, span
 from ...values import NotStorable
 from ..determinism.mutations import LOST
 from ..introspection.tasks import start_task
 from ..journal.journal import Journal
 from ..options import SECONDS_MAX
-from ..replay.identity import is_workflow_call
+from ..replay.identity import is_workflow_call, workflow_method
 from ..replay.outcomes import stopped_fields
 from ..replay.scopes import Operation, Work
 from ..serialization.refusals import encode_class, failure_fields, text_of
@@ -88,8 +88,8 @@ class Attempts:
         self._name = operation.entry.undo if undo else operation.entry.name
         self._failures = 0
         self._sent: Counter[str] | None = None
-        self.has_sent_before = False
-        """Whether an earlier attempt sent an event or a message."""
+        self._has_sent_before = False
+        """Whether an earlier attempt sent an event or a message, and no operator has accepted that."""
         self._reports: FailureReports | None = None
         self._is_stopped = self._is_interrupted = False
         self._backoff: asyncio.Event | None = None
@@ -149,6 +149,17 @@ class Attempts:
         self._sent = self._sent or Counter()
         self._sent[message] += 1
         return self._sent[message]
+
+    @property
+    def may_lose_message(self) -> bool:
+        """Whether a message without an id may be a new one, although an earlier attempt sent an equal one.
+
+        It is a repeat if the step is only `send_message`, or runs again only for its result.
+        """
+        if not self._has_sent_before or self.is_late:
+            return False
+        function = self.operation.undo if self.is_undo else self.operation.function
+        return function is None or workflow_method(function) is None
 
     def note_child(self, gid: str) -> Entry:
         step = self.operation.entry
@@ -228,37 +239,19 @@ class Attempts:
     async def _attempt(self, number: int, *, is_unsure: bool) -> dict[str, Any]:
         """Return the fields of the outcome. Raises Halted, or an error that should be retried."""
         step, self._sent = f"{self.operation.entry.type} {self._name}", None
-        self.has_sent_before = self.execution.children.has_sent(self.operation.entry, is_undo=self.is_undo)
+        self._has_sent_before = self.execution.children.has_sent(self.operation.entry, is_undo=self.is_undo)
         try:
             with self._span(number) if has_tracer() else nullcontext():
                 result = await self.execution.redelivery.attempt(
                     self.operation, self._call_with_restore_check, is_undo=self.is_undo
                 )
-        except (Refused, RolledBack) as error:
-            if self.is_undo:
-                raise
-            if isinstance(error, Stopped):  # nothing was compensated, so this is not a refusal
-                return stopped_fields(error)
-            refusal = Refusal.parse(str(error))
-            if refusal.is_reuse(self.execution.payload_digest):
-                # Hold instead of rolling back. Earlier steps may have been treated as duplicates of the first
-                # workflow with this id, and compensating them would undo that workflow's work.
-                stop = tx_command("stop", self.execution.gid, options="--reason TEXT")
-                raise Held(_ID_REUSED.format(step=redact(step), id=self.operation.id, stop=stop)) from None
-            check_refusal(self.execution, self.operation.entry, refusal)
-            is_child = is_workflow_call(self.operation.entry)  # all attempts called the same workflow
-            is_unsure = (is_unsure and not is_child) or self._is_interrupted
-            undo = self.operation.entry.undo if is_unsure else ""
-            return {
-                "kind": "refused",
-                "data": text_of(error),
-                "error": encode_class(error),
-                "unsure": int(is_unsure),
-                "undo": undo,
-                "may_be_committed": int(isinstance(error, RolledBack) and error.may_be_committed),
-            }
         except (NotStorable, InvalidUsage) as error:  # raised in a transaction, which was rolled back
             raise Halted(f"{step} in step {self.operation.id}: {error}") from error
+        except Exception as error:
+            refusals = find_refusals(error, lambda each: isinstance(each, RolledBack))
+            if self.is_undo or not refusals:
+                raise
+            return self._refusal_fields(error, refusals, is_unsure=is_unsure)
         if self.is_undo:
             return {}
         if isinstance(result, Entry):  # the outcome of a call to another workflow
@@ -274,6 +267,39 @@ class Attempts:
                 f" code, then run `{tx_command('retry', self.execution.gid)}` if that does no harm, or"
                 " `tx rollback`"
             ) from None
+
+    def _refusal_fields(
+        self, error: Exception, refusals: Sequence[BaseException], *, is_unsure: bool
+    ) -> dict[str, Any]:
+        """Return the outcome of an attempt that raised `error`, which consists of `refusals`. Raises Held.
+
+        Only a `Refused` by itself says that the attempt did nothing. A `RolledBack` speaks for one
+        transaction, and not for the rest of the step. A task group may have cancelled other tasks halfway.
+        """
+        step, first = self.operation.entry, refusals[0]
+        for stopped in refusals:
+            if isinstance(stopped, Stopped):  # nothing was compensated, so this is not a refusal
+                return stopped_fields(stopped)
+        refusal = Refusal.parse(str(first))
+        if refusal.is_reuse(self.execution.payload_digest):
+            # Hold instead of rolling back. Earlier steps may have been treated as duplicates of the first
+            # workflow with this id, and compensating them would undo that workflow's work.
+            stop = tx_command("stop", self.execution.gid, options="--reason TEXT")
+            name = redact(f"{step.type} {self._name}")
+            raise Held(_ID_REUSED.format(step=name, id=step.id, stop=stop)) from None
+        check_refusal(self.execution, step, refusal)
+        is_unsure = is_unsure or not isinstance(error, Refused)
+        is_child = is_workflow_call(step)  # all attempts did nothing but call the same workflow
+        is_unsure = (is_unsure and not is_child) or self._is_interrupted
+        may_be_committed = any(isinstance(each, RolledBack) and each.may_be_committed for each in refusals)
+        return {
+            "kind": "refused",
+            "data": text_of(first),
+            "error": encode_class(first),
+            "unsure": int(is_unsure),
+            "undo": step.undo if is_unsure else "",
+            "may_be_committed": int(may_be_committed),
+        }
 
     def _span(self, number: int) -> AbstractContextManager[None]:
         """Return the span of an attempt. A replay makes no attempts, and so has no spans."""

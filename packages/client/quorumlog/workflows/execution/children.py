@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from typing import Final, Protocol
 
 from ..._protocol.entries import Entry
+from ..._protocol.holds import ACCEPT_REPEATS
 from ..journal.journal import Journal
 from ..replay.outcomes import Ended
 from ..replay.replay import Replay
@@ -58,6 +59,8 @@ class Children:
         """The steps that await each child."""
         self._requests: dict[tuple[str, ...], Entry] = {}
         self._unstored_requests: set[tuple[str, ...]] = set()
+        self._accepted_requests: set[tuple[str, ...]] = set()
+        """The requests of the steps whose equal messages an operator has declared to be repeats."""
         self._reported_waits: dict[str, str] = {}
         """The waits reported to the coordinator, as child id to the id of the waiting step, or "" if none."""
 
@@ -72,6 +75,8 @@ class Children:
             elif entry.kind == "request":
                 self._requests[_key(entry)] = entry
                 self._unstored_requests.discard(_key(entry))
+            elif (entry.kind, entry.type) == ("retry", ACCEPT_REPEATS):
+                self._accepted_requests = {*self._requests}
             if entry.kind in ("request", "call") and entry.type == "start":
                 self.started.add(entry.name)
 
@@ -114,8 +119,10 @@ class Children:
         return self._requests[key].data
 
     def has_sent(self, step: Entry, *, is_undo: bool) -> bool:
-        """Return whether any attempt of a step, or of its compensation, has sent an event or a message."""
-        return (step.id, step.undo if is_undo else "", "send", "") in self._requests
+        """Return whether any attempt of a step, or of its compensation, has sent an event or a message,
+        unless an operator has accepted its repeats since."""
+        key = step.id, step.undo if is_undo else "", "send", ""
+        return key in self._requests and key not in self._accepted_requests
 
     def has_run_any(self, step: Entry) -> bool:
         """Return whether a step may have requested a workflow run, in this or another cluster."""

@@ -46,11 +46,12 @@ class Rollback:
             await self.compensate(operation, late_result or data, is_done=is_done or late_result is not None)
         if any(ended.is_stopped for ended in (*child_outcomes, *execution.children.cancelled)):
             execution.journal.mark_stopped()
-        may_have_left_work = self._may_have_run_unrecorded() or execution.children.may_be_committed(
-            outcome_by_child, execution.undone
-        )
         execution.journal.report_effects(
-            may_be_committed=may_have_left_work or bool(execution.unusable_results.changed)
+            may_be_committed=self._may_have_run_unrecorded()
+            or execution.children.may_be_committed(outcome_by_child, execution.undone)
+            # A step's undo does not cover what the rollback of the step's own saga has left.
+            or any(outcome.may_be_committed for _, outcome in execution.replay.outcomes.values())
+            or bool(execution.unusable_results.changed)
         )
 
     def _may_have_run_unrecorded(self) -> bool:

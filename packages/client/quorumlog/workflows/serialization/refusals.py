@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from ..._protocol.entries import Entry
 from ..._protocol.redaction import redact
-from ...errors import Refused, RolledBack, StepFailed
+from ...errors import Refused, RolledBack, StepFailed, find_refusals
 from ...values import STANDARD_TYPES, Lost, NotStorable, from_stored, to_json, to_stored
 from ..introspection.functions import look_up
 from ..signals import Cancelled, Halted
@@ -43,17 +43,12 @@ def describe_bug(error: BaseException) -> str:
 
 
 def reason_to_roll_back(error: BaseException) -> str | None:
-    """Return the reason if an error from a workflow's function means a rollback, and None for a bug.
-
-    `asyncio.TaskGroup` wraps refusals in a group.
-    """
-    if isinstance(error, BaseExceptionGroup):
-        reasons = [reason_to_roll_back(inner) for inner in error.exceptions]
-        return None if None in reasons else next(filter(None, reasons), "")
-    return text_of(error) if isinstance(error, Refused | StepFailed | RolledBack | Cancelled) else None
+    """Return the reason if an error from a workflow's function means a rollback, and None for a bug."""
+    refusals = find_refusals(error, lambda each: isinstance(each, StepFailed | RolledBack | Cancelled))
+    return next(filter(None, map(text_of, refusals)), "") if refusals else None
 
 
-def encode_class(error: Exception) -> str:
+def encode_class(error: BaseException) -> str:
     """Encode a refusal's class and storable attributes. Return "" for `Refused` itself.
 
     Raises Halted for a class that `decode_refusal` could not find.
