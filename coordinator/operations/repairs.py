@@ -26,13 +26,13 @@ def skip(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None
             f"skipping would deliver message {transaction.gid}, but its sender may not have committed."
             f" If the sender committed, mark {key} as done. Otherwise, stop the transaction"
         )
-    _finish(transaction, key, unix_ms)
+    _finish(transaction, key, unix_ms).repair = "skip"
     if key.op == "action":
         _finish(transaction, CallKey(key.branch_id, "compensate"), unix_ms)
 
 
 def done(transaction: Transaction, key: CallKey, unix_ms: int, url: str) -> None:
-    _finish(transaction, key, unix_ms)
+    _finish(transaction, key, unix_ms).repair = "done"
     if key.op in _ROLLBACK_OPS:
         transaction.calls[key].last_result = Result.DONE  # unlike a skipped call, it has run
 
@@ -54,28 +54,39 @@ REPAIRS: Final[Mapping[str, Callable[[Transaction, CallKey, int, str], None]]] =
 
 def is_applied(transaction: Transaction, key: CallKey, how: str, url: str) -> bool:
     """Return whether this repair has been applied already, so that retrying the request is idempotent."""
-    if how == "redirect":
-        return transaction.redirects.get(key) == url
-    if how == "skip" and key.op == "action":
-        return transaction.is_done(key) and transaction.is_done(CallKey(key.branch_id, "compensate"))
-    return transaction.is_done(key)
+    return transaction.redirects.get(key) == url if how == "redirect" else transaction.call(key).repair == how
 
 
-def check(transaction: Transaction, key: CallKey, now: int) -> None:
+def duplicate(call: str) -> Conflict:
+    """Return the refusal to mark a call as done by hand after it has succeeded without the operator."""
+    return Conflict(
+        f"{call} has meanwhile succeeded by itself, so it is not marked as done by hand. If you have done its"
+        " work, that is now a duplicate: undo yours"
+    )
+
+
+def check(transaction: Transaction, key: CallKey, how: str, now: int) -> None:
     """Raise NotFound or Conflict unless the transaction waits for this call."""
+    call = transaction.call(key)
+    if transaction.is_done(key) and call.has_run and not call.repair:
+        if how == "done":
+            raise duplicate(str(key))
+        if how == "skip":
+            raise Conflict(f"{key} has meanwhile succeeded by itself, so it is not skipped: its work is done")
     if transaction.status.is_final:
         raise Conflict(f"transaction {transaction.gid} is finished: {transaction.status}")
     waiting = MODELS[transaction.model].next_calls(transaction, now)
     if key not in waiting:
         detail = f"it is waiting for {', '.join(map(str, waiting))}" if waiting else "no call is due now"
         raise NotFound(f"transaction {transaction.gid} is not waiting for {key}: {detail}")
-    if transaction.call(key).is_running:
+    if call.is_running:
         raise Conflict(f"{key} is in flight. Try again after the current attempt fails")
 
 
-def _finish(transaction: Transaction, key: CallKey, unix_ms: int) -> None:
+def _finish(transaction: Transaction, key: CallKey, unix_ms: int) -> Call:
     call = transaction.calls.setdefault(key, Call())
     call.status = CallStatus.SUCCEED
     call.retry_at = call.failures = 0
     call.ended_unix_ms = unix_ms
     clear_conflict(transaction, key)
+    return call

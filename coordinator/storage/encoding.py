@@ -206,6 +206,8 @@ def _call_fields(call: Call) -> dict[str, Any]:
         fields["ahead"] = True
     if call.is_unclear:
         fields["unclear"] = True
+    if call.repair:
+        fields["repair"] = call.repair
     return fields
 
 
@@ -391,6 +393,7 @@ def _decode_call(fields: Mapping[str, Any]) -> Call:
         fields.get("ended", 0),
         fields.get("ahead", False),
         fields.get("unclear", False),
+        fields.get("repair", ""),
     )
 
 

@@ -111,6 +111,7 @@ _CALL: Final = _object(
     last=_one_of([*Result]),
     ahead=bool,
     unclear=bool,
+    repair=str,
 )
 _OPTIONS: Final = _object(
     {},

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Final, NoReturn
 
 from coordinator.errors import Conflict, NotFound
+from coordinator.operations.repairs import duplicate
 from coordinator.storage import failures, journals, workflows
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import CallKey, Operator, Transaction
@@ -83,7 +84,7 @@ class Actions:
             try:
                 entry = find_step((each for each in failing if each.type == step.op), step.branch_id)
             except NotFound:
-                entry = _find_completion(journal, step, result) or _raise_not_failing(failing)
+                entry = _find_repeated(journal, step, result) or _raise_not_failing(failing)
             key, name = CallKey(entry.id, step.op), redact(entry.name)
             if _find_completion(journal, key, result):
                 return Decision(workflow.run)
@@ -94,14 +95,15 @@ class Actions:
             await self._apply(decide, f"cannot complete {step}")
         except NotRunning:
             with TRANSLATING_ERRORS:
-                earlier = _find_completion(without_void(await journals.read_all(kv, self._gid)), step, result)
+                earlier = _find_repeated(without_void(await journals.read_all(kv, self._gid)), step, result)
             if earlier is None:
                 raise Conflict(f"workflow {self._gid} has ended") from None
             name = earlier.name
         label = "compensation" if step.op == "compensate" else "step"
         return [
             f"The {label} {name} is marked as done and will not be retried.",
-            "If a running attempt succeeds or is refused, its outcome takes precedence.",
+            "If a running attempt succeeds or is refused, its outcome takes precedence. After a success,"
+            " work that you have done by hand is a duplicate.",
         ]
 
     async def _failing_steps(self, workflow: Workflow, journal: Sequence[Entry]) -> list[Entry]:
@@ -191,6 +193,24 @@ def _find_completion(journal: Sequence[Entry], step: CallKey, result: str) -> En
         if entry.kind == "complete" and matches_step:
             return entry if entry.data == result else None
     return None
+
+
+def _find_repeated(journal: Sequence[Entry], step: CallKey, result: str) -> Entry | None:
+    """For a step that is not failing: return the earlier request to complete it with this result, if any.
+
+    Raises Conflict if the step has succeeded by itself instead.
+    """
+    earlier = _find_completion(journal, step, result)
+    kind = "undone" if step.op == "compensate" else "done"
+    for entry in reversed(journal):
+        if entry is earlier:
+            break
+        # The outcome of a completed step has no attempts.
+        if entry.kind == kind and entry.attempts and step.branch_id in (entry.id, entry.name):
+            # Steps may share a name. Since the earlier request, only one that has failed can be meant.
+            if earlier is None or (entry.id != earlier.id and entry.attempts > 1):
+                raise duplicate(f"{entry.id}/{step.op} ({redact(entry.name)})")
+    return earlier
 
 
 def _raise_not_failing(failing: Sequence[Entry]) -> NoReturn:

@@ -22,7 +22,7 @@ from coordinator.errors import (
 from coordinator.execution import executor, retention
 from coordinator.models.message import CHECK_BACK
 from coordinator.participants.protocol import Answer
-from coordinator.storage import digests, encoding, keys
+from coordinator.storage import digests, encoding, keys, records
 from coordinator.storage.kv import KVUnavailable, Write
 from coordinator.storage.queries import Query
 from coordinator.testing.cluster import Disk
@@ -368,14 +368,50 @@ async def test_a_repair_is_idempotent(how, url) -> None:
         assert [a.op for a in await world.client.timeline("g") if not a.branch_id] == [f"{how} 01/action"]
 
 
-@virtually
-async def test_a_step_that_was_done_cannot_be_skipped() -> None:
-    async with World() as world:
-        world.participants.answers["02/action"] = [Result.TIMEOUT]
+async def fail_at(world: World, op: str) -> CallKey:
+    """Begin a transaction whose call `op` of the first branch keeps failing."""
+    world.participants.answers[f"01/{op}"] = [Result.BAD_ANSWER]
+    if op in ("confirm", "cancel"):
+        await world.client.prepare(tcc())
+        await world.client.register("g", "tcc", tcc_branch(1))
+        await (world.client.submit(tcc()) if op == "confirm" else world.client.abort("g", "tcc", "no"))
+    else:
+        world.participants.answers["02/action"] = [Result.REFUSED if op == "compensate" else Result.DONE]
         await world.client.submit(saga())
-        await asyncio.sleep(5)
-        with pytest.raises(NotFound, match="is not waiting for 01/action: it is waiting for 02/action"):
-            await world.client.repair("g", CallKey("01", "action"), "skip", "ada", "not needed")
+    await asyncio.sleep(5)
+    return CallKey("01", op)
+
+
+@pytest.mark.parametrize(("how", "why"), [("done", "now a duplicate"), ("skip", "its work is done")])
+@pytest.mark.parametrize("op", ["action", "compensate", "confirm", "cancel"])
+@virtually
+async def test_a_call_that_has_succeeded_by_itself_is_not_repaired(op, how, why) -> None:
+    async with World() as world:
+        key = await fail_at(world, op)
+        world.participants.answers[str(key)] = [Result.DONE]
+        await world.finished("g", within_s=60)
+        with pytest.raises(Conflict, match=f"{key} has meanwhile succeeded by itself.*{why}"):
+            await world.client.repair("g", key, how, "ada", "why")
+
+
+@pytest.mark.parametrize("lost", ["the timeline", "the field"])
+@pytest.mark.parametrize(("how", "other"), [("done", "skip"), ("skip", "done")])
+@pytest.mark.parametrize("op", ["action", "compensate", "confirm", "cancel"])
+@virtually
+async def test_only_the_same_repair_succeeds_again_after_the_end(op, how, other, lost, monkeypatch) -> None:
+    """A long timeline loses entries, and an earlier release does not store the repair with its call."""
+    async with World() as world:
+        key = await fail_at(world, op)
+        if lost == "the field":
+            fields = encoding._call_fields
+            monkeypatch.setattr(encoding, "_call_fields", lambda call: fields(replace(call, repair="")))
+        else:
+            monkeypatch.setattr(records, "timeline", lambda *_: asyncio.sleep(0, []))
+        await world.client.repair("g", key, how, "ada", "why")
+        await world.finished("g", within_s=60)
+        await world.client.repair("g", key, how, "ada", "why")
+        with pytest.raises(Conflict):
+            await world.client.repair("g", key, other, "ada", "why")
 
 
 @virtually

@@ -115,9 +115,13 @@ async def test_a_deploy_gets_a_workflow_past_a_message_of_the_wrong_type(world: 
         ("send?event=a&message_id=1", "", "400 an event has no"),
         ("send?event=a", "yes", "400 the body is not JSON"),
         ("send?event=a&dryrun=true", "", "400 there is no parameter"),
-        ("done?step=01", "", "404 workflow 1 cannot complete 01/action: none of its steps is failing"),
+        ("done?step=01", "", "409 workflow 1 cannot complete 01/action: 01/action (write) has meanwhile"),
         ("done?step=01/compensate", "1", "400 a compensation has no result"),
-        ("done?step=01/action", "", "404 workflow 1 cannot complete 01/action: none of its steps is failing"),
+        (
+            "done?step=01/action",
+            "",
+            "409 workflow 1 cannot complete 01/action: 01/action (write) has meanwhile",
+        ),
         ("rerun?step=", "", "400 step must have"),
         ("rerun?step=09", "", "404 workflow 1 cannot run again from 09: its journal has no step 09"),
         ("rerun?step=write", "", "409 workflow 1 cannot run again from write: 2 steps are named write"),
@@ -228,6 +232,48 @@ async def test_a_rollback_before_the_outcome_undoes_a_completed_step(world: Worl
     await world.cancel("1")
     assert await outcome(world, two_steps_and_a_wait(diary)) == "rolled back: cancelled"
     assert diary.once == ["a", "not a (by hand)"]
+
+
+@pytest.mark.parametrize("step", ["01/action", "write", "01/compensate", "strike/compensate"])
+@virtually
+async def test_a_step_that_has_succeeded_by_itself_is_not_completed(
+    world: World, diary: Diary, step: str
+) -> None:
+    diary.errors["a"], diary.errors["not a (a!)"] = DOWN[:1], DOWN[:1]
+
+    async def order(run: Run) -> None:
+        await run.step(diary.write, "a", undo=diary.strike)
+        await run.event("go")
+        await run.step(refuse)
+
+    async with running(world, order) as flow:
+        await flow.start("1")
+        await waits(world)
+        assert ("now a duplicate" in await refusal(world, f"done?step={step}")) == ("compensate" not in step)
+        await act(world, "send?event=go")
+        with pytest.raises(RolledBack):
+            await flow.result("1")
+    assert "now a duplicate" in await refusal(world, f"done?step={step}")
+
+
+@pytest.mark.parametrize("failures", [0, 1])
+@virtually
+async def test_a_request_by_name_is_a_repeat_unless_a_later_step_has_recovered(
+    world: World, diary: Diary, failures: int
+) -> None:
+    diary.errors["a"], diary.errors["b"] = [*DOWN], DOWN[:failures]
+
+    async def order(run: Run) -> None:
+        for line in "ab":
+            await run.step(diary.write, line)
+
+    async with running(world, order) as flow:
+        await flow.start("1")
+        await act_when_possible(world, "done?step=write", '"by hand"')
+        await flow.result("1")
+    await act(world, "done?step=01", '"by hand"')
+    answer = await refusal(world, "done?step=write", '"by hand"')
+    assert "02/action (write) has meanwhile" in answer if failures else answer.startswith("200")
 
 
 @with_a_fault_anywhere
