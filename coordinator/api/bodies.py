@@ -29,7 +29,7 @@ from quorumlog._protocol.commands import read_tags
 from quorumlog._protocol.grpc_calls import method_of
 from quorumlog._protocol.headers import check_headers
 from quorumlog._protocol.limits import REQUEST_BYTES_MAX as REQUEST_BYTES_MAX
-from quorumlog._protocol.payload_digests import calls_of_steps, read_digest
+from quorumlog._protocol.payload_digests import calls_of_steps, read_digests
 from quorumlog._protocol.payloads import Payload, read_payload, write_payload
 from quorumlog._text.words import plain
 
@@ -118,7 +118,7 @@ def read_transaction(body: Fields, check_url: CheckUrl) -> Transaction:
     if model != "xa":
         urls = (branch.urls.get("action") or branch.urls.get("then", "") for branch in branches)
         calls = calls_of_steps(urls, [branch.payload for branch in branches])
-        transaction.payload_digest = read_digest(body, gid, calls)
+        transaction.payload_digest, transaction.payload_times = read_digests(body, gid, calls)
     return transaction
 
 

@@ -113,7 +113,7 @@ DTM_FIELDS: Final = _names(
     "gid trans_type steps payloads query_prepared tags timeout_to_fail request_timeout retry_interval"
     " retry_limit branch_headers passthrough_headers wait_result concurrent protocol custom_data"
     " branch_id confirm cancel url data op status rollback_reason req_extra payload_digest fingerprint_hash"
-    " committed_digest accepts_digest"
+    " committed_digest accepts_digest payload_times"
 )
 """The fields of all of DTM's requests, since its clients send the same object to each endpoint."""
 _IGNORED: Final = _names("try dtm id retry_count bin_payloads branch_prefix sub_branch_id")
@@ -122,6 +122,7 @@ _CUSTOM_DATA: Final = _names("concurrent orders delay results name data")
 _CALL: Final = _names("service process function arguments at_once per_minute")
 _START: Final = _CALL | _names(
     "gid tags fingerprint payload_digest canonical_hash canonical_payload_digest fingerprint_hash"
+    " payload_times"
 )
 _DELIVERY: Final = _names("service process gid data")
 

@@ -39,7 +39,7 @@ from quorumlog._protocol.commands import (
     read_tags,
 )
 from quorumlog._protocol.limits import EVENT_NAME_CHARACTERS_MAX, REASON_CHARACTERS_MAX
-from quorumlog._protocol.payload_digests import FORMAT, read_digest
+from quorumlog._protocol.payload_digests import FORMAT, read_digests
 from quorumlog._protocol.trace_context import read_trace
 from quorumlog._text.files import decoded
 
@@ -157,7 +157,7 @@ def read_start(body: Fields, service: str) -> Start:
     run, arguments = read_call(body)
     new = workflows.new(bodies.read_gid(body), service, run.function, arguments)
     new.tags = tuple(dict.fromkeys((*new.tags, *read_tags(body))))  # its function stays first
-    new.payload_digest = read_digest(body, new.gid, [(run.function, arguments)])
+    new.payload_digest, new.payload_times = read_digests(body, new.gid, [(run.function, arguments)])
     new.canonical_payload_digest = body.text(starts.CANONICAL_DIGEST)
     if new.canonical_payload_digest and not FORMAT.fullmatch(new.canonical_payload_digest):
         raise BadRequest(f"{starts.CANONICAL_DIGEST} must be eight hexadecimal digits")

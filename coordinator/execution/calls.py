@@ -20,7 +20,7 @@ from coordinator.participants.target import address_of, parse_url
 from coordinator.payloads import MissingResult, fill_in_results
 from coordinator.transaction import CallKey, Result, Transaction
 from quorumlog._protocol.answers import NEVER_CAME
-from quorumlog._protocol.payload_digests import branch_digest
+from quorumlog._protocol.payload_digests import branch_digests
 from quorumlog._protocol.trace_context import with_trace
 
 REQUEST_TIMEOUT_S: Final = 3
@@ -154,9 +154,9 @@ class Calls:
         if transaction.options.passes_results and isinstance(payload, str):
             results, is_undo = transaction.results, key.op == "compensate"
             payload = fill_in_results(payload, results, own=key.branch_id, is_compensation=is_undo)
-        digest = transaction.payload_digest
+        digest, times = transaction.payload_digest, transaction.payload_times
         if digest and transaction.model == "tcc":
-            digest = branch_digest(transaction.gid, payload)
+            digest, times = branch_digests(transaction.gid, payload)
         request = Request(  # keyword arguments would take twice as long
             transaction.url(key),
             transaction.gid,
@@ -178,7 +178,7 @@ class Calls:
         # Retry a non-idempotent call on a new connection. If the retry failed on a stale connection, the
         # check-back that follows could report the refusal of an earlier attempt.
         request.needs_new_connection = request.attempt > 1 and not request.is_idempotent
-        redeliveries.add_parameters(request, transaction)
+        redeliveries.add_parameters(request, transaction, times)
         return request
 
 

@@ -33,7 +33,7 @@ from coordinator.models.message import ATTEMPT_CHECK_BACK, CHECK_BACK, CONTROL_C
 from coordinator.participants.protocol import Request
 from coordinator.transaction import Call, CallKey, CallStatus, Result, Status, Transaction
 from quorumlog._protocol.hints import tx_command
-from quorumlog._protocol.payload_digests import branch_digest
+from quorumlog._protocol.payload_digests import branch_digests
 from quorumlog._protocol.refusals import ID_REUSED
 
 EXTRA_CHECK_BACKS: Final = (CONTROL_CHECK_BACK, ATTEMPT_CHECK_BACK)
@@ -55,7 +55,7 @@ def admit(message: Transaction, request: Transaction, *, accepts_digest: bool) -
             return None
         digest = request.payload_digest
         if digest in known_attempts.values():
-            digest = branch_digest(message.gid, json.dumps([digest, len(known_attempts)]))
+            digest = branch_digests(message.gid, json.dumps([digest, len(known_attempts)])).payload
     is_deliverable = request.branches or request.digest == message.digest
     if not (
         is_deliverable and message.payload_digest and (accepts_digest or digest == request.payload_digest)
@@ -106,7 +106,7 @@ def select_attempt(request: Request) -> None:
     if key in EXTRA_CHECK_BACKS:
         request.fingerprint_hash = ""
     if key == CONTROL_CHECK_BACK:
-        request.digest = branch_digest(request.gid, "no attempt")
+        request.digest = branch_digests(request.gid, "no attempt").payload
 
 
 def receive(message: Transaction, key: CallKey, result: Result) -> CallStatus:

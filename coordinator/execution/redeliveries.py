@@ -18,12 +18,14 @@ from quorumlog._protocol.redeliveries import (
     LOOKED_UP_OPS,
     NEEDS_TRY_PARAMETER,
     RESTORED_PARAMETER,
+    TIMES_PARAMETER,
 )
 from quorumlog._protocol.refusals import Refusal
 
 
-def add_parameters(request: Request, transaction: Transaction) -> None:
-    """Add the parameters that a request's barrier needs to recognize an earlier attempt."""
+def add_parameters(request: Request, transaction: Transaction, times: str) -> None:
+    """Add the parameters that a request's barrier needs to recognize an earlier attempt. `times` is the
+    digest of the timestamps in its payloads."""
     if transaction.attempt_digests:
         message_attempts.select_attempt(request)
         return
@@ -33,6 +35,8 @@ def add_parameters(request: Request, transaction: Transaction) -> None:
             request.digest, request.extra_parameters = transaction.earlier_digest, {ACTION_DONE: "1"}
         return
     request.extra_parameters = more = {CAN_LOOK_UP_PARAMETER: "1"} if transaction.can_look_up else {}
+    if times:
+        more[TIMES_PARAMETER] = times
     if transaction.needs_tries and request.op == "confirm":
         more[NEEDS_TRY_PARAMETER] = "1"
     if transaction.restored_unix_s and not (request.op == "compensate" and _is_full_rollback(transaction)):

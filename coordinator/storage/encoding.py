@@ -234,6 +234,8 @@ def encode_request(transaction: Transaction) -> bytes:
     for name in ("payload_digest", "fingerprint_hash", "canonical_digest", "canonical_payload_digest"):
         if value := getattr(transaction, name):
             request[name] = value
+    if transaction.payload_times:
+        request["payload_times"] = transaction.payload_times
     if transaction.needs_tries:
         request["needs_tries"] = True
     if transaction.trace:
@@ -370,6 +372,7 @@ def transaction_from(
         service=request.get("service", ""),
         trace=read_trace(request) if TRACEPARENT in request else None,
         payload_digest=request.get("payload_digest", ""),
+        payload_times=request.get("payload_times", ""),
         canonical_digest=request.get("canonical_digest", ""),
         canonical_payload_digest=request.get("canonical_payload_digest", ""),
         fingerprint_hash=request.get("fingerprint_hash", ""),

@@ -154,6 +154,7 @@ _REQUEST: Final = _object(
     {"branches": _list(_BRANCH)},
     **_fields(str, "query_prepared custom_data protocol service started_by"),
     **_fields(str, "digest payload_digest canonical_digest canonical_payload_digest fingerprint_hash"),
+    payload_times=str,
     needs_tries=bool,
 )
 

@@ -377,7 +377,7 @@ def test_a_struct_is_sent_as_json_except_to_a_grpc_method(url):
 
 def test_the_host_of_a_method_does_not_count_for_the_digest():
     def digest(url, payload):
-        return Message(gid="g", check_back="").step(url, payload=payload)._digest()
+        return Message(gid="g", check_back="").step(url, payload=payload)._digests().payload
 
     assert digest("a:1/B/Move", b"token 1") == digest("etcd:///b/B/Move", b"token 1")
     assert (

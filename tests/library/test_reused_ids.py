@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
-from itertools import count
+from itertools import count, product
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +27,7 @@ from quorumlog import (
     Tcc,
     TransactionError,
     Xa,
+    aiohttp_participant,
     answer_check_back,
     outcomes,
 )
@@ -54,6 +55,7 @@ class Village(Town):
 
         app = super().app()
         app.router.add_post("/plain", plain)
+        app.router.add_post("/note", aiohttp_participant(self.bank.connect)(lambda cursor, payload: None))
         return app
 
     def paying(self, *amounts: int, **options: Any) -> Saga:
@@ -156,6 +158,30 @@ def test_a_row_or_a_call_without_a_digest_matches_any(bank: Bank, first: str, se
     assert [each.state for each in outcomes(bank.connect)] == ["done", "done"]
 
 
+@pytest.mark.parametrize("fingerprint_hash", ["", "f" * 24])
+@pytest.mark.parametrize(("first", "second"), [*product(("", FIRST, SECOND), repeat=2)])
+def test_timestamps_count_if_both_uses_have_them_and_no_fingerprint(
+    bank: Bank, first: str, second: str, fingerprint_hash: str
+) -> None:
+    query = {
+        "gid": "g",
+        "trans_type": "workflow",
+        "branch_id": "01",
+        "op": "action",
+        "quorumlog_digest": FIRST,
+    }
+    query |= {
+        "quorumlog_canonical": SECOND,
+        "quorumlog_step": "0123abcd:pay",
+        "quorumlog_fingerprint": fingerprint_hash,
+    }
+    Barrier.from_query(query | {"quorumlog_times": first}).call(bank.connect, lambda _: None)
+    is_other_work = {first, second} == {FIRST, SECOND} and not fingerprint_hash
+    assert answer_check_back(bank.connect, query | {"quorumlog_times": second}).status == (
+        409 if is_other_work else 200
+    )
+
+
 @pytest.mark.parametrize(("kind", "branch_id", "op"), [("saga", "01", "action"), ("msg", "00", "msg")])
 def test_a_check_back_answers_only_for_its_own_use(bank: Bank, kind: str, branch_id: str, op: str) -> None:
     query = {"gid": "g", "trans_type": kind, "branch_id": branch_id, "op": op}
@@ -190,6 +216,28 @@ async def test_a_saga_needs_attention_unless_it_is_the_same(new_cluster, bank: B
         assert (await village.flagged()).due > 3_600_000, "the executor does not poll it"
         await village.stop_flagged("aborting")
     assert bank.balance() == START - 30
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["saga", "tcc", "message"])
+async def test_another_period_is_other_work(new_cluster, bank: Bank, kind: str) -> None:
+    def bill(village: Village, period: str) -> None:
+        plain = f"{village.url}/plain"
+        if kind == "saga":
+            village.client.run(village.paying(10).step(plain, payload=period))
+        elif kind == "message":
+            village.client.send(village.message(10).step(plain, payload=period), bank.connect, lambda _: None)
+        else:
+            with village.client.tcc(Tcc(gid="g")) as tries:
+                tries.call(f"{village.url}/note", payload=period)
+
+    for _ in range(2):
+        async with new_cluster() as village:
+            await asyncio.to_thread(bill, village, "2027-03-01T00:00:00Z")
+            assert (await village.coordinator.wait("g", 60)).has_succeeded
+    async with new_cluster() as village:
+        assert await may_be_committed(bill, village, "2027-04-01T00:00:00Z")
+        assert "its id was used before" in (await village.flagged()).attention()
 
 
 async def test_a_saga_just_fails_if_the_earlier_work_was_undone(village: Village) -> None:

@@ -66,7 +66,7 @@ async def test_a_saga_that_is_still_being_rolled_back(town: Town, monkeypatch: p
 async def test_only_a_step_that_is_done_is_compensated_without_a_record(town: Town) -> None:
     """The first action has no barrier, the second is done by hand, and the third never arrives."""
     saga, nowhere, give = Saga(gid="g"), f"{town.url}/nowhere", f"{town.url}/give"
-    for action, amount in ((f"{town.url}/plain", 1), (nowhere, 2), (nowhere, 4)):
+    for action, amount in ((f"{town.url}/unguarded", 1), (nowhere, 2), (nowhere, 4)):
         saga.step(action, compensate=give, payload=amount)
     await asyncio.to_thread(town.client.submit, saga)
     await town.wait_for_failure("g", CallKey("02", "action"))

@@ -64,7 +64,7 @@ class Town:
                 web.post("/take", self.moves(-1)),
                 web.post("/give", self.moves(1)),
                 web.post("/keep", self.moves(0)),
-                web.post("/plain", _succeed),
+                web.post("/unguarded", _succeed),
                 web.get("/check", aiohttp_check_back(self.bank.connect)),
             ]
         )

@@ -159,6 +159,7 @@ class Barrier:
         digest: str = "",
         fingerprint_hash: str = "",
         canonical_digest: str = "",
+        times_digest: str = "",
     ) -> None:
         """Create the barrier of one request.
 
@@ -178,6 +179,8 @@ class Barrier:
                 replaces `digest` in deciding whether a call is a duplicate.
             canonical_digest: The optional `quorumlog_canonical` query parameter, a second digest of a
                 workflow's arguments. A match on either digest is enough.
+            times_digest: The optional `quorumlog_times` query parameter, a digest of the timestamps, which
+                the other digests leave out. If both uses have one, it must match too.
 
         Raises:
             ValueError: An argument is empty or too long, or contains spaces or control characters.
@@ -191,9 +194,13 @@ class Barrier:
         """The hashes, which are stored in the `trans_type` column so that existing tables need no migration.
         The digest comes last, after a space."""
         self._trans_type = check_name("trans_type", trans_type, 45 - len(self._hashes))
-        self._identity = Identity(fingerprint_hash, (digest, canonical_digest) if digest else None)
+        self._identity = Identity(
+            fingerprint_hash, (digest, canonical_digest) if digest else None, times_digest
+        )
         if canonical_digest:
             self._hashes = f"~{check_name(starts.CANONICAL_PARAMETER, canonical_digest, 8)}{self._hashes}"
+        if times_digest and not fingerprint_hash:  # which decides in its place, and leaves no room for it
+            self._hashes = f"@{check_name(redeliveries.TIMES_PARAMETER, times_digest, 8)}{self._hashes}"
         self._branch_id = check_name("branch_id", branch_id, 128)
         self._op = check_name("op", op, 45)
         self._is_action_done = action_done
@@ -244,6 +251,7 @@ class Barrier:
             digest=parameter(query, payload_digests.PARAMETER),
             fingerprint_hash=parameter(query, fingerprints.PARAMETER),
             canonical_digest=parameter(query, starts.CANONICAL_PARAMETER),
+            times_digest=parameter(query, redeliveries.TIMES_PARAMETER),
         )
         if op == "confirm" and barrier._digest:
             # A block that began before the upgrade may rely on a try without a barrier. Its confirm has a
@@ -331,7 +339,13 @@ class Barrier:
 
         async def query_rows(database: Database) -> bool | IdReused:
             message = Barrier(
-                self._gid, "msg", "00", "msg", digest=self._digest, fingerprint_hash=self._fingerprint_hash
+                self._gid,
+                "msg",
+                "00",
+                "msg",
+                digest=self._digest,
+                fingerprint_hash=self._fingerprint_hash,
+                times_digest=self._identity.times,
             )
             await database.limit_table_waits()
             try:
@@ -636,10 +650,11 @@ class Barrier:
 
 
 def _parse_identity(trans_type: str) -> Identity:
-    """Parse the identity from a `trans_type` column of the form `KIND:STEP~CANONICAL#FINGERPRINT DIGEST`."""
+    """Parse a `trans_type` column of the form `KIND:STEP@TIMES~CANONICAL#FINGERPRINT DIGEST`."""
     head, _, digest = trans_type.partition(" ")
     head, _, fingerprint_hash = head.partition("#")
-    return Identity(fingerprint_hash, (digest, head.partition("~")[2]) if digest else None)
+    head, _, canonical_digest = head.partition("~")
+    return Identity(fingerprint_hash, (digest, canonical_digest) if digest else None, head.partition("@")[2])
 
 
 def conflict(op: str, earlier: str) -> Refused:

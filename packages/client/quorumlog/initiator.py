@@ -301,7 +301,8 @@ class Coordinator:
                 unless the database stopped responding, the commit may have missed its standby, or the caller
                 was interrupted. The outcome is then unknown until the coordinator checks back.
         """
-        digest, body = message._digest(), message.to_wire()
+        (digest, times), body = message._digests(), message.to_wire()
+        body |= {payload_digests.TIMES_FIELD: times} if times else {}
         has_fingerprint = fingerprints.FIELD in body
         accepts = {redeliveries.ACCEPTS_DIGEST_FIELD: True} if has_fingerprint else {}
         try:
@@ -312,7 +313,7 @@ class Coordinator:
             digest = parse_body(reply).get(payload_digests.FIELD, digest)
         to_run = _no_work if reports_undecided_attempt(reply) else work
         try:
-            answer, committed = await self._commit(message, digest, connect, to_run, result_type(work))
+            answer, committed = await self._commit(message, digest, times, connect, to_run, result_type(work))
         except _NotRecorded:
             raise OutcomeUnknown(message.gid, error_message(reply)) from None
         if has_fingerprint:
@@ -326,15 +327,15 @@ class Coordinator:
         return answer
 
     async def _commit(
-        self, message: Message, digest: str, connect: Source, work: Work, returns: Any
+        self, message: Message, digest: str, times: str, connect: Source, work: Work, returns: Any
     ) -> tuple[Json, str]:
         """Commit the local transaction of a prepared message, or abort the message.
 
         Return the result, and the digest of the attempt that committed.
         """
-        fingerprint_hash = message._fingerprint_hash()
+        call_id = message.gid, message.KIND, "00", "msg"
         barrier = partial(
-            Barrier, message.gid, message.KIND, "00", "msg", digest=digest, fingerprint_hash=fingerprint_hash
+            Barrier, *call_id, digest=digest, times_digest=times, fingerprint_hash=message._fingerprint_hash()
         )
 
         async def commit() -> tuple[Json, str]:

@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Self
 
 from ._protocol import fingerprints
 from ._protocol.grpc_calls import method_of
-from ._protocol.payload_digests import calls_of_steps, payload_digest
+from ._protocol.payload_digests import Digests, calls_of_steps, digests_of
 from ._protocol.payloads import Payload, write_payload
 from .values import to_json
 
@@ -288,8 +288,6 @@ class Message(Transaction):
     def to_wire(self) -> dict[str, Any]:
         return super().to_wire() | {"query_prepared": self.check_back}
 
-    def _digest(self) -> str:
-        """Return the digest with which the sender's barrier records its local transaction."""
-        return payload_digest(
-            self.gid, calls_of_steps((step["action"] for step in self._steps), self._payloads)
-        )
+    def _digests(self) -> Digests:
+        """Return the digests with which the sender's barrier records its local transaction."""
+        return digests_of(self.gid, calls_of_steps((step["action"] for step in self._steps), self._payloads))

@@ -17,7 +17,7 @@ from ._protocol.answers import UNCLEAR, UNCLEAR_ADVICE
 from ._protocol.headers import given_headers
 from ._protocol.payloads import Payload, as_bytes, write_payload
 from ._protocol.redaction import redact, redact_url, secrets_of
-from ._protocol.redeliveries import RESTORED_PARAMETER
+from ._protocol.redeliveries import RESTORED_PARAMETER, TIMES_PARAMETER
 from ._protocol.refusals import Refusal
 from ._protocol.signing import Keys
 from .acks import Ack
@@ -228,8 +228,10 @@ class Tries(FirstPhase):
             "cancel": try_url if cancel_url is None else cancel_url,
         }
         await self._register(branch | {"data": write_payload(content)} | urls)
-        digest = payload_digests.branch_digest(self._transaction.gid, content)
+        digest, times = payload_digests.branch_digests(self._transaction.gid, content)
         params = branch | {"op": "try", payload_digests.PARAMETER: digest}
+        if times:
+            params[TIMES_PARAMETER] = times
         if fingerprint_hash := self._transaction._fingerprint_hash():
             params[fingerprints.PARAMETER] = fingerprint_hash
         response = await self._request_vote(try_url, params, content, returns)

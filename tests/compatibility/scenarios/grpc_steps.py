@@ -27,10 +27,10 @@ async def create(directory: Path) -> dict[str, Any]:
                 gid="message", check_back=METHOD, fingerprint="same", timeout_to_fail_s=TEN_YEARS_S
             )
             message.step(METHOD, payload=payload)
-            body = message.to_wire() | {payload_digests.FIELD: message._digest()}
+            body = message.to_wire() | {payload_digests.FIELD: message._digests().payload}
             await dtm(nodes, fingerprints.ENDPOINTS["prepare"], **body)
         await nodes.shut_down()
-    return body | {redeliveries.COMMITTED_FIELD: message._digest()}
+    return body | {redeliveries.COMMITTED_FIELD: message._digests().payload}
 
 
 async def submit_message(nodes: Nodes, body: dict[str, Any]) -> None:

@@ -51,6 +51,9 @@ class Billing:
         except Refused:
             return 0
 
+    async def renew_from(self, run: Run, period: str) -> int:
+        return await self.pay(run, 10)
+
     async def renew_with_a_counter(self, run: Run, euros: int) -> int:
         return await self.pay(run, euros, attempt=next(self._attempts))
 
@@ -106,3 +109,12 @@ async def test_a_start_without_a_digest_gets_one(world: World, billing: Billing)
     assert (await world.request("start", json.dumps(start))).status == 200
     with pytest.raises(NeedsAttention, match="its id was used before"):
         await outcome(world, billing.renew, 25)
+
+
+@virtually
+async def test_another_period_is_other_work(world: World, billing: Billing) -> None:
+    for _ in range(2):
+        assert await run_and_forget(world, billing.renew_from, "2027-03-01T00:00:00Z") == 10
+    with pytest.raises(NeedsAttention, match="used before"):
+        await outcome(world, billing.renew_from, "2027-04-01T00:00:00Z")
+    assert billing.ledger == [10]

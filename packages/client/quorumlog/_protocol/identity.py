@@ -29,6 +29,8 @@ class Identity(NamedTuple):
     forms: Sequence[object] | None
     """The known representations of the content, usually digests, with "" for a missing one. None means that
     the content is unknown and matches anything."""
+    times: str = ""
+    """The digest of the timestamps that `forms` leave out, or "" if it is unknown."""
 
     def compare(self, other: Identity) -> Match:
         """Compare two requests: by their fingerprints if both have one, and otherwise by their content."""
@@ -43,4 +45,6 @@ class Identity(NamedTuple):
         """Return whether the requests share a content representation, ignoring fingerprints."""
         if self.forms is None or other.forms is None:
             return True
+        if self.times and other.times and self.times != other.times:
+            return False
         return any(form and form in other.forms for form in self.forms)

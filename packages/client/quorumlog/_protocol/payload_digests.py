@@ -1,12 +1,13 @@
 """Digests of payloads, which distinguish a retry from a reused id (ADR 0048).
 
-Payloads are compared as JSON, excluding anything that may differ in a retry or must never be stored:
+Payloads are compared as JSON, excluding these parts:
 
     credentials   fields and query parameters with credential-like names, and secrets in a payload's URLs
     timestamps    dates with a time of day, as in ISO 8601 or HTTP, and Unix times from 2017 to 2049
     hosts         the host of a participant's URL
 
-Every byte of a binary payload counts.
+Every byte of a binary payload counts. The timestamps have a digest of their own, the *times*, which tells one
+month's bill from the next. It is separate so that barrier rows without it still match their retries.
 
 Services keep these digests for months and compare them across releases, so the rules must not change.
 """
@@ -17,7 +18,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2s, sha256
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl
 
 from .errors import BadRequest
@@ -30,6 +31,8 @@ PARAMETER: Final = "quorumlog_digest"
 """The query parameter that carries a call's digest."""
 FIELD: Final = "payload_digest"
 """The field that holds the digest in requests, records and claims."""
+TIMES_FIELD: Final = "payload_times"
+"""The same for the digest of the timestamps."""
 FORMAT: Final = re.compile(r"[0-9a-f]{8}")
 PARSED_CHARACTERS_MAX: Final = 32_768
 """The most payload text parsed per saga or message. Parsing it blocks the coordinator for about 1 ms."""
@@ -54,10 +57,18 @@ _included_names: Final[set[str]] = set()
 """A cache of field names that are not excluded. Testing a name takes ten times as long as parsing it."""
 
 
-def payload_digest(gid: str, calls: Iterable[tuple[str, Payload]]) -> str:
-    """Return the digest of a request. Each call is a URL or a function's name, and a payload."""
-    parts = [gid, *(text for target, payload in calls for text in (_url_key(target), _body_key(payload)))]
-    return blake2s(_to_json(parts).encode(), digest_size=4).hexdigest()
+class Digests(NamedTuple):
+    payload: str
+    times: str
+    """The digest of the timestamps that `payload` leaves out, or "" if there are none."""
+
+
+def digests_of(gid: str, calls: Iterable[tuple[str, Payload]]) -> Digests:
+    """Return the digests of a request. Each call is a URL or a function's name, and a payload."""
+    parts, times = [gid], list[str]()
+    for target, payload in calls:
+        parts += _url_key(target, times), _body_key(payload, times)
+    return Digests(_hash(parts), _hash([gid, *times]) if times else "")
 
 
 def calls_of_steps(urls: Iterable[str], payloads: Sequence[Payload]) -> Iterator[tuple[str, Payload]]:
@@ -69,9 +80,9 @@ def calls_of_steps(urls: Iterable[str], payloads: Sequence[Payload]) -> Iterator
         yield method_of(url) or url, payload
 
 
-def branch_digest(gid: str, payload: Payload) -> str:
-    """Return a TCC branch's digest. It omits the URL, since the coordinator never sees a try's URL."""
-    return payload_digest(gid, [("", payload)])
+def branch_digests(gid: str, payload: Payload) -> Digests:
+    """Return a TCC branch's digests. They omit the URL, since the coordinator never sees a try's URL."""
+    return digests_of(gid, [("", payload)])
 
 
 def read_given(fields: Fields, name: str) -> str:
@@ -82,12 +93,12 @@ def read_given(fields: Fields, name: str) -> str:
     return digest
 
 
-def read_digest(fields: Fields, gid: str, calls: Iterable[tuple[str, Payload]]) -> str:
-    """Return the digest supplied with a request, or compute it. Raises BadRequest."""
+def read_digests(fields: Fields, gid: str, calls: Iterable[tuple[str, Payload]]) -> Digests:
+    """Return the digests supplied with a request, or compute them. Raises BadRequest."""
     digest = read_given(fields, FIELD)
     if digest or "fingerprint" in fields.names:  # only older libraries start a workflow with just that field
-        return digest
-    return payload_digest(gid, calls)
+        return Digests(digest, read_given(fields, TIMES_FIELD))
+    return digests_of(gid, calls)
 
 
 def is_excluded(name: str) -> bool:
@@ -95,18 +106,24 @@ def is_excluded(name: str) -> bool:
     return is_credential_name(name) or _ONE_TIME_NAME.search(name) is not None
 
 
-def _url_key(url: str) -> str:
+def _hash(parts: list[str]) -> str:
+    return blake2s(_to_json(parts).encode(), digest_size=4).hexdigest()
+
+
+def _url_key(url: str, times: list[str]) -> str:
     path, _, query = _ORIGIN.sub("", url).partition("?")
     if not query:
         return path
-    return path + _mask_timestamps(sorted(pair for pair in parse_qsl(query) if not is_excluded(pair[0])))
+    return path + _mask_timestamps(
+        sorted(pair for pair in parse_qsl(query) if not is_excluded(pair[0])), times
+    )
 
 
-def _body_key(payload: Payload) -> str:
+def _body_key(payload: Payload, times: list[str]) -> str:
     if isinstance(payload, bytes):
         return sha256(payload).hexdigest()
     try:
-        text = _mask_timestamps(parse_without_credentials(payload))
+        text = _mask_timestamps(parse_without_credentials(payload), times)
     except ValueError, RecursionError:  # not JSON, so a credential's extent is unknown
         return "" if is_secret_name(payload) else payload
     return _URL.sub(lambda url: redact_url(url[0]), text) if "?" in text or "@" in text else text
@@ -122,8 +139,14 @@ def _strip_credentials(fields: dict[str, Any]) -> dict[str, Any]:
     return kept
 
 
-def _mask_timestamps(value: Any) -> str:
-    return _TIMESTAMP.sub(lambda match: f"{match[1]}time", _to_json([value]))
+def _mask_timestamps(value: Any, times: list[str]) -> str:
+    """Return `value` as JSON without its timestamps, and append those to `times`."""
+
+    def mask(match: re.Match[str]) -> str:
+        times.append(match[0][1:])
+        return f"{match[1]}time"
+
+    return _TIMESTAMP.sub(mask, _to_json([value]))
 
 
 parse_without_credentials: Final = json.JSONDecoder(object_hook=_strip_credentials).decode

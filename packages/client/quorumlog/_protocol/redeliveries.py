@@ -30,10 +30,12 @@ CAN_LOOK_UP_FIELD: Final = "can_look_up"
 RESTORED_PARAMETER: Final = "quorumlog_restored"
 RESTORED_FIELD: Final = "restored_unix_s"
 """The time when the cluster was resumed after a restore."""
+TIMES_PARAMETER: Final = "quorumlog_times"
+"""The digest of the request's timestamps (`payload_digests.py`), if it has any."""
 HEADER: Final = "x-quorumlog-redelivery"
 HEADER_PARAMETERS: Final[tuple[str, ...]] = (
     *(CAN_LOOK_UP_PARAMETER, RESTORED_PARAMETER, NEEDS_TRY_PARAMETER),
-    *(STEP_PARAMETER, LIST_PARAMETER, ONLY_LIST_PARAMETER),
+    *(STEP_PARAMETER, LIST_PARAMETER, ONLY_LIST_PARAMETER, TIMES_PARAMETER),
 )
 """Parameters that a signed call sends in `HEADER`. In the query string they would change the
 `webhook-id` of a repeated call, so a receiver that deduplicates by that id would do the work twice. They

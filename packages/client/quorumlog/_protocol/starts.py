@@ -5,7 +5,8 @@
     canonical     canonical_hash                            canonical_payload_digest
 
 The arguments are hashed both as the caller wrote them and in a canonical form. Two starts match if they share
-a hash. The canonical hash is sent only if it differs from the other one.
+a hash. The canonical hash is sent only if it differs from the other one. Barriers also compare the timestamps
+of the canonical form, by `payload_times`.
 The `fingerprint` field is unrelated to the `fingerprint` argument, which is sent as `fingerprint_hash`.
 """
 
@@ -29,6 +30,7 @@ CANONICAL_PARAMETER: Final = "quorumlog_canonical"
 FOR_BARRIERS: Final = {
     payload_digests.FIELD: payload_digests.PARAMETER,
     CANONICAL_DIGEST: CANONICAL_PARAMETER,
+    payload_digests.TIMES_FIELD: redeliveries.TIMES_PARAMETER,
     fingerprints.FIELD: fingerprints.PARAMETER,
     redeliveries.CAN_LOOK_UP_FIELD: redeliveries.CAN_LOOK_UP_PARAMETER,
     redeliveries.RESTORED_FIELD: redeliveries.RESTORED_PARAMETER,

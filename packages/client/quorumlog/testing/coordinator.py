@@ -281,10 +281,10 @@ class Coordinator:
         run = record.run
         if record.has_ended or run.process != worker:
             return _result_response(record)
-        digest = payload_digests.read_digest(
+        digest, times = payload_digests.read_digests(
             Fields(record.start, "command"), record.gid, [(run.function, record.start["arguments"])]
         )
-        hashes = {**record.start, payload_digests.FIELD: digest}
+        hashes = {**record.start, payload_digests.FIELD: digest, payload_digests.TIMES_FIELD: times}
         return {
             **responses.claimed(run, run.function, record.arguments, record.attention, hashes),
             **trace_fields(read_trace(record.start)),

@@ -24,7 +24,7 @@ from types import FunctionType
 from typing import Any, Final, Literal, NamedTuple, get_origin
 
 from ..._protocol.limits import EVENT_NAME_CHARACTERS_MAX, PROGRESS_BYTES_MAX
-from ..._protocol.payload_digests import is_excluded, payload_digest
+from ..._protocol.payload_digests import TIMES_FIELD, Digests, digests_of, is_excluded
 from ..._protocol.starts import CANONICAL_DIGEST, CANONICAL_HASH, hash_arguments
 from ...values import (
     NotStorable,
@@ -175,14 +175,16 @@ def _read_arguments(
 def hashes_of_start(gid: str, name: str, function: Callable[..., Any], text: str) -> dict[str, str]:
     """Return the start request fields that identify the encoded arguments (`_protocol/starts.py`)."""
 
-    def digest(args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-        return payload_digest(gid, [(name, json.dumps([blank_credentials(function, args), kwargs]))])
+    def digests(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Digests:
+        return digests_of(gid, [(name, json.dumps([blank_credentials(function, args), kwargs]))])
 
     written, canonical = _normalize_arguments(function, text), canonical_arguments(function, text)
-    fields = {"fingerprint": hash_arguments(*written), "payload_digest": digest(*written)}
+    digest, times = digests(*written)
+    fields = {"fingerprint": hash_arguments(*written), "payload_digest": digest}
     if (canonical_hash := hash_arguments(*canonical)) != fields["fingerprint"]:
-        fields |= {CANONICAL_HASH: canonical_hash, CANONICAL_DIGEST: digest(*canonical)}
-    return fields
+        digest, times = digests(*canonical)
+        fields |= {CANONICAL_HASH: canonical_hash, CANONICAL_DIGEST: digest}
+    return fields | {TIMES_FIELD: times} if times else fields
 
 
 def canonical_arguments(function: Callable[..., Any], text: str) -> tuple[Sequence[Any], Mapping[str, Any]]:
