@@ -35,7 +35,7 @@ class Account(Producer):
         if order[1] == "refuse":
             raise Refused("余额不足")
         if order[1] == "fail":
-            raise web.HTTPServiceUnavailable(text="outage")
+            raise web.HTTPInternalServerError(text="outage")
 
     def consumer(
         self, source: str, *, function: Any = None, reverses: bool = True, **options: Any

@@ -74,7 +74,7 @@ class Consumer:
             except ZeroDivisionError:
                 return web.Response(status=500, text="poison")
             if self.answers_are_lost and request.path == "/do":
-                return web.Response(status=502)
+                return web.Response(status=500)
             return response
 
         app = web.Application(middlewares=[note])

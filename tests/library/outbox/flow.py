@@ -137,7 +137,7 @@ def pay(cursor: Any, order: list[Any]) -> None:
     if order[1] == "refuse":
         raise Refused("not enough money")
     if order[1] == "fail":
-        raise web.HTTPServiceUnavailable
+        raise web.HTTPInternalServerError
 
 
 def consumer(flow: dict[str, Any], handler: Any, **options: Any) -> outbox.Consumer:
@@ -149,7 +149,7 @@ def consumer(flow: dict[str, Any], handler: Any, **options: Any) -> outbox.Consu
 def run_participant(flow: dict[str, Any]) -> None:
     async def pay_and_answer(request: web.Request) -> web.StreamResponse:
         response = await participant(request)
-        return web.Response(status=502) if (await request.json())[1] == "lose the answer" else response
+        return web.Response(status=500) if (await request.json())[1] == "lose the answer" else response
 
     participant, url, app = (
         aiohttp_participant(account)(pay),

@@ -177,6 +177,19 @@ async def test_an_outage_of_a_participants_database_changes_no_order(account, fa
     assert (account.paid(), errors) == (list(range(9)), [])
 
 
+@pytest.mark.parametrize("status", [502, 504])
+async def test_a_message_that_alone_gets_no_answer_is_stuck_and_holds_up_only_its_key(
+    account, endpoints, status
+):
+    endpoints.answer = lambda request: (status if "m0@" in str(request.query) else 200, "")
+    account.url = endpoints.url
+    await consume(account, *orders(5, 4), left=2, failures_max=1)
+    assert account.states() == ["waiting", "sent", "sent", "sent", "waiting"]
+    assert [each.id for each in account.status().stuck] == ["m0@account"]
+    [(check_back,)] = account.select("SELECT check_back FROM quorumlog_outbox WHERE id = 'm0@account'")
+    assert check_back.startswith("#trace:partition=")
+
+
 async def test_a_check_back_that_cannot_be_reached_holds_up_only_its_key(account):
     options = {"check_back": f"http://127.0.0.1:{free_port()}", "failures_max": 1}
     await consume(account, *orders(4, 4, m0="fail"), left=1, **options)

@@ -59,7 +59,7 @@ async def test_giving_up_is_no_refusal_although_the_check_back_says_409(
 
 
 async def test_work_that_was_done_has_no_cause(producer: Producer, endpoints: Endpoints) -> None:
-    endpoints.answer = lambda request: (502 if request.path == "/pay" else 200, "")
+    endpoints.answer = lambda request: (500 if request.path == "/pay" else 200, "")
     add(producer, endpoints)
     async with producer.relay():
         await until(producer.is_done)

@@ -63,7 +63,13 @@ async def run(patches, faults, services):
     async with asyncio.TaskGroup() as tasks:
         for role in roles:
             tasks.create_task(services.keep_running(role, stopped))
-        for kind, name in [("broker", "broker"), ("database", "shop"), ("database", "account")]:
+        outages = [
+            ("broker", "broker"),
+            ("database", "shop"),
+            ("database", "account"),
+            ("proxy", "participant"),
+        ]
+        for kind, name in outages:
             tasks.create_task(faults.cause_outages(kind, name))
         await in_thread(services.sell, ORDERS)
         for _ in range(20):

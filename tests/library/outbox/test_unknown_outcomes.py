@@ -1,4 +1,4 @@
-"""A message to a URL is not reversed because of an unclear answer, or of its participant's database."""
+"""A message to a URL is not reversed because of an unclear answer, a proxy, or its participant's database."""
 
 from __future__ import annotations
 
@@ -29,6 +29,17 @@ async def test_only_the_check_back_decides_after_an_unclear_answer(producer, end
     endpoints.answer = lambda request: (200, '[{"dtm_result": "FAILURE"}]' * (request.path == "/pay"))
     assert await deliver(producer, endpoints) == ["/pay", "/ask"]
     assert outbox.find(producer.connect)[0][5] == "processed"
+
+
+@pytest.mark.parametrize("status", [502, 503, 504])
+async def test_an_outage_behind_a_proxy_does_not_count_but_lengthens_the_backoff(
+    producer, endpoints, monkeypatch, status: int
+) -> None:
+    answers, retries = iter([(status, "no upstream")] * 3 + [(200, "")]), []
+    endpoints.answer = lambda request: next(answers)
+    monkeypatch.setattr(leases, "backoff_s", lambda count, **_: retries.append(count) or 0)
+    assert await deliver(producer, endpoints) == ["/pay"] * 4
+    assert retries == [1, 2, 3]
 
 
 @pytest.mark.parametrize("problem", ["no connection", "locked"])

@@ -37,6 +37,8 @@ class Metadata(NamedTuple):
     """JSON with the record's headers, and any other fields that the columns cannot hold."""
     problem: str = ""
     """Why an unreadable record cannot be delivered."""
+    unanswered: int = 0
+    """The number of attempts that the participant did not answer. `failures` does not include them."""
     cause: str = ""
     reason: str = ""
     attempts: int = 0

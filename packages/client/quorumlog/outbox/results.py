@@ -16,6 +16,9 @@ class ResultKind(Enum):
     """The outcome is unknown, and the attempt counts towards `failures_max`."""
     DEFERRED = auto()
     """The outcome is unknown, but the message is not at fault. The attempt does not count."""
+    UNANSWERED = auto()
+    """The participant did not answer, because of an outage or of this message. The attempt does not count,
+    but it lengthens the backoff, since the next one may crash the participant again."""
 
 
 class AttemptResult(NamedTuple):

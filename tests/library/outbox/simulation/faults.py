@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter
 from random import Random
 
-KINDS = ("broker", "database", "network", "function", "hang", "crash")
+KINDS = ("broker", "database", "network", "function", "hang", "crash", "proxy")
 
 
 class Faults:
@@ -19,7 +19,7 @@ class Faults:
         self.met = Counter()
         """By (service, number of an order): the faults that may count as a failed attempt in its table."""
         self.down = set()
-        """The names of the databases and brokers that are down now."""
+        """The names of the databases, brokers and participants that are down now."""
         self._slowness = {}
 
     def strike(self, kind, probability):

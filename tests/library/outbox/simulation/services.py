@@ -21,7 +21,9 @@ from tests.library.outbox.simulation.threads import in_thread
 FAILURES_MAX = 3
 TIMEOUT_S = 10
 PROCESS: ContextVar[Client] = ContextVar("process")
-TOPICS = ("orders", "refunds")
+TOPICS = ("orders", "refunds", "gifts")
+FORWARDED = "kafka://gifts"
+"""Its consumer calls the participant at HTTP. The others have a function."""
 HTTP = "http://account/pay"
 
 
@@ -42,6 +44,8 @@ class Order:
     url: str
     fate: str
     """What the function does with it: "pay", "refuse" or "fail"."""
+    is_deadly: bool = False
+    """Whether it alone gets a 502 from the participant's proxy, until the faults are over."""
 
 
 class Services:
@@ -80,7 +84,7 @@ class Services:
 
     def sell(self, count):
         """Commit bursts of orders. A key belongs to one destination, and some orders have none."""
-        urls = [f"kafka://{TOPICS[0]}"] * 4 + [f"kafka://{TOPICS[1]}", HTTP]
+        urls = [f"kafka://{TOPICS[0]}"] * 4 + [f"kafka://{TOPICS[1]}", FORWARDED, HTTP]
         keys = {f"key-{number}": self.random.choice(urls) for number in range(self.random.choice([3, 6, 12]))}
         while len(self.orders) < count:
             time.sleep(self.random.choice([0.01, 0.1, 1, 3]))
@@ -92,6 +96,7 @@ class Services:
                 for number in range(len(self.orders), len(self.orders) + self.random.choice([1, 2, 8, 20])):
                     key, url = self.random.choice([*keys.items(), ("", self.random.choice(urls))])
                     burst.append(Order(number if is_committed else -1, key, url, self.random.choice(fates)))
+                    burst[-1].is_deadly = url in (HTTP, FORWARDED) and self.faults.strike("proxy", 0.1)
                     http = {"reverse": "http://shop/cancel", "check_back": "http://account/was_paid"}
                     options = http | {"failures_max": FAILURES_MAX} if url == HTTP else {}
                     self.ids[number] = outbox.add(session, url, burst[-1], key=key, **options)
@@ -164,15 +169,20 @@ class Services:
     async def request(self, method, url, *, timeout_s, params, headers, body):
         """Replaces `HttpClient.request`."""
         await asyncio.sleep(self.faults.delay_s("network", 0.005))
+        order = json.loads(body) if url == HTTP else None
         if PROCESS.get().has_crashed or self.faults.strike("network", 0.1):
             reply = Reply(0, "connection refused", was_sent=False)
+        elif "participant" in self.faults.down and url.startswith("http://account/"):
+            reply = Reply(self.random.choice([0, 502, 503, 504]), "no upstream")
+        elif order and order["is_deadly"] and not self.faults.are_over:
+            reply = Reply(502, "the upstream has closed the connection")
         else:
             answering = asyncio.ensure_future(in_thread(self._answer, url, params, headers, body))
             await asyncio.wait([answering], timeout=timeout_s)
             is_lost = not answering.done() or self.faults.strike("network", 0.1)
             reply = Reply(0, "timed out") if is_lost else answering.result()
-        if url == HTTP and reply.status not in (200, 409):
-            self.faults.met["shop", json.loads(body)["number"]] += 1
+        if order and (reply.status == 500 or not reply.was_sent):  # nothing else may count
+            self.faults.met["shop" if order["url"] == HTTP else "consumer", order["number"]] += 1
         return reply
 
     def _answer(self, url, query, headers, body):
@@ -198,14 +208,12 @@ class Services:
                 relay = outbox.Relay(process.connect, **options)
             else:
                 options |= {"reverse": "http://shop/cancel", "failures_max": FAILURES_MAX}
-                options |= {
-                    "forget_after_s": 3600,
-                    "concurrency": self.concurrency,
-                    "share_transactions": self.shares,
-                }
-                relay = outbox.Consumer(
-                    process.connect, f"kafka://{role}", self.consume, name="account", **options
-                )
+                options |= {"forget_after_s": 3600, "concurrency": self.concurrency}
+                if (source := f"kafka://{role}") == FORWARDED:
+                    options |= {"url": HTTP, "check_back": "http://account/was_paid"}
+                else:
+                    options |= {"function": self.consume, "share_transactions": self.shares}
+                relay = outbox.Consumer(process.connect, source, name="account", **options)
             running = asyncio.create_task(relay.run(stop := asyncio.Event()))
             while not stopped.is_set() and not self.faults.strike("crash", 0.02):
                 assert not running.done(), running.exception()
@@ -247,8 +255,9 @@ class Services:
             self._check_order(order, sent[self.ids[order.number]], received.get(self.ids[order.number]))
 
     def _check_order(self, order, sent, received):
-        met = {service: self.faults.met[service, order.number] for service in ("shop", "account")}
-        last, faults = (sent, met["shop"]) if order.url == HTTP else (received, met["account"])
+        met = {service: self.faults.met[service, order.number] for service in ("shop", "account", "consumer")}
+        last = sent if order.url == HTTP else received
+        faults = met[{HTTP: "shop", FORWARDED: "consumer"}.get(order.url, "account")]
         assert sent.attempts - 1 <= met["shop"], f"an attempt has failed without a fault: {sent}"
         assert last.attempts - 1 <= faults, f"an attempt has failed without a fault: {last}"
         assert last.attempts <= FAILURES_MAX, last

@@ -14,7 +14,7 @@ from ..._protocol.headers import merged
 from ..._protocol.redaction import redact, redact_url, secrets_of
 from ..._protocol.signing import Secrets, configured_keys, signature_headers
 from ..._protocol.trace_context import with_trace
-from ...http import HttpClient
+from ...http import HttpClient, Reply
 from ...io import LoopIo
 from ...nodes import error_message
 from ...prefix_headers import Headers, PrefixHeaders
@@ -34,6 +34,8 @@ GRACE_S: Final = 2.0
 VARIABLE: Final = "QUORUMLOG_OUTBOX_HEADERS"
 
 _JSON: Final = {"Content-Type": "application/json"}
+_NO_ANSWER: Final = (0, 502, 503, 504)
+"""No response at all, or the statuses with which a proxy says that it got none."""
 _RESULT_KINDS: Final = {
     "SUCCESS": ResultKind.SUCCEEDED,
     "FAILURE": ResultKind.REFUSED,
@@ -158,9 +160,18 @@ class HttpCalls(Transport):
         if reply.status == 503 and detail.startswith(DATABASE_FAILURE):
             # For a failure during the work, only a second attempt distinguishes an outage from a bad message.
             kind, is_outage = ResultKind.DEFERRED, message.is_new or detail.startswith(DATABASE_OUTAGE)
+        elif reply.status in _NO_ANSWER and _needs_participant_to_give_up(message, reply):
+            kind = ResultKind.UNANSWERED
         text = redact(detail, secrets_of(self._credentials.headers_for(url), [url]))
         reason, is_outage = f"{redact_url(url)}: {status}{text}", is_outage and message.state == WAITING
         return AttemptResult(kind, reason, reply.was_sent, refusal=text, is_outage=is_outage)
+
+
+def _needs_participant_to_give_up(message: Message, reply: Reply) -> bool:
+    """Return whether giving a message up would take a check-back. After an outage, that would be answered
+    just when the participant could take the message again."""
+    may_have_arrived = reply.was_sent or bool(message.may_have_arrived)
+    return message.state == WAITING and message.is_reversible and may_have_arrived
 
 
 def _next_request(message: Message) -> tuple[str, str, str, str]:

@@ -32,6 +32,8 @@ BACKOFF_S_MAX: Final = 300.0
 REMOVE_ROWS: Final = 500
 """Rows to delete per transaction, so that services do not wait long for its locks."""
 
+_NOT_COUNTED: Final = (ResultKind.DEFERRED, ResultKind.UNANSWERED)
+
 
 async def check_table(database: Database) -> None:
     """Raise the driver's error unless the table can be read and updated."""
@@ -104,7 +106,7 @@ def next_state(message: Message, result: AttemptResult) -> str:
         return "reversed" if message.state == REVERSING else "sent"
     if message.state == REVERSING and message.failures + 1 >= message.failures_max:
         return "dropped" if message.metadata.tombstone else REVERSING  # a tombstone has no payload
-    if message.state == REVERSING or not message.is_reversible or result.kind is ResultKind.DEFERRED:
+    if message.state == REVERSING or not message.is_reversible or result.kind in _NOT_COUNTED:
         return message.state
     if result.kind is ResultKind.REFUSED:
         return REVERSING
@@ -161,8 +163,15 @@ def _to_update(message: Message, result: AttemptResult, now: int, keep_s: float)
         return _Update(state, 0, failures, may_have_arrived, reason, now + int(keep_s * 1000), check_back)
     failures, delay_s = 0, 0.0
     if state == message.state:
-        failures = message.failures if result.kind is ResultKind.DEFERRED else message.failures + 1
-        delay_s = backoff_s(failures, first_s=1, max_s=BACKOFF_S_MAX)
+        failures, unanswered = message.failures + (result.kind not in _NOT_COUNTED), 0
+        if result.kind is ResultKind.UNANSWERED:
+            unanswered = message.metadata.unanswered + 1
+            # A consumer has added its own URL, which must not hide the partition from queries.
+            stored = message.check_back.removeprefix(
+                message.check_back_url if message.metadata.partition else ""
+            )
+            check_back = Metadata(unanswered=unanswered).merge_into(stored)
+        delay_s = backoff_s(failures + unanswered, first_s=1, max_s=BACKOFF_S_MAX)
     elif message.state == WAITING:
         check_back = abandon_delivery(message, result).check_back
     return _Update(state, 1, failures, may_have_arrived, reason, now + int(delay_s * 1000), check_back)
