@@ -302,11 +302,11 @@ class Coordinator:
                 was interrupted. The outcome is then unknown until the coordinator checks back.
         """
         (digest, times), body = message._digests(), message.to_wire()
-        body |= {payload_digests.TIMES_FIELD: times} if times else {}
+        digests = {payload_digests.FIELD: digest} | ({payload_digests.TIMES_FIELD: times} if times else {})
         has_fingerprint = fingerprints.FIELD in body
         accepts = {redeliveries.ACCEPTS_DIGEST_FIELD: True} if has_fingerprint else {}
         try:
-            reply = await self._prepare(body | accepts | {payload_digests.FIELD: digest})
+            reply = await self._prepare(body | accepts | digests)
         except AlreadyCommitted:
             return await self._earlier_result(message, connect, work)
         if reply.status == 200 and payload_digests.FIELD in reply.text:
