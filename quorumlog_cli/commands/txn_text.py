@@ -8,11 +8,16 @@
     get k1                      operations if not
 
 Spaces, including no-break spaces, separate words. Double quotes keep spaces and allow the escapes \\" \\\\
-\\n \\r \\t and \\xHH; single quotes keep everything verbatim. A comma after a line's last quote is ignored.
+\\n \\r \\t and \\xHH; single quotes keep everything verbatim. A comma after the last quote of a comparison
+or a put is ignored.
+
+Quotes enclose a whole word, or the value of `--option=`. A JSON object or array keeps its quotes, as in
+etcdctl. Any other quote is refused, since etcdctl would keep it and a shell would remove it.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import re
 from collections.abc import Sequence
@@ -44,6 +49,8 @@ _TARGETS: Final = {
 }
 _TARGET = re.compile(r"\s*([A-Za-z]+)\s*\(\s*")
 _OPERATOR = re.compile(r"\s*\)\s*(==|!=|=|<|>)\s*")
+_OPTION = re.compile(r"--[a-z][a-z-]*=(?=[\"'])")
+_LAST_COMMA = re.compile(r"(?<=[\"']),$")
 _ESCAPE = re.compile(r"\\(?:x([0-9A-Fa-f]{2})|(.))", re.DOTALL)
 _ESCAPED: Final = {'"': '"', "\\": "\\", "n": "\n", "r": "\r", "t": "\t"}
 
@@ -87,6 +94,7 @@ def parse_compare(line: str, *, is_hex: bool = False) -> Compare:
     def fail(reason: str) -> UsageError:
         return UsageError(f'comparison {line!r}: {reason}; use e.g. mod("key") = "0"')
 
+    line = _LAST_COMMA.sub("", line)
     target_match = _TARGET.match(line)
     if target_match is None:
         raise fail("it does not begin with version(, create(, mod(, value( or lease(")
@@ -120,7 +128,7 @@ def parse_compare(line: str, *, is_hex: bool = False) -> Compare:
 
 def parse_operation(line: str, *, is_hex: bool = False) -> Operation:
     """Parse e.g. `put k "v"`, `get --prefix k`, `del k`. Raises UsageError."""
-    words = split_words(line)
+    words = split_words(_LAST_COMMA.sub("", line) if line.lstrip().lower().startswith("put") else line)
     name = words[0].lower() if words else ""
     parser = OperationParser(prog=name, add_help=False)
     try:
@@ -143,7 +151,7 @@ def parse_operation(line: str, *, is_hex: bool = False) -> Operation:
 
 
 def split_words(line: str) -> list[str]:
-    """Split at spaces outside quotes. Raises UsageError for an unclosed quote."""
+    """Split at spaces outside quotes. Raises UsageError for an unclosed or misplaced quote."""
     words: list[str] = []
     position = 0
     while True:
@@ -151,8 +159,9 @@ def split_words(line: str) -> list[str]:
             position += 1
         if position == len(line):
             return words
-        word, position = _scan_word(line, position)
-        words.append(word)
+        option = None if "--" in words else _OPTION.match(line, position)
+        word, position = _scan_word(line, option.end() if option else position)
+        words.append(option[0] + word if option else word)
 
 
 def _scan_word(line: str, start: int, stop: str = _BLANKS) -> tuple[str, int]:
@@ -164,31 +173,38 @@ def _scan_word(line: str, start: int, stop: str = _BLANKS) -> tuple[str, int]:
             f"{line!r}: {typed} is a typographic quote: did you mean {suggestion}? If {typed} belongs to the "
             "text, enclose the text in straight quotes"
         )
-    parts: list[str] = []
-    position = start
-    while position < len(line) and line[position] not in stop:
-        quote = line[position]
-        if quote == '"':
-            end = _closing_quote(line, position)
-            parts.append(_unescape(line[position + 1 : end]))
-            position = end + 1
-        elif quote == "'":
-            end = line.find("'", position + 1)
-            if end < 0:
-                raise _not_closed(line)
-            parts.append(line[position + 1 : end])
-            position = end + 1
-        else:
-            is_last_comma = quote == "," and position == len(line) - 1 and line[position - 1] in "\"'"
-            parts.append("" if is_last_comma else quote)
-            position += 1
-    return "".join(parts), position
+    if not line.startswith(('"', "'"), start):
+        end = next((index for index in range(start, len(line)) if line[index] in stop), len(line))
+        word = line[start:end]
+        if ('"' in word or "'" in word) and not _is_json(word):
+            raise _quote_inside_word(line)
+        return word, end
+    end = _closing_quote(line, start) + 1
+    if line[end : end + 1] not in stop:
+        raise _quote_inside_word(line)
+    word = line[start + 1 : end - 1]
+    return _unescape(word) if line[start] == '"' else word, end
+
+
+def _is_json(word: str) -> bool:
+    try:
+        json.loads(word, parse_int=str)
+    except ValueError, RecursionError:
+        return False
+    return True
+
+
+def _quote_inside_word(line: str) -> UsageError:
+    return UsageError(
+        f"{line!r}: there is a quote inside a word. Enclose the whole word in quotes, as in "
+        """'{"a": "b"}' or "it's", and put a space after it"""
+    )
 
 
 def _closing_quote(line: str, start: int) -> int:
-    position = start + 1
-    while position < len(line) and line[position] != '"':
-        position += 2 if line[position] == "\\" else 1
+    quote, position = line[start], start + 1
+    while position < len(line) and line[position] != quote:
+        position += 2 if line[position] == "\\" and quote == '"' else 1
     if position >= len(line):
         raise _not_closed(line)
     return position

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+import subprocess
 from collections.abc import Callable
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.client import Compare, Delete, Put, Range, Txn
+from kvstore.client import Client, Compare, Delete, Put, Range, Txn
 from quorumlog_cli.commands.txn_text import parse_compare, parse_operation, parse_text, split_words
 from quorumlog_cli.console.exits import UsageError
+from tests.support.etcd import ETCDCTL
 from tests.support.saved_text import SAVED
 
 
@@ -172,6 +175,57 @@ def test_operations(line: str, operation: Put | Range | Delete) -> None:
 def test_operations_refused(line: str, reason: str) -> None:
     with pytest.raises(UsageError, match=reason):
         parse_operation(line)
+
+
+JSON = ['{"a":"b"}', '["a","b"]', '{"a":{"b":["it\'s",1]}}', r'{"a":"\"\n\u00e9\\"}', '[""]']
+
+
+@pytest.mark.parametrize("value", JSON)
+def test_json_is_taken_as_written(value: str) -> None:
+    assert parse_operation(f"put k {value}") == Put(b"k", value.encode())
+    assert parse_compare(f"value(k) = {value}") == Compare("VALUE", b"k", "=", value.encode())
+
+
+def test_the_value_of_an_option_may_be_quoted() -> None:
+    assert parse_operation("""put k v --lease="1f" """) == parse_operation("put k v --lease='1f'")
+    assert parse_operation('put k v --lease="1f"') == Put(b"k", b"v", lease=0x1F)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        'put users/"Ann Lee" x',
+        "del o'neil's",
+        "put k it's",
+        'put "a""b" x',
+        'put k "a"b',
+        'put k {"a": "b"}',
+        'get {"a":"b c"}',
+        "put k {'a':'b'}",
+        'put k a="b"',
+        'put -- k --a="b"',
+        'put k v --lease="1"f',
+        'del "k",',
+        'value(a"b") = c',
+        'value(k) = a"b"',
+        'value(k) = "a"b',
+    ],
+)
+def test_any_other_quote_inside_a_word_is_refused(line: str) -> None:
+    with pytest.raises(UsageError, match="a quote inside a word"):
+        (parse_compare if line.startswith("value") else parse_operation)(line)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("written", [*JSON, r'"a \"b\"\t\xff"', '"a",', r"a\nb"])
+async def test_etcdctl_stores_the_same_value(etcd: str, written: str) -> None:
+    key = f"txn-text/{written.encode().hex()}"
+    text = f"\nput {key} {written}\n\n\n".encode()
+    command = [ETCDCTL, "--endpoints", etcd, "txn"]
+    await asyncio.to_thread(subprocess.run, command, input=text, check=True, capture_output=True)
+    async with Client(etcd) as client:
+        [stored] = await client.range(key)
+    assert parse_text(text, is_hex=False).success == (Put(stored.key, stored.value),)
 
 
 def test_hex() -> None:
