@@ -15,7 +15,7 @@ import aiohttp
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from coordinator.storage import encoding
+from coordinator.storage import encoding, packing
 from kvstore.pb import rpc_pb2
 from quorumlog import Refused, aiohttp_participant, create_table
 from quorumlog_cli.history.rpc import Rpc
@@ -155,6 +155,9 @@ class Shop(Coordinators):
         async with Rpc(self.store.endpoints[0], timeout_s=60) as rpc:
             items = (await rpc.range(request)).kvs
         values = unpacked({item.key.decode(): item.value for item in items})
+        for key in [key for key in values if key.endswith("/packed")]:  # etcd has them beside the state
+            records = packing.unpack(values.pop(key))
+            values |= {key.removesuffix("packed") + name: value for name, value in records.items()}
         return {key[len(prefix) + 1 :]: value for key, value in sorted(values.items())}
 
     async def journals(self) -> dict[str, list[dict]]:
