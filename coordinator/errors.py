@@ -36,6 +36,14 @@ class AlreadyDecided(Conflict):
         self.outcome = outcome
 
 
+def duplicate_work(call: str) -> Conflict:
+    """Return the refusal to mark a call as done by hand after it has succeeded without the operator."""
+    return Conflict(
+        f"{call} has meanwhile succeeded by itself, so it is not marked as done by hand. If you have done its"
+        " work, that is now a duplicate: undo yours"
+    )
+
+
 class UndecidedAttempt(CoordinatorError):
     """A message with the same fingerprint but different payloads is prepared, and that attempt may still
     commit."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from coordinator.errors import BadRequest, Conflict, NotFound
+from coordinator.errors import BadRequest, Conflict, NotFound, duplicate_work
 from coordinator.execution.outcomes import clear_conflict
 from coordinator.models import MODELS
 from coordinator.models.message import CHECK_BACK
@@ -57,20 +57,12 @@ def is_applied(transaction: Transaction, key: CallKey, how: str, url: str) -> bo
     return transaction.redirects.get(key) == url if how == "redirect" else transaction.call(key).repair == how
 
 
-def duplicate(call: str) -> Conflict:
-    """Return the refusal to mark a call as done by hand after it has succeeded without the operator."""
-    return Conflict(
-        f"{call} has meanwhile succeeded by itself, so it is not marked as done by hand. If you have done its"
-        " work, that is now a duplicate: undo yours"
-    )
-
-
 def check(transaction: Transaction, key: CallKey, how: str, now: int) -> None:
     """Raise NotFound or Conflict unless the transaction waits for this call."""
     call = transaction.call(key)
     if transaction.is_done(key) and call.has_run and not call.repair:
         if how == "done":
-            raise duplicate(str(key))
+            raise duplicate_work(str(key))
         if how == "skip":
             raise Conflict(f"{key} has meanwhile succeeded by itself, so it is not skipped: its work is done")
     if transaction.status.is_final:

@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Final, NoReturn
 
-from coordinator.errors import Conflict, NotFound
-from coordinator.operations.repairs import duplicate
+from coordinator.errors import Conflict, NotFound, duplicate_work
 from coordinator.storage import failures, journals, workflows
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import CallKey, Operator, Transaction
@@ -209,7 +208,7 @@ def _find_repeated(journal: Sequence[Entry], step: CallKey, result: str) -> Entr
         if entry.kind == kind and entry.attempts and step.branch_id in (entry.id, entry.name):
             # Steps may share a name. Since the earlier request, only one that has failed can be meant.
             if earlier is None or (entry.id != earlier.id and entry.attempts > 1):
-                raise duplicate(f"{entry.id}/{step.op} ({redact(entry.name)})")
+                raise duplicate_work(f"{entry.id}/{step.op} ({redact(entry.name)})")
     return earlier
 
 

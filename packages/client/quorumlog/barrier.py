@@ -186,21 +186,13 @@ class Barrier:
             ValueError: An argument is empty or too long, or contains spaces or control characters.
         """
         self._gid = check_name("gid", gid, 128)
-        self._digest = digest and check_name(payload_digests.PARAMETER, digest, 8)
-        self._fingerprint_hash = fingerprint_hash and check_name(
-            fingerprints.PARAMETER, fingerprint_hash, fingerprints.HASH_CHARACTERS
-        )
-        self._hashes = (f"#{fingerprint_hash}" if fingerprint_hash else "") + (f" {digest}" if digest else "")
-        """The hashes, which are stored in the `trans_type` column so that existing tables need no migration.
-        The digest comes last, after a space."""
-        self._trans_type = check_name("trans_type", trans_type, 45 - len(self._hashes))
-        self._identity = Identity(
-            fingerprint_hash, (digest, canonical_digest) if digest else None, times_digest
-        )
-        if canonical_digest:
-            self._hashes = f"~{check_name(starts.CANONICAL_PARAMETER, canonical_digest, 8)}{self._hashes}"
-        if times_digest and not fingerprint_hash:  # which decides in its place, and leaves no room for it
-            self._hashes = f"@{check_name(redeliveries.TIMES_PARAMETER, times_digest, 8)}{self._hashes}"
+        self._digest = digest
+        forms = (digest, canonical_digest) if digest else None
+        self._identity = Identity(fingerprint_hash, forms, times_digest)
+        self._hashes = _format_identity(fingerprint_hash, digest, canonical_digest, times_digest)
+        """The hashes, which are stored in the `trans_type` column so that tables need no migration."""
+        room = 45 - len(_format_identity(fingerprint_hash, digest))  # the other hashes may cut it off
+        self._trans_type = check_name("trans_type", trans_type, room)
         self._branch_id = check_name("branch_id", branch_id, 128)
         self._op = check_name("op", op, 45)
         self._is_action_done = action_done
@@ -344,7 +336,7 @@ class Barrier:
                 "00",
                 "msg",
                 digest=self._digest,
-                fingerprint_hash=self._fingerprint_hash,
+                fingerprint_hash=self._identity.fingerprint_hash,
                 times_digest=self._identity.times,
             )
             await database.limit_table_waits()
@@ -647,6 +639,18 @@ class Barrier:
             f" VALUES (?, ?, ?, ?, ?, ?, ?, ?){suffix}",
             *(*self._key(op), kind + self._hashes, *row, created_unix_s),
         )
+
+
+def _format_identity(fingerprint_hash: str, digest: str, canonical_digest: str = "", times: str = "") -> str:
+    """Return the end of a `trans_type` column, for `_parse_identity`. Raises ValueError."""
+    text = ""
+    if times and not fingerprint_hash:  # which decides in its place, and leaves no room for it
+        text += f"@{check_name(redeliveries.TIMES_PARAMETER, times, 8)}"
+    if canonical_digest:
+        text += f"~{check_name(starts.CANONICAL_PARAMETER, canonical_digest, 8)}"
+    if fingerprint_hash:
+        text += f"#{check_name(fingerprints.PARAMETER, fingerprint_hash, fingerprints.HASH_CHARACTERS)}"
+    return f"{text} {check_name(payload_digests.PARAMETER, digest, 8)}" if digest else text
 
 
 def _parse_identity(trans_type: str) -> Identity:

@@ -87,6 +87,20 @@ class Till(Shop):
         return saga.step(self.book, payload="refuse")
 
 
+async def send_timestamps(till: Till, client: Coordinator) -> None:
+    """Send a message and run a workflow, whose requests have a digest of their timestamps."""
+    message = Message(gid="message", check_back=till.plain).step(till.book, payload=MARCH)
+    await client.send(message, till.connect, lambda cursor: None)
+    flows = Workflows("till", till.urls[0])
+
+    @flows.workflow
+    async def bill(run: Run, order: dict) -> None:
+        await run.post(till.book, order)
+
+    async with flows:
+        await bill.run("workflow", MARCH)
+
+
 async def test_open_sagas_and_blocks_end_well(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(SECRET_VARIABLE, SECRET)
     with Till(tmp_path) as till:
@@ -132,17 +146,8 @@ async def test_open_sagas_and_blocks_end_well(tmp_path: Path, monkeypatch: pytes
             async with block("old-members") as tries:
                 await tries.call(till.plain, till.book)
             assert await ends_with("old-members") == ["confirm"]
-            message = Message(gid="message", check_back=till.plain).step(till.book, payload=MARCH)
-            await client.send(message, till.connect, lambda cursor: None)
+            await send_timestamps(till, client)
             assert await ends_with("message") == ["action"]
-            flows = Workflows("till", till.urls[0])
-
-            @flows.workflow
-            async def bill(run: Run, order: dict) -> None:
-                await run.post(till.book, order)
-
-            async with flows:
-                await bill.run("workflow", MARCH)
 
             await till.roll("new")
             till.release_held_calls()
