@@ -9,20 +9,15 @@ there they are identified by the environment variables that they inherited from 
 
 from __future__ import annotations
 
-import asyncio
 import ctypes
-import os
 import signal
-from collections.abc import Iterator, Mapping, Sequence
+import time
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Final
 
 import psutil
 
-from quorumlog_cli.console.exits import UsageError
-
-TERMINATE_S_MAX: Final = 5.0
-"""The grace period before SIGKILL. It is limited because another process may already hold the lock."""
 POLL_S: Final = 0.05
 
 _PR_SET_CHILD_SUBREAPER: Final = 36
@@ -31,9 +26,9 @@ _PR_SET_CHILD_SUBREAPER: Final = 36
 class Descendants:
     """A program and all its descendants. Start it within the `with` block."""
 
-    def __init__(self, variables: Mapping[bytes, bytes]) -> None:
-        """Prepare to add `variables` to the program's environment. They must be unique to this run."""
-        self._variables = {os.fsdecode(name): os.fsdecode(value) for name, value in variables.items()}
+    def __init__(self, variables: Mapping[str, str]) -> None:
+        """Prepare for a program with `variables` in its environment. They must be unique to this run."""
+        self._variables = variables
         self._preexisting = set(psutil.Process().children(recursive=True))
         """Children that this process started before `exec`, such as the `tee` of a shell's redirection."""
         self._tracked: list[psutil.Process] = []
@@ -44,23 +39,6 @@ class Descendants:
 
     def __exit__(self, *_: object) -> None:
         _set_subreaper(False)
-        asyncio.get_running_loop().remove_signal_handler(signal.SIGCHLD)
-
-    async def start(self, program: Sequence[str]) -> asyncio.subprocess.Process:
-        """Start the program. Raises UsageError."""
-        try:
-            process = await asyncio.create_subprocess_exec(*program, env=os.environ | self._variables)
-        except (OSError, ValueError) as error:  # ValueError: a variable contains a null byte
-            raise UsageError(f"{program[0]} cannot be run: {error}") from None
-        asyncio.get_running_loop().add_signal_handler(signal.SIGCHLD, self._reap, process.pid)
-        return process
-
-    def _reap(self, program_pid: int) -> None:
-        """Reap exited orphans. Only asyncio may wait for the program itself."""
-        for child in self._children():
-            if child.pid != program_pid:
-                with suppress(ChildProcessError):
-                    os.waitpid(child.pid, os.WNOHANG)
 
     def find(self) -> list[psutil.Process]:
         """Return the running processes, and remember them in case they become orphans."""
@@ -72,23 +50,15 @@ class Descendants:
         self._tracked = list(filter(_is_running, processes))
         return self._tracked
 
-    async def terminate_all(self) -> None:
-        """Terminate all processes, and kill those that remain after TERMINATE_S_MAX or a cancellation.
+    def find_all(self) -> list[psutil.Process]:
+        """Like `find`, but return nothing only if all have exited."""
+        return self.find() or self.find()  # a scan misses a child whose parent exits meanwhile
 
-        Return or raise only once all have exited, including processes that this user may not signal.
-        """
-        now_s, cancelled = asyncio.get_running_loop().time, None
-        kill_at_s = now_s() + TERMINATE_S_MAX
-        _send(signal.SIGTERM, self.find())
-        while running := self.find() or self.find():  # a scan misses a child whose parent exits meanwhile
-            if cancelled or now_s() >= kill_at_s:
-                _send(signal.SIGKILL, running)
-            try:
-                await asyncio.sleep(POLL_S)
-            except asyncio.CancelledError as error:
-                cancelled = error
-        if cancelled:
-            raise cancelled
+    def kill_all(self) -> None:
+        """Kill all processes, and wait until they have exited, also those that this user may not signal."""
+        while running := self.find_all():
+            send_signal(signal.SIGKILL, running)
+            time.sleep(POLL_S)
 
     def _children(self) -> list[psutil.Process]:
         return [child for child in psutil.Process().children() if child not in self._preexisting]
@@ -114,7 +84,7 @@ def _is_running(process: psutil.Process) -> bool:
         return False
 
 
-def _send(number: signal.Signals, processes: list[psutil.Process]) -> None:
+def send_signal(number: signal.Signals, processes: list[psutil.Process]) -> None:
     for process in processes:
         with suppress(psutil.NoSuchProcess, psutil.AccessDenied):
             process.send_signal(number)

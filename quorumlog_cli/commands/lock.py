@@ -149,9 +149,7 @@ def _hold(args: argparse.Namespace, value: bytes | None) -> Exit:
             async with lock as held:
                 notice.cancel()
                 if args.program:
-                    prefix = b"QUORUMLOG_" + args.command.upper().encode()
-                    variables = {prefix + b"_KEY": held.key, prefix + b"_TOKEN": b"%d" % held.token}
-                    return await interrupts.run_program(args.program, args.command, variables)
+                    return await interrupts.run_program(args.program, args.command, held, args.ttl)
                 terminated = interrupts.termination_event()
                 _print(output, held.key, value, held.token)
                 await terminated.wait()

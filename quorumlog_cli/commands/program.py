@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import signal
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 
 if TYPE_CHECKING:
     import asyncio
+
+    from kvstore.client.lock import Lock
 
 
 def check_program(program: Sequence[str]) -> None:
@@ -56,34 +58,23 @@ class Interrupts:
         return terminated
 
     async def run_program(
-        self, program: Sequence[str], command: str, variables: Mapping[bytes, bytes]
+        self, program: Sequence[str], command: str, lock: Lock | None = None, ttl_s: float = 0
     ) -> Exit:
-        """Run a program with extra environment variables, for `quorumlog COMMAND`.
+        """Run a program for `quorumlog COMMAND`. It ends before `lock`, whose lease has the TTL `ttl_s`.
 
         On SIGTERM or SIGHUP, the program is sent SIGTERM and given time to stop its own children. Any that
         remain are then terminated, as they are if a signal kills the program. If the task is cancelled, all
-        processes are terminated immediately, so that none is running when another client takes the lock.
+        processes are terminated immediately. Raises UsageError and LeaseLost.
         """
-        from quorumlog_cli.commands.descendants import Descendants
+        from quorumlog_cli.commands.guarded_program import GuardedProgram
 
-        def terminate() -> None:
-            terminated.set()
-            descendants.find()
-            with suppress(ProcessLookupError):
-                process.terminate()
-
-        terminated, status = self.termination_event(), None
-        with Descendants(variables) as descendants:
-            try:
-                process = await descendants.start(program)
-                self._on_termination = terminate
-                if terminated.is_set():  # while the program was starting
-                    terminate()
-                status = await process.wait()
-            finally:
-                if status is None or status < 0 or terminated.is_set():
-                    await descendants.terminate_all()
-        if status:
+        prefix = f"QUORUMLOG_{command.upper()}"
+        variables = (
+            {f"{prefix}_KEY": os.fsdecode(lock.key), f"{prefix}_TOKEN": str(lock.token)} if lock else {}
+        )
+        guarded = GuardedProgram(program, variables, lock, ttl_s)
+        self._on_termination = guarded.terminate
+        if status := await guarded.run():
             complain(f"quorumlog {command}", f"{program[0]} exited with status {status}")
             return Exit.AFTERWARDS
         return Exit.OK

@@ -83,7 +83,7 @@ def run_register(args: argparse.Namespace) -> Exit:
         with Interrupts() as interrupts:
             async with registered as registration:
                 if args.program:
-                    return await interrupts.run_program(args.program, args.command, {})
+                    return await interrupts.run_program(args.program, args.command)
                 terminated = interrupts.termination_event()
                 _print(output, [registration.instance])
                 output.flush()

@@ -10,13 +10,14 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import psutil
 import pytest
 
-from kvstore.client import Client
-from quorumlog_cli.commands import descendants
+from kvstore.client import Client, LeaseLost
+from quorumlog_cli.commands import descendants, guard
 from quorumlog_cli.commands.program import Interrupts
 from quorumlog_cli.console.exits import Exit
 from tests.support.kvstore.helpers import until
@@ -61,19 +62,23 @@ def heeded_signals() -> Iterator[None]:
         signal.signal(number, handler)
 
 
-async def run(program: list[str]) -> Exit:
+TTL_S = 3600
+
+
+def held_lock() -> Any:
+    lock = SimpleNamespace(key=b"k/%d" % os.getpid(), token=1, lease_id=1, remaining_s=TTL_S)
+    lock._lease = SimpleNamespace(_remaining_s=lambda: lock.remaining_s)
+    return lock
+
+
+async def run(program: list[str], lock: Any = None) -> Exit:
     with Interrupts() as interrupts:
-        return await interrupts.run_program(program, "lock", {b"QUORUMLOG_LOCK_KEY": b"k/%d" % os.getpid()})
+        return await interrupts.run_program(program, "lock", lock, TTL_S)
 
 
-@pytest.mark.parametrize("has_subreaper", [True, False])
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT])
-async def test_a_signal_ends_children_and_orphans(
-    workers: Workers, monkeypatch: pytest.MonkeyPatch, number: int, has_subreaper: bool
-) -> None:
-    if not has_subreaper:
-        monkeypatch.setattr(descendants, "_set_subreaper", lambda _: False)
-    orphan = f"({'env -i' * has_subreaper} setsid {WORKER} &)"
+async def test_a_signal_ends_children_and_orphans(workers: Workers, number: int) -> None:
+    orphan = f"(env -i setsid {WORKER} &)"
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as unrelated:  # noqa: ASYNC220
         running = asyncio.create_task(run(workers.program(f"{orphan}; env -i {WORKER}; true")))
         await workers.started(2)
@@ -88,7 +93,7 @@ async def test_a_signal_ends_children_and_orphans(
 async def test_a_child_that_ignores_sigterm_is_killed(
     workers: Workers, monkeypatch: pytest.MonkeyPatch, is_impatient: bool
 ) -> None:
-    monkeypatch.setattr(descendants, "TERMINATE_S_MAX", 3600 if is_impatient else 0.05)
+    monkeypatch.setattr(guard, "TERMINATE_S_MAX", 3600 if is_impatient else 0.05)
     running = asyncio.create_task(run(workers.program(f"trap '' TERM; {WORKER}; true")))
     await workers.started(1)
     running.cancel()
@@ -111,27 +116,74 @@ async def test_orphans_leave_no_zombies(workers: Workers) -> None:
     running = asyncio.create_task(run(workers.program(f"({WORKER} &); exec sleep 600")))
     await workers.started(1)
     (orphan,) = workers.processes
-    await until(lambda: orphan.ppid() == os.getpid())
+    await until(lambda: psutil.Process(orphan.ppid()).ppid() == os.getpid())
     orphan.kill()
     await until(lambda: not orphan.is_running())
     running.cancel()
     await asyncio.wait([running])
 
 
-async def test_a_program_ends_if_sigterm_comes_while_it_begins(monkeypatch: pytest.MonkeyPatch) -> None:
-    begin = asyncio.create_subprocess_exec
+async def test_without_a_subreaper_orphans_are_found_by_their_environment(
+    workers: Workers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(descendants, "_set_subreaper", lambda _: False)
+    variables = {"QUORUMLOG_LOCK_KEY": f"k/{os.getpid()}"}
+    with descendants.Descendants(variables) as found:
+        subprocess.run(workers.program(f"setsid {WORKER} &"), env=os.environ | variables, check=True)
+        await workers.started(1)
+        found.kill_all()
+    assert not workers.running()
 
-    async def begin_and_end(*arguments: str, **options: Any) -> asyncio.subprocess.Process:
-        process = await begin(*arguments, **options)
-        assert signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL, "this process would end alone"
-        signal.raise_signal(signal.SIGTERM)
-        for _ in range(5):  # so that the event loop learns of it
-            await asyncio.sleep(0)
-        return process
 
-    monkeypatch.setattr(asyncio, "create_subprocess_exec", begin_and_end)
-    async with asyncio.timeout(60):
-        assert await run(["sleep", "600"]) == Exit.AFTERWARDS
+async def test_a_program_ends_if_sigterm_comes_while_it_begins() -> None:
+    running = asyncio.create_task(run(["sleep", "600"]))
+    await asyncio.sleep(0)
+    assert signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL, "this process would end alone"
+    signal.raise_signal(signal.SIGTERM)
+    assert await asyncio.wait_for(running, 60) == Exit.AFTERWARDS
+
+
+async def test_the_grace_period_ends_with_the_lease(workers: Workers) -> None:
+    lock, script = held_lock(), f"""trap 'touch "$0.told"' TERM; (trap '' TERM; {WORKER}) & wait; wait"""
+    running = asyncio.create_task(run(workers.program(script), lock))
+    await workers.started(1)
+    lock.remaining_s = guard.TERMINATE_S_MAX - 1
+    await until(workers.file.with_suffix(".told").exists)
+    assert workers.running()
+    lock.remaining_s = 0
+    with pytest.raises(LeaseLost):
+        await running
+    assert not workers.running()
+
+
+async def test_the_program_ends_with_its_guard(workers: Workers) -> None:
+    running = asyncio.create_task(run(workers.program(f"({WORKER} &); exec {WORKER}"), held_lock()))
+    await workers.started(2)
+    next(each for each in workers.processes[0].parents() if each.ppid() == os.getpid()).kill()
+    assert await running == Exit.AFTERWARDS and not workers.running()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["lock", "elect"])
+@pytest.mark.parametrize(
+    ("send", "number"), [(os.kill, signal.SIGKILL), (os.killpg, signal.SIGKILL), (os.kill, signal.SIGSTOP)]
+)
+async def test_the_next_holder_finds_no_process_of_a_killed_or_paused_command(
+    etcd: str, key: str, workers: Workers, name: str, send: Any, number: int
+) -> None:
+    command = (sys.executable, "-m", "quorumlog", name, key, "--ttl=3", "--endpoints", etcd, "--")
+    program = workers.program(f"trap '' TERM; (env -i setsid {WORKER} &); {WORKER}; true")
+    holder = await asyncio.create_subprocess_exec(*command, *program, process_group=0)
+    try:
+        async with Client(etcd) as client, asyncio.timeout(60):
+            await workers.started(2)
+            send(holder.pid, number)
+            async with client.lock(key):
+                assert not workers.running()
+    finally:
+        with suppress(ProcessLookupError):
+            holder.kill()
+        await holder.wait()
 
 
 @pytest.mark.slow

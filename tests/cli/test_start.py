@@ -39,7 +39,7 @@ FOR_LOCKS = {"kvstore.client.lease", "kvstore.client.lock", "kvstore.client.watc
         ("txn", {"json"}),
         ("member list", {"urllib.parse"}),
         ("status", {"urllib.parse"}),
-        ("lock started -- true", FOR_LOCKS),
+        ("lock started -- true", FOR_LOCKS | {"json"}),
     ],
 )
 def test_a_command_imports_little_and_collects_no_garbage(etcd, command, used):
