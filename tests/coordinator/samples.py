@@ -55,6 +55,7 @@ FULL = Transaction(
             last_result=Result.LOST,
             ended_unix_ms=1,
             is_write_ahead=True,
+            repair="done",
         )
     },
     query_prepared="http://b/",
@@ -62,6 +63,7 @@ FULL = Transaction(
     protocol="http",
     digest="d",
     payload_digest="0123abcd",
+    payload_times="cdef0123",
     canonical_digest="fedcba9876543210",
     canonical_payload_digest="4567abcd",
     fingerprint_hash="0123abcd" * 3,
@@ -69,6 +71,7 @@ FULL = Transaction(
     earlier_digest="89abcdef",
     attempt_digests={"d": "0123abcd"},
     restored_unix_s=1,
+    needs_tries=True,
     effects=Effects.UNEXPECTED,
     tags=("t",),
     rollback_reason="r",

@@ -23,7 +23,7 @@ def make(transaction, move):
     waiting = saga.next_calls(transaction, 0)
     key = waiting[choice % len(waiting)]
     if how in repairs.REPAIRS and not isinstance(how, Result):
-        repairs.check(transaction, key, 0)
+        repairs.check(transaction, key, how, 0)
         repairs.REPAIRS[how](transaction, key, 1, "http://elsewhere")
     else:
         begin(transaction, key, 0)
