@@ -10,6 +10,7 @@ found this in jetcd in 2024). This client retries it only in a session, or if it
       AuthenticationFailed       no        likewise: supply a user and the correct password
       PermissionDenied           no        likewise: the user needs another role
     Unavailable        cluster   no        retry later, or at another endpoint
+      NothingWritten             no        likewise: a delete or txn changed nothing, with too few acks
     OutcomeUnknown     cluster   unknown   read the current state, then decide
     AppliedWithFault   cluster   yes       do not retry: the write is applied; read the message
     PolicyUnmet        cluster   yes       likewise: the write has too few acknowledgements
@@ -20,7 +21,9 @@ found this in jetcd in 2024). This client retries it only in a session, or if it
 from __future__ import annotations
 
 import re
-from typing import ClassVar, Literal
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, ClassVar, Literal
 
 from kvstore.client.results import AckReport
 
@@ -129,10 +132,14 @@ class OutcomeUnknown(ClientError):
         )
 
 
-class AppliedWithFault(ClientError):
-    """The write is committed, but the server reported a subsequent problem."""
+class _Executed(ClientError):
+    """The base class of errors about a write that the cluster has executed."""
 
-    applied = "yes"
+    succeeded: bool | None = None
+    """For a txn, whether its comparisons held, so that its `then` branch ran. Otherwise None."""
+    result: Any = None
+    """What `put`, `delete`, `txn` or `lease_grant` would have returned. None if the response is larger than
+    2 KiB, or if the member has not finished counting a large delete."""
 
     @property
     def revision(self) -> int:
@@ -141,13 +148,24 @@ class AppliedWithFault(ClientError):
         match = re.search(r"\brevision (\d{1,19})\)", self.message)
         return int(match[1]) if match else 0
 
+
+class AppliedWithFault(_Executed):
+    """The write is committed, but the server reported a subsequent problem. For a txn, `succeeded` tells
+    which branch made the write."""
+
+    applied = "yes"
+
     def _explain(self, reason: str) -> str:
         return f"applied, but: {reason}"
 
 
 class PolicyUnmet(AppliedWithFault):
     """The write is committed, but has fewer semi-sync acknowledgements than the ack policy or the caller
-    requires, or their number is unknown because the leader changed or the member stopped. Do not retry it."""
+    requires, or their number is unknown because the leader changed or the member stopped. Do not retry it.
+
+    For a txn, `succeeded` tells which branch made the write. `result` is what `put`, `delete`, `txn` or
+    `lease_grant` would have returned, or None if that is larger than 2 KiB or still being counted.
+    """
 
     def __init__(self, message: str, *, code: str, endpoint: str = "", ack: AckReport) -> None:
         super().__init__(message, code=code, endpoint=endpoint, is_write=True)
@@ -155,6 +173,31 @@ class PolicyUnmet(AppliedWithFault):
 
     def _explain(self, reason: str) -> str:
         return f"{reason}; it is applied, do not retry it"
+
+
+class NothingWritten(Unavailable, _Executed):
+    """A delete or txn changed nothing, and the ack policy was not met. What it found, such as another
+    client's key, could still be lost in a failover to another site. It is safe to retry.
+
+    `succeeded`, `result` and `ack` are as in PolicyUnmet.
+    """
+
+    def __init__(self, message: str, *, code: str, endpoint: str = "", ack: AckReport) -> None:
+        super().__init__(message, code=code, endpoint=endpoint, is_write=True)
+        self.ack = ack
+
+    def _explain(self, reason: str) -> str:
+        return reason
+
+
+@contextmanager
+def unavailable_if_unmet(consequence: str) -> Iterator[None]:
+    """Raise Unavailable for an unmet ack policy, in an operation whose writes are of no use if it fails."""
+    try:
+        yield
+    except (PolicyUnmet, NothingWritten) as error:
+        text = f"{consequence}: ack policy {'unknown' if error.ack.met == 'unknown' else 'unmet'}"
+        raise Unavailable(text, code="UNAVAILABLE", endpoint=error.endpoint) from error
 
 
 def _describe_failure(text: str, code: str, endpoint: str) -> str:
@@ -222,8 +265,9 @@ def classify(
     `applied_trailer` is the value of APPLIED_TRAILER, if the server sent one. It overrides everything else,
     since the server is authoritative. `ack` is the reported acknowledgements.
     """
-    if is_write and applied_trailer == "yes" and ack is not None:
-        return PolicyUnmet(message, code=code, endpoint=endpoint, ack=ack)
+    if is_write and applied_trailer in ("yes", "no") and ack is not None:
+        unmet = PolicyUnmet if applied_trailer == "yes" else NothingWritten
+        return unmet(message, code=code, endpoint=endpoint, ack=ack)
     kind: type[ClientError]
     if _MESSAGE_TOO_LARGE in message.lower():
         kind = RequestRefused

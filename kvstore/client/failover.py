@@ -36,7 +36,7 @@ from kvstore.client.connection import (
     NoConnection,
     OnFailover,
 )
-from kvstore.client.errors import ClientError, OutcomeUnknown, RequestRefused, Unavailable
+from kvstore.client.errors import ClientError, NothingWritten, OutcomeUnknown, RequestRefused, Unavailable
 from kvstore.client.login import AuthenticatedConnection, Login
 from kvstore.client.nearest import NearestEndpoint, first_to_connect
 from kvstore.client.sessions import IdempotentWrite, Sessions, SessionWrite
@@ -206,8 +206,8 @@ class Failover:
     ) -> tuple[Response, dict[str, str]]:
         try:
             return await self._write(write.attempt, deadline, write)
-        except Unavailable:
-            if write.unknown is None:
+        except Unavailable as error:
+            if write.unknown is None or isinstance(error, NothingWritten):
                 raise
             raise write.unknown from None
 
@@ -229,6 +229,8 @@ class Failover:
                         connecting = write.prepare_while(connecting, connection)
                     await connecting
                     result = await attempt(connection)
+                except NothingWritten:  # no other member would have more acknowledgements
+                    raise
                 except Unavailable as error:
                     errors.append(error)
                     if write is not None and write.unknown is not None:

@@ -19,7 +19,14 @@ from typing import ClassVar, Final
 from kvstore.client import connection as wire
 from kvstore.client.arguments import build, check_seconds
 from kvstore.client.connection import LEASE_KEEP_ALIVE_STREAM, REQUIRE_LEADER, Connection, Deadline
-from kvstore.client.errors import AuthenticationFailed, ClientError, Fault, RequestRefused, Unavailable
+from kvstore.client.errors import (
+    AuthenticationFailed,
+    ClientError,
+    Fault,
+    RequestRefused,
+    Unavailable,
+    unavailable_if_unmet,
+)
 from kvstore.client.failover import Failover
 from kvstore.lock_leases import KEPT_ALIVE_LEASES, LOCK_LEASES, new_lease
 from kvstore.pb import rpc_pb2
@@ -132,7 +139,8 @@ class Lease:
         sent_s, self._suspended_s = self._now_s(), suspended_s()
         lease_id = new_lease(LOCK_LEASES if self.is_revoked_if_lost else KEPT_ALIVE_LEASES)
         request = build(rpc_pb2.LeaseGrantRequest, TTL=self.ttl_s, ID=lease_id)
-        response, _ = await self._calls.write(wire.LEASE_GRANT, request)
+        with unavailable_if_unmet("no lease was obtained"):
+            response, _ = await self._calls.write(wire.LEASE_GRANT, request)
         self.id, self.ttl_s = response.ID, response.TTL
         self._cluster_id = response.header.cluster_id
         return sent_s

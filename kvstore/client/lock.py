@@ -28,7 +28,14 @@ from types import TracebackType
 from typing import ClassVar, Final
 
 from kvstore.client.arguments import StrOrBytes, check_seconds, to_bytes
-from kvstore.client.errors import Fault, OutcomeUnknown, PolicyUnmet, RequestRefused, Unavailable
+from kvstore.client.errors import (
+    Fault,
+    OutcomeUnknown,
+    PolicyUnmet,
+    RequestRefused,
+    Unavailable,
+    unavailable_if_unmet,
+)
 from kvstore.client.interface import BasicClient
 from kvstore.client.lease import RETRY_BACKOFF_S, LeaseLost
 from kvstore.client.operations import Compare, Delete, Put, Range, Txn, prefix_range
@@ -172,7 +179,8 @@ class Lock:
         waiting = asyncio.timeout(self._timeout_s or None)  # with 0, each request has its own timeout
         try:
             async with waiting:
-                await self._acquire_key()
+                with unavailable_if_unmet(f"{_display_name(self._prefix[:-1])} was not acquired"):
+                    await self._acquire_key()
         except TimeoutError:
             if not waiting.expired():
                 raise

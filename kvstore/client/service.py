@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Final
 
-from kvstore.client.errors import ClientError
+from kvstore.client.errors import ClientError, unavailable_if_unmet
 from kvstore.client.interface import BasicClient
 from kvstore.client.lease import LeaseLost
 from kvstore.client.prefix_cache import states
@@ -73,7 +73,8 @@ class Registration:
     async def _register(self, registered: asyncio.Future[None]) -> None:
         """Register the instance until cancelled, or until the lease is lost."""
         async with self._client.lease(self._ttl_s) as lease:
-            await self._client.put(self.instance.key, self.instance.value, lease=lease.id)
+            with unavailable_if_unmet(f"{self.instance.name} was not registered"):
+                await self._client.put(self.instance.key, self.instance.value, lease=lease.id)
             lease.verify = lambda: self._client.get(self.instance.key)
             logger.info("%s is registered at %s", *self._name_and_address)
             if not registered.done():

@@ -24,7 +24,7 @@ No other state is stored. After an interruption, the next run sees the finished 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import dataclass, field, replace
 from typing import ClassVar, Final, Literal, NamedTuple
 
@@ -37,6 +37,7 @@ from kvstore.client.errors import (
     LEASE_NOT_FOUND_TEXT,
     AppliedWithFault,
     ClientError,
+    NothingWritten,
     OutcomeUnknown,
     PermissionDenied,
     PolicyUnmet,
@@ -249,7 +250,6 @@ class Undo:
                 await self._write_all(ranges, writes)
         except ClientError as error:
             cause = self._compacted_error() if error.message == COMPACTED_TEXT else error
-            # AppliedWithFault does not indicate whether the txn's comparisons held.
             if self._result.txns or isinstance(error, AppliedWithFault):
                 raise UndoIncomplete(cause, self._result) from cause
             if cause is error:
@@ -441,9 +441,9 @@ class Undo:
         ack: AckReport | None
         try:
             response = await self._client.txn(txn, timeout_s=self._timeout_s)
+        except NothingWritten:
+            return False
         except PolicyUnmet as error:
-            if not await self._has_succeeded(writes, error):
-                return False
             revision, ack, self._policy_error = error.revision, error.ack, error
         else:
             if not response.succeeded:
@@ -455,18 +455,6 @@ class Undo:
         result.first_revision = result.first_revision or revision
         self._progress("writing", result.undone, self._total)
         return True
-
-    async def _has_succeeded(self, writes: Sequence[_Write], error: PolicyUnmet) -> bool:
-        """Return whether a txn's comparisons held, which `error` does not indicate. Raise `error` if the keys
-        cannot be read at its revision."""
-        if revision := error.revision:
-            with suppress(ClientError):
-                for write in writes:
-                    kvs = await self._reader.read([write.key], revision)
-                    if _content(kvs.get(write.key)) != _content(write.before):
-                        return False
-                return True
-        raise error
 
     def _record(self, writes: Sequence[_Write]) -> None:
         for write in writes:

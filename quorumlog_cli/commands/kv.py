@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvstore.key_ranges import EVERY_KEY_FROM, prefix_range
@@ -432,9 +433,12 @@ def run_delete(args: argparse.Namespace) -> Exit:
                 operation.key, operation.range_end, prev_kv=operation.prev_kv, ack=ack, repair=args.repair
             )
             try:
-                result = await await_write(output, write)
+                result = await await_write(output, write, partial(out.print_result, output, operation))
             except AppliedWithFault as error:
-                report_uncounted_delete(args, operation, error)
+                if error.result is None:
+                    report_uncounted_delete(args, operation, error)
+                else:
+                    report_delete(args, operation, error.result)
                 raise
         try:
             print_spared(args, result.spared)

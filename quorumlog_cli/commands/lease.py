@@ -47,8 +47,16 @@ def add_arguments(subparsers: Any) -> None:
 
 @with_client(is_write=True)
 async def run_grant(args: argparse.Namespace, client: Client, output: Output) -> None:
-    granted = await client.lease_grant(args.ttl_s)
-    output.result(f"{granted:x}", json={"id": f"{granted:x}"})
+    from kvstore.client import PolicyUnmet
+
+    def print_id(granted: int) -> None:
+        output.result(f"{granted:x}", json={"id": f"{granted:x}"})
+
+    try:
+        print_id(await client.lease_grant(args.ttl_s))
+    except PolicyUnmet as error:
+        print_id(error.result)
+        raise
 
 
 @with_client(is_write=False)

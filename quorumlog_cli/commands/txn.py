@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from quorumlog_cli.commands.txn_text import parse_blocks, parse_text
@@ -85,7 +86,8 @@ def add_arguments(subparsers: Any) -> None:
     parser.add_argument(
         "--fail-if-false",
         action="store_true",
-        help=f"exit with {int(Exit.NEGATIVE)} if a comparison does not hold",
+        help=f"exit with {int(Exit.NEGATIVE)} if a comparison does not hold, or with "
+        f"{int(Exit.NEGATIVE_UNMET)} if the ack policy is not met either",
     )
     parser.add_argument(
         "--hex", action="store_true", help="keys and values are hexadecimal, in the text and in the output"
@@ -114,7 +116,16 @@ def run_txn(args: argparse.Namespace) -> Exit:
         raise UsageError("the transaction writes nothing, so there is nothing to acknowledge")
 
     async def action(client: Client, output: Output) -> Exit:
-        result = await await_write(output, client.txn(txn, ack=ack, repair=args.repair))
+        from kvstore.client import AppliedWithFault, NothingWritten
+
+        try:
+            write = client.txn(txn, ack=ack, repair=args.repair)
+            result = await await_write(output, write, partial(out.print_txn, output, txn))
+        except (AppliedWithFault, NothingWritten) as error:
+            if error.succeeded or not args.fail_if_false:
+                raise
+            complain("quorumlog txn", str(error))
+            return Exit.NEGATIVE_UNMET
         print_spared(args, result.spared)
         if output.is_json:
             output.json(out.txn_json(result))

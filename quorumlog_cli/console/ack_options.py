@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
 
 from quorumlog._text.words import plain
@@ -69,17 +69,24 @@ def requested_acks(args: argparse.Namespace) -> AckWish | None:
     return AckWish(args.ack_replicas or 0, args.ack_stage, args.ack_timeout)
 
 
-async def await_write[T](output: Output, write: Awaitable[T]) -> T:
-    """Return the result of `write`. If the policy was not met, the write is still committed, so print its
-    JSON before re-raising the error."""
-    from kvstore.client import PolicyUnmet
+async def await_write[T](
+    output: Output, write: Awaitable[T], print_result: Callable[[T], None] | None = None
+) -> T:
+    """Return the result of `write`. If it was executed but still fails, as under an unmet ack policy, print
+    what it did before re-raising the error. `print_result` prints the result as text."""
+    from kvstore.client import AppliedWithFault, NothingWritten
 
     try:
         return await write
-    except PolicyUnmet as error:
-        if output.is_json:
-            with contextlib.suppress(OutputError):  # the write's error matters more
-                output.json(out.unmet_json(error))
+    except (AppliedWithFault, NothingWritten) as error:
+        with contextlib.suppress(OutputError):  # the write's error matters more
+            if output.is_json:
+                if fields := out.executed_json(error):
+                    output.json(fields)
+            elif error.result is not None and print_result is not None:
+                print_result(error.result)
+            elif error.succeeded is not None:
+                out.print_branch(output, error.succeeded)
         raise
 
 

@@ -36,6 +36,8 @@ class Exit(IntEnum):
     """The request succeeded, but a later step failed, such as writing the output."""
     UNMET = 7
     """A write committed with fewer acknowledgements than the ack policy or the request requires."""
+    NEGATIVE_UNMET = 8
+    """With --fail-if-false: a comparison did not hold, and the ack policy was not met."""
     INTERRUPTED = 130
     READER_GONE = 141
 
@@ -50,6 +52,7 @@ exit status:
   5  the answer is no (only with --fail-if-missing, --fail-if-false, --fail-if-silent, lock --wait)
   6  the request succeeded, but a later step failed (e.g. the output could not be written)
   7  committed, but the ack policy was not met in time, or that is unknown: do not retry the write
+  8  as 5, but the ack policy was not met, so a failover could change the answer (txn --fail-if-false)
   130 interrupted, 141 the output was closed by its reader
 """
 

@@ -22,6 +22,7 @@ from quorumlog_cli.console.exits import drop_output
 if TYPE_CHECKING:
     from kvstore.client import (
         AckReport,
+        AppliedWithFault,
         DeleteResult,
         Header,
         KeyValue,
@@ -29,9 +30,9 @@ if TYPE_CHECKING:
         MemberAddResult,
         MemberListResult,
         MemberStatus,
+        NothingWritten,
         Operation,
         OpResult,
-        PolicyUnmet,
         PutResult,
         RangeResult,
         Txn,
@@ -217,9 +218,13 @@ def print_result(output: Output, operation: Operation, result: OpResult) -> None
         print_txn(output, operation, result)
 
 
+def print_branch(output: Output, succeeded: bool) -> None:
+    output.line("SUCCESS" if succeeded else "FAILURE")
+
+
 def print_txn(output: Output, txn: Txn, result: TxnResult) -> None:
     """Print which branch was taken, and the results of its operations."""
-    output.line("SUCCESS" if result.succeeded else "FAILURE")
+    print_branch(output, result.succeeded)
     operations = txn.success if result.succeeded else txn.failure
     for operation, response in zip(operations, result.responses, strict=True):
         output.line("")
@@ -280,9 +285,23 @@ def _ack_json(ack: AckReport | None) -> dict[str, Any]:
     return {"ack": ack._asdict()} if ack is not None else {}
 
 
-def unmet_json(error: PolicyUnmet) -> dict[str, Any]:
-    """Return the JSON for a committed write that missed the ack policy, and thus has no normal response."""
-    return {"header": _without_zeros({"revision": error.revision}), **_ack_json(error.ack)}
+def executed_json(error: AppliedWithFault | NothingWritten) -> dict[str, Any]:
+    """Return what is known about a write that was executed, but still failed; empty if nothing is."""
+    from kvstore.client import DeleteResult, NothingWritten, PolicyUnmet, PutResult, TxnResult
+
+    match error.result:
+        case PutResult():
+            fields = put_json(error.result)
+        case DeleteResult():
+            fields = delete_json(error.result) | {"deleted": error.result.deleted}
+        case TxnResult():
+            fields = txn_json(error.result)
+        case _ if isinstance(error, PolicyUnmet | NothingWritten):
+            fields = {"header": _without_zeros({"revision": error.revision}), **_ack_json(error.ack)}
+        case _:
+            fields = {}
+    # Unlike in a response, false and 0 are explicit, since a missing field means "unknown" here.
+    return fields if error.succeeded is None else fields | {"succeeded": error.succeeded}
 
 
 def range_json(result: RangeResult) -> dict[str, Any]:

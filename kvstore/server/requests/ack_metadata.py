@@ -15,14 +15,18 @@ from google.protobuf.message import Message
 from kvstore.errors import (
     LEADER_ACK_DENIED,
     ApiError,
+    Applied,
     Code,
     Trailers,
 )
 from kvstore.pb.rpc_pb2 import (
     DeleteRangeRequest,
     PutRequest,
+    TxnResponse,
 )
+from kvstore.results import Result, revision_of
 from kvstore.server.requests.calls import Call
+from kvstore.write_effects import has_written, response_trailers
 from raft import AckedResult, AckRequest, AckRequirement, AckStage, AckState, LeaderAck, PolicyUnmet
 from raft.internal import ACK_REPLICAS_MAX, TIMEOUT_MS_MAX, AckView, unsatisfiable_reasons
 
@@ -122,18 +126,36 @@ def leader_trailers(ack: LeaderAck) -> Trailers:
     return ((LEVEL_TRAILER, "leader"), (TERM_TRAILER, str(ack.term)), (INDEX_TRAILER, str(ack.index)))
 
 
-def policy_unmet(error: PolicyUnmet, revision: int) -> ApiError:
-    """Return the error for a write that is committed, but not acknowledged as the policy requires.
+def policy_unmet(error: PolicyUnmet, result: Result, response: Message | None = None) -> ApiError:
+    """Return the error for a write that was executed with `result`, but not acknowledged as the policy
+    requires. `response` is what the client would otherwise have received.
 
-    The code is ABORTED: clients retry a call that is UNAVAILABLE, and they must not retry this write.
+    Clients retry a call that is UNAVAILABLE, so the code is ABORTED unless the write changed nothing.
     """
-    if error.is_known:
-        text = f"committed, ack policy unmet ({error.shortfall}, revision {revision})"
-    else:
-        reason = "the leader changed, or this member stopped"
-        text = f"committed, ack policy unknown: {reason} (revision {revision})"
+    facts = [f"revision {revision_of(result)}"]
     trailers = _trailers("no" if error.is_known else "unknown", error)
-    return ApiError(Code.ABORTED, f"etcdserver: {text}", applied="yes", trailers=trailers)
+    if response is not None:
+        trailers += response_trailers(response)
+    if isinstance(response, TxnResponse):
+        facts.insert(0, f"the {'then' if response.succeeded else 'else'} branch ran")
+    text = _describe_unmet(error, *facts)
+    if has_written(result):
+        return ApiError(Code.ABORTED, f"etcdserver: committed, {text}", applied="yes", trailers=trailers)
+    return ApiError(
+        Code.UNAVAILABLE, f"etcdserver: nothing written, {text}", retryable=True, trailers=trailers
+    )
+
+
+def not_acquired(error: PolicyUnmet, applied: Applied) -> ApiError:
+    """Return the error for a lock or election call that gave up because the ack policy was not met."""
+    return ApiError(Code.ABORTED, f"etcdserver: not acquired, {_describe_unmet(error)}", applied=applied)
+
+
+def _describe_unmet(error: PolicyUnmet, *facts: str) -> str:
+    if error.is_known:
+        return f"ack policy unmet ({', '.join((error.shortfall, *facts))})"
+    text = "ack policy unknown: the leader changed, or this member stopped"
+    return f"{text} ({', '.join(facts)})" if facts else text
 
 
 def _trailers(met: str, outcome: AckedResult | PolicyUnmet) -> Trailers:

@@ -295,11 +295,18 @@ class ApiContext:
         reserved, (original, proposed) = self.reserved, narrowed
         has_reserved_keys = bool(await self.store.scan(reserved.prefix, reserved.end, 1))
         data = proposed.SerializeToString()
-        result, trailers = await self._admit_and_propose(narrowed.kind, call, original, proposed, data, tag)
+        spared = ((SPARED_TRAILER, reserved.prefix.decode()),) if has_reserved_keys else ()
+        try:
+            result, trailers = await self._admit_and_propose(
+                narrowed.kind, call, original, proposed, data, tag
+            )
+        except ApiError as error:
+            if isinstance(unmet := error.__cause__, PolicyUnmet):
+                unmet.result, was_executed = reserved.result(narrowed, cast(Result, unmet.result))
+                error.trailers += spared if was_executed else ()
+            raise
         result, was_executed = reserved.result(narrowed, result)
-        if has_reserved_keys and was_executed:
-            trailers += ((SPARED_TRAILER, reserved.prefix.decode()),)
-        return result, trailers
+        return result, trailers + (spared if was_executed else ())
 
     async def _admit_and_propose(
         self,
@@ -378,7 +385,7 @@ class ApiContext:
     def api_error(self, error: RaftError) -> ApiError:
         """Return the client's error for a request that failed in the Raft layer."""
         if isinstance(error, PolicyUnmet):
-            return policy_unmet(error, revision_of(cast(Result, error.result)))
+            return policy_unmet(error, cast(Result, error.result))
         return from_raft(error, leader_known=bool(self.replica.leader))
 
     async def read_barrier(self, call: Call) -> None:

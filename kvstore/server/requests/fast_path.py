@@ -31,7 +31,12 @@ from kvstore.server.requests.calls import DirectCall
 from kvstore.server.requests.context import ApiContext
 from kvstore.server.requests.dispatch import as_api_error
 from kvstore.server.requests.reserved import REPAIR_KEY
-from kvstore.server.requests.responses import encoded_write_response, get_response, small_range_response
+from kvstore.server.requests.responses import (
+    encoded_write_response,
+    get_response,
+    small_range_response,
+    unmet_write_error,
+)
 from kvstore.server.requests.sessions import session_tag
 from kvstore.server.requests.write_batches import REQUEST_BYTES_MAX, Write, timeout_bucket
 from kvstore.slices import Sliced, run_sliced
@@ -40,7 +45,7 @@ from kvstore.validation import (
     check_range,
     is_plain_get,
 )
-from raft import AckedResult, RaftError
+from raft import AckedResult, PolicyUnmet, RaftError
 
 BATCH_MAX: Final = 256
 """The maximum number of requests that share one read barrier. Handling such a batch takes 2 ms."""
@@ -320,7 +325,10 @@ class _Responder:
         self._call.answer(response, acks + context.hints())
 
     def set_exception(self, exception: Exception) -> None:
-        self._call.fail(_client_error(self._context, "a write", exception))
+        if isinstance(exception, PolicyUnmet):
+            self._call.fail(unmet_write_error(self._context, self._kind, exception))
+        else:
+            self._call.fail(_client_error(self._context, "a write", exception))
 
 
 class _OptimisticResponder(_Responder):

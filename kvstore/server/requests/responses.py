@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, cast
 
 from kvstore.commands import CommandKind
-from kvstore.errors import SESSION_EXPIRED
+from kvstore.errors import SESSION_EXPIRED, ApiError
 from kvstore.mvcc.ranges import encoded_items
 from kvstore.pb.rpc_pb2 import PutResponse, RangeResponse
-from kvstore.results import RESPONSE_TYPES, LeaderAcked, Result, Revision, WriteResponse
+from kvstore.results import RESPONSE_TYPES, DeferredDelete, LeaderAcked, Result, Revision, WriteResponse
+from kvstore.server.requests.ack_metadata import policy_unmet
 from kvstore.server.requests.context import ApiContext
+from raft import PolicyUnmet
 
 _COUNT_OF_ONE: Final = RangeResponse(count=1).SerializeToString()
 
@@ -31,6 +33,17 @@ def encoded_write_response(context: ApiContext, kind: CommandKind, result: Resul
     if isinstance(result, Revision) and kind == CommandKind.PUT:
         return context.encoded_header(result)
     return write_response(context, kind, result).SerializeToString()
+
+
+def unmet_write_error(context: ApiContext, kind: CommandKind, error: PolicyUnmet) -> ApiError:
+    """Return the error for a put, delete or txn that missed the ack policy. It includes the response."""
+    result = cast(Result, error.result)
+    if isinstance(result, DeferredDelete):  # its keys are still being counted
+        return policy_unmet(error, result)
+    try:
+        return policy_unmet(error, result, write_response(context, kind, result))
+    except ApiError as refusal:
+        return refusal
 
 
 def get_response(context: ApiContext, key: bytes) -> bytes:

@@ -37,7 +37,13 @@ from kvstore.server.requests.ack_metadata import ACK_KEY, refuse_ack_options
 from kvstore.server.requests.calls import BULK_REPLY_BYTES, AnyMethod, Call, Method, Reply, StreamMethod
 from kvstore.server.requests.context import ApiContext
 from kvstore.server.requests.fast_path import FastPathKv
-from kvstore.server.requests.responses import get_response, small_range_response, write_response
+from kvstore.server.requests.reserved import SPARED_TRAILER
+from kvstore.server.requests.responses import (
+    get_response,
+    small_range_response,
+    unmet_write_error,
+    write_response,
+)
 from kvstore.slices import Sliced, run_sliced
 from kvstore.state import ValueUnavailable
 from kvstore.validation import (
@@ -51,6 +57,7 @@ from kvstore.validation import (
     is_read_only,
     is_serializable,
 )
+from raft import PolicyUnmet
 
 THREADED_JOIN_BYTES: Final = 4 * 1024 * 1024
 """A response of at least this size is joined in a thread, where `bytes.join` releases the GIL."""
@@ -208,7 +215,14 @@ class KvService:
     async def _write(self, kind: CommandKind, request: Message, call: Call, tag: bytes) -> Reply:
         """Propose a checked write and return its response. `tag` is its session tag, if any."""
         context = self._context
-        result = await context.propose(kind, call, request, tag=tag)
+        try:
+            result = await context.propose(kind, call, request, tag=tag)
+        except ApiError as error:
+            if isinstance(unmet := error.__cause__, PolicyUnmet):
+                failure = unmet_write_error(context, kind, unmet)
+                failure.trailers += tuple(pair for pair in error.trailers if pair[0] == SPARED_TRAILER)
+                raise failure from unmet
+            raise
         if isinstance(result, DeferredDelete):
             deleted = await context.wait_applied(
                 context.store.deleted(result),

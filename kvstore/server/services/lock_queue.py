@@ -33,7 +33,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvstore.commands import CommandKind
-from kvstore.errors import TIMEOUT, ApiError, Code, Fault
+from kvstore.errors import TIMEOUT, ApiError, Applied, Code, Fault
 from kvstore.mvcc.change_feed import AppliedGroup
 from kvstore.mvcc.keys import key_of_event, unpack_header
 from kvstore.mvcc.ranges import fill_kv
@@ -49,6 +49,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnResponse,
 )
 from kvstore.replica import ack_wait_s, propose_internal
+from kvstore.server.requests.ack_metadata import not_acquired
 from kvstore.server.requests.calls import Call
 from kvstore.server.requests.context import ApiContext
 from kvstore.server.services.lease import LeaseService
@@ -100,7 +101,8 @@ class Candidates:
         queue. If the call fails or is cancelled, any key that it created is removed."""
         context = self._context
         if not lease_id:
-            lease_id = (await self._leases.grant(LeaseGrantRequest(TTL=SESSION_TTL_S), call)).ID
+            with _giving_up_if_unmet(applied="no"):
+                lease_id = (await self._leases.grant(LeaseGrantRequest(TTL=SESSION_TTL_S), call)).ID
         if not context.replica.leader:
             await context.read_barrier(call)  # so that a call without a leader is guaranteed to put nothing
         put = PutRequest(key=prefix_of(name) + b"%x" % lease_id, value=value, lease=lease_id, prev_kv=True)
@@ -109,8 +111,10 @@ class Candidates:
         ops = [RequestOp(request_put=put), RequestOp(request_range=count)]
         # Try to create the key before overwriting it. If a retry fails in the same way as the previous call,
         # it then fails in the first step and leaves that call's key unchanged.
-        candidate = await self._try_put(TxnRequest(compare=[is_new], success=ops), call)
-        candidate = candidate or await self._try_put(TxnRequest(success=ops), call)
+        with _giving_up_if_unmet(applied="no"):
+            candidate = await self._try_put(TxnRequest(compare=[is_new], success=ops), call)
+        with _giving_up_if_unmet(applied="unknown"):  # an earlier call's key stays, with the new value
+            candidate = candidate or await self._try_put(TxnRequest(success=ops), call)
         assert candidate is not None
         return candidate
 
@@ -259,6 +263,17 @@ class Candidates:
                 return
             except RaftError:
                 await asyncio.sleep(BACKOFF_S)
+
+
+@contextmanager
+def _giving_up_if_unmet(applied: Applied) -> Iterator[None]:
+    """Report a step that missed the ack policy as a failed call. "Committed" would suggest that it won."""
+    try:
+        yield
+    except ApiError as error:
+        if isinstance(unmet := error.__cause__, PolicyUnmet):
+            raise not_acquired(unmet, applied) from unmet
+        raise
 
 
 def _delete_if(key: bytes, *conditions: Compare) -> TxnRequest:
