@@ -336,10 +336,12 @@ class Failover:
         next_request: Callable[[], Message],
         timeout_s: float | None = None,
         more: Callable[[Connection], AsyncIterator[Message]] | None = None,
+        check: Callable[[Response], Awaitable[None]] | None = None,
     ) -> AsyncGenerator[Response | None]:
         """Yield the responses of a long-lived stream, such as a watch, and None whenever it breaks.
         Then resume at another endpoint with the result of `next_request`, retrying indefinitely. `timeout_s`
-        applies until the first response. `more` generates further requests for each stream."""
+        applies until the first response. `more` generates further requests for each stream. `check` gets each
+        stream's first response. If it raises Unavailable, the stream counts as failed."""
         deadline = self.deadline(timeout_s)
         await self._race_once(deadline)
         has_started = False
@@ -361,6 +363,8 @@ class Failover:
                     )
                     async with aclosing(stream):
                         async for response in stream:
+                            if check is not None and not has_responded:
+                                await check(response)
                             has_responded = has_started = True
                             backoff_s = _BACKOFF_S_MIN
                             self._record_success(connection, moves)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Protocol
 
 from kvstore.client.lease import Lease
@@ -18,7 +18,7 @@ class BasicClient(Protocol):
 
     async def get(self, key: bytes) -> KeyValue | None: ...
 
-    async def get_prefix(self, prefix: bytes) -> RangeResult: ...
+    async def get_prefix(self, prefix: bytes, *, revision: int = ...) -> RangeResult: ...
 
     async def range(
         self,
@@ -53,8 +53,12 @@ class BasicClient(Protocol):
         self, key: bytes, range_end: bytes = ..., *, start_revision: int
     ) -> AsyncGenerator[WatchEvent]: ...
 
-    def watch_prefix(
-        self, prefix: bytes, *, start_revision: int, tell_stale: bool
+    def _watch_copy(
+        self,
+        prefix: bytes,
+        start_revision: int,
+        tell_stale: bool,
+        has_state_at: Callable[[int], Awaitable[bool]],
     ) -> AsyncGenerator[WatchEvent]: ...
 
     def lease(self, ttl_s: int) -> Lease: ...

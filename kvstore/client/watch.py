@@ -2,12 +2,15 @@
 
 A watch tracks the next revision that it needs. When its member or its connection fails, it resumes from that
 revision at another member.
+
+That is right only if the cluster still has the same history. After a loss of data, it counts the same
+revisions again, so each new stream is checked first: see `_Continuity`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace
 from typing import Final, Literal
@@ -54,8 +57,8 @@ class WatchEvent:
 
 
 class HistoryCompacted(RequestRefused):
-    """The changes that the watch needs next have been compacted. Read the keys again, and watch from the
-    revision after that read."""
+    """The changes that the watch needs next have been compacted, or the cluster has lost the history that the
+    watch was following. Read the keys again, and watch from the revision after that read."""
 
     def __init__(self, compact_revision: int, reason: str = "") -> None:
         super().__init__(
@@ -68,6 +71,15 @@ class HistoryCompacted(RequestRefused):
         """The server's reason for not sending the changes, if other than compaction."""
 
 
+class _HistoryLost(HistoryCompacted):
+    """The cluster was restored, or has started again without its data."""
+
+    def __init__(self, revision: int) -> None:
+        super().__init__(revision, "the cluster has lost the history that this watch was following")
+        self.message = f"{self.reason}: it was restored, or has started again without its data"
+        self.args = (self.message,)
+
+
 async def watch(
     calls: Failover,
     key: StrOrBytes,
@@ -77,8 +89,10 @@ async def watch(
     prev_kv: bool = False,
     tell_stale: bool = False,
     timeout_s: float | None = None,
+    has_state_at: Callable[[int], Awaitable[bool]] | None = None,
 ) -> AsyncGenerator[WatchEvent]:
-    """See `Client.watch`."""
+    """See `Client.watch`. A caller with a copy of the keys passes `has_state_at`, which tells whether the
+    copy equals the cluster's keys at a revision."""
     create = build(
         rpc_pb2.WatchCreateRequest,
         key=to_bytes("key", key),
@@ -87,21 +101,27 @@ async def watch(
         prev_kv=prev_kv,
         fragment=True,
         progress_notify=True,  # keeps the resume revision from being compacted while idle
+        report_incarnations=True,
     )
     events: list[WatchEvent] = []
-    gap = _Gap(create)
+    gap, continuity = _Gap(create), _Continuity(calls, create, has_state_at)
 
     def next_request() -> rpc_pb2.WatchRequest:
         events.clear()  # the fragments of an incomplete revision, which is sent again
         return rpc_pb2.WatchRequest(create_request=create)
 
     more = gap.ask_progress if tell_stale else None
-    async with aclosing(calls.subscribe(wire.WATCH, next_request, timeout_s, more)) as responses:
+    async with aclosing(
+        calls.subscribe(wire.WATCH, next_request, timeout_s, more, continuity.check)
+    ) as responses:
         async for response in responses:
             if response is None:
                 if tell_stale and not gap.is_open:
                     gap.is_open = True
                     yield _notice("STALE", create.start_revision - 1)
+                continue
+            continuity.record(response)
+            if response.incarnations and not response.created:
                 continue
             if response.watch_id == PROBE_ID:
                 if gap.is_closed_by(create.start_revision - 1):
@@ -125,6 +145,48 @@ async def watch(
             for position, event in enumerate(received, 1):
                 has_more = position < len(received) and received[position].revision == event.revision
                 yield replace(event, has_more=True) if has_more else event
+
+
+class _Continuity:
+    """What a watch has seen of its cluster's history, which each new stream must continue."""
+
+    def __init__(
+        self,
+        calls: Failover,
+        create: rpc_pb2.WatchCreateRequest,
+        has_state_at: Callable[[int], Awaitable[bool]] | None,
+    ) -> None:
+        self._calls = calls
+        self._create = create
+        self._has_state_at = has_state_at
+        self._cluster_id = 0
+        self._incarnations: set[int] = set()
+        """The ids of all data directories that members have reported. etcd reports none."""
+        self._revision = 0
+        """The highest revision that a member has reported. The watch may start at a later one."""
+
+    def record(self, response: rpc_pb2.WatchResponse) -> None:
+        self._revision = max(self._revision, response.header.revision)
+        if response.created:
+            self._cluster_id = response.header.cluster_id
+        self._incarnations.update(response.incarnations)
+
+    async def check(self, first: rpc_pb2.WatchResponse) -> None:
+        """Raise HistoryCompacted if the stream that begins with `first` belongs to another history. Raises
+        Unavailable if no member can tell now."""
+        if first.canceled:
+            return
+        known, header = self._incarnations, first.header
+        if self._cluster_id not in (0, header.cluster_id) or (
+            known and first.incarnations and known.isdisjoint(first.incarnations)
+        ):
+            raise _HistoryLost(header.revision)
+        if header.revision < self._revision:  # the member may only be lagging
+            read = rpc_pb2.RangeRequest(key=self._create.key or b"\0", count_only=True)
+            if (await self._calls.read(wire.RANGE, read)).header.revision < self._revision:
+                raise _HistoryLost(header.revision)
+        if self._has_state_at and not await self._has_state_at(self._create.start_revision - 1):
+            raise _HistoryLost(header.revision)
 
 
 class _Gap:

@@ -12,6 +12,7 @@ therefore still be applied atomically by nesting its operations one level deeper
 from __future__ import annotations
 
 import asyncio
+import os
 import sqlite3
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -19,7 +20,7 @@ from dataclasses import dataclass, field
 from itertools import batched
 from typing import Final, NamedTuple
 
-from coordinator.storage.etcd.mirror import Mirror, MirrorLost
+from coordinator.storage.etcd.mirror import OTHER_HISTORY_TEXT, Mirror, MirrorLost, is_marker
 from coordinator.storage.keys import MARKER
 from coordinator.storage.kv import Item, KVUnavailable, Receiver, Write
 from kvstore.client import Client, ClientError, Compare, Delete, Header, Operation, Put, Txn, TxnResult
@@ -46,7 +47,8 @@ affects no other write."""
 CHUNK_OPERATIONS: Final = 24
 """The operations per nested txn of a very wide write. This leaves width for 102 chunks or conditions."""
 
-PUT_MARKER: Final = Put(MARKER)
+MARKER_BYTES: Final = 8
+"""The size of the marker's random value, by which a mirror recognizes the history that it has followed."""
 
 
 class _PendingWrite(NamedTuple):
@@ -90,14 +92,15 @@ class EtcdKV:
         self._mirror.close()
 
     async def catch_up(self) -> None:
-        since = self._mirror.revision
+        since, marker = self._mirror.revision, await self.get(MARKER)
         try:
             found = await self._client.range(MARKER, timeout_s=TIMEOUT_S)
         except ClientError as error:
             raise KVUnavailable(f"etcd: {error.message}", may_be_applied=False) from error
-        await self._await_mirror(
-            found.header, since, found.kvs[0].mod_revision if found.kvs else 0, is_write=False
-        )
+        revision = found.kvs[0].mod_revision if found.kvs else 0
+        await self._await_mirror(found.header, since, revision, is_write=False)
+        if revision <= since and not is_marker(found, marker):  # no event will come that corrects the mirror
+            raise self._mark_lost(MirrorLost(OTHER_HISTORY_TEXT), may_be_applied=False)
 
     async def get(self, key: str) -> Item | None:
         try:
@@ -269,7 +272,9 @@ def _width(write: Write) -> int:
 def build_group_txn(group: Sequence[Write]) -> Txn:
     """Return the txn of one group. Its first responses are those of the writes."""
     width_left = WIDTH_MAX - len(group) - 1
-    return Txn(success=(*(_nested_txn(write, width_left) for write in group), PUT_MARKER))
+    return Txn(
+        success=(*(_nested_txn(write, width_left) for write in group), Put(MARKER, os.urandom(MARKER_BYTES)))
+    )
 
 
 def _nested_txn(write: Write, width_left: int) -> Txn:

@@ -12,9 +12,17 @@ from itertools import count
 from os.path import commonprefix
 from typing import Final, NamedTuple
 
-from coordinator.storage.keys import PREFIX
+from coordinator.storage.keys import MARKER, PREFIX
 from coordinator.storage.kv import Change, Item, Receiver
-from kvstore.client import Client, ClientError, Header, HistoryCompacted, RangeResult, prefix_range
+from kvstore.client import (
+    Client,
+    ClientError,
+    Header,
+    HistoryCompacted,
+    RangeResult,
+    RequestRefused,
+    prefix_range,
+)
 from kvstore.client.pager import Pager
 
 logger = logging.getLogger(__name__)
@@ -35,6 +43,14 @@ PAGE_TIMEOUT_S: Final = 60.0
 
 CACHE_KIB: Final = 64 << 10
 """Enough for some 50,000 small transactions. Most reads are of the latest ones."""
+
+
+OTHER_HISTORY_TEXT: Final = "etcd no longer has the records that were read from it: it has lost writes"
+
+
+def is_marker(found: RangeResult, marker: Item | None) -> bool:
+    """Return whether a read of the marker, which each write gives a random value, has found `marker`."""
+    return marker == next((Item(MARKER, kv.value, kv.mod_revision) for kv in found), None)
 
 
 class SortedMap:
@@ -207,6 +223,7 @@ class Mirror:
         history was compacted at exactly that revision, older etcd releases would silently omit its deletes.
         """
         changes: list[Change] = []
+        is_checked = False
         watch = self._client.watch_prefix(PREFIX, start_revision=self.revision, tell_stale=True)
         async with aclosing(watch) as events:
             async for event in events:
@@ -215,6 +232,9 @@ class Mirror:
                     return
                 if kv.mod_revision <= self.revision:
                     continue
+                if not is_checked:
+                    await self._check_history()
+                    is_checked = True
                 if kv.key.isascii():  # any other key is not the coordinator's
                     value = kv.value if event.kind == "PUT" else None
                     changes.append(Change(kv.key.decode(), value, kv.mod_revision))
@@ -223,6 +243,18 @@ class Mirror:
                     self._deliver(changes)
                     self._advance(kv.mod_revision)
                     changes = []
+
+    async def _check_history(self) -> None:
+        """Raise MirrorLost unless etcd's history passes through the mirror's state. After a loss of data,
+        etcd counts the same revisions again. Raises ClientError."""
+        try:
+            found = await self._client.range(MARKER, revision=self.revision)
+        except RequestRefused as error:
+            if error.code == "OUT_OF_RANGE":
+                raise HistoryCompacted(self.revision + 1) from error
+            raise
+        if not is_marker(found, self.items.get(MARKER)):
+            raise MirrorLost(OTHER_HISTORY_TEXT)
 
     def _deliver(self, changes: Sequence[Change]) -> None:
         for prefix, receive, ignored in self._followers:

@@ -62,6 +62,9 @@ class WatchService:
         self._timer_task: asyncio.Task[None] | None = None
         self._callers: dict[WatchStream, tuple[Call, Permissions]] = {}
         """The call of each stream, with the permissions against which its watches were last checked."""
+        self._incarnation_streams: set[WatchStream] = set()
+        """The streams that have asked for the members' incarnations."""
+        self._last_incarnations: frozenset[int] = frozenset()
         self._checked_auth = context.store.auth
         self._unfollow: Callable[[], None] = lambda: None
 
@@ -95,6 +98,7 @@ class WatchService:
         finally:
             reader.cancel()
             del self._callers[stream]
+            self._incarnation_streams.discard(stream)
             self._hub.close(stream)
             if not self._hub.streams:
                 self._timer_task.cancel()
@@ -182,7 +186,12 @@ class WatchService:
             return
         self._recheck_permissions(None)  # all watches of a stream must use the same permissions
         watch_id = request.watch_id or stream.free_id()
-        self._send(stream, WatchResponse(watch_id=watch_id, created=True))
+        created = WatchResponse(watch_id=watch_id, created=True)
+        if request.report_incarnations:
+            self._report_incarnations()
+            self._incarnation_streams.add(stream)
+            created.incarnations.extend(self._last_incarnations)
+        self._send(stream, created)
         self._hub.add(
             Watcher(
                 stream,
@@ -244,9 +253,19 @@ class WatchService:
             await asyncio.sleep(settings.election_timeout_s / 2)
             if self._context.replica.leader:
                 self._hub.answer_progress_requests()
+            self._report_incarnations()
             if loop.time() >= next_notification_s:
                 await self._hub.notify_progress()
                 next_notification_s = self._next_notification_s()
+
+    def _report_incarnations(self) -> None:
+        """Report any change, so that clients still recognize the cluster once every member is replaced."""
+        current = self._context.replica.incarnations
+        if current == self._last_incarnations:
+            return
+        self._last_incarnations = current
+        for stream in self._incarnation_streams if current else ():
+            self._send(stream, WatchResponse(incarnations=current))
 
     def _next_notification_s(self) -> float:
         interval_s = self._context.settings.progress_interval_s

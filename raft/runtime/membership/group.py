@@ -162,6 +162,13 @@ class Group:
             cluster, leader=core.leader, applied_index=core.applied_index, state_bytes=self.state_bytes
         )
 
+    @property
+    def incarnations(self) -> frozenset[int]:
+        """The members' incarnations, including those that the leader has yet to record."""
+        seen = self._incarnations()
+        members = self.members.committed.items()
+        return frozenset(info.incarnation or seen.get(node_id, 0) for node_id, info in members) - {0}
+
     def record_incarnation(self, node_id: NodeId, incarnation: int) -> None:
         """Record the incarnation that a member reported in its handshake."""
         if node_id in self.members.effective:

@@ -160,6 +160,7 @@ class LocalReplica:
         self.is_learner = False
         self.members: Mapping[int, LocalMember] = {self.node_id: LocalMember(("http://127.0.0.1:1",), 7)}
         self.removed_members: tuple[int, ...] = ()
+        self.incarnations: frozenset[int] = frozenset()
         self.command_kinds: tuple[int, ...] = ()
         self.quiet_s = 0.0
         self.stores: dict[int, Store] = {}
