@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import argparse
+import math
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from quorumlog._text.words import plain, split_list, split_pair
 from quorumlog_cli.commands.members import find_member
-from quorumlog_cli.console.ack_options import replicas
+from quorumlog_cli.console.ack_options import replicas, state_for_people
 from quorumlog_cli.console.arguments import add_command, add_group, count, duration_s, word
 from quorumlog_cli.console.exits import Exit, UsageError, complain
 from quorumlog_cli.console.output import Output
@@ -30,9 +32,9 @@ _SHOW_HELP = """\
 Print the semi-sync ack policy, its state, whether it is met now, the replication progress of each member, and
 the counters of each endpoint. APPLIED is known only while the policy is on and requires the stage `applied`.
 
-The state is `sync` (the policy is enforced), `degraded` (it timed out, and a majority is enough), or
-`recovering` (it is met again, but not yet for --recover-hold). On a terminal, the policy is explained in
-sentences; `-o simple` lists its settings instead.
+The state is `sync` (the policy is enforced), `degraded` (it timed out, and a majority is enough), `unmet`
+(it timed out, and writes fail; `degraded` in JSON), or `recovering` (it is met again, but not yet for
+--recover-hold). On a terminal, the policy is explained in sentences; `-o simple` lists its settings instead.
 
 Exit status 0: every endpoint answered and has a leader. 3: an endpoint did not answer, or has no leader.
 """
@@ -61,6 +63,9 @@ POLICY_WAIT_S: Final = 0.5
 """How long `ack set` waits for the new policy to be met, since the log entry that sets it may still be
 replicating. Healthy members need much less time, and unhealthy ones are not worth waiting for."""
 POLICY_POLL_S: Final = 0.1
+
+BARE_WAIT_S_MAX: Final = 60
+"""The longest --wait-timeout that may be given without a unit."""
 
 _SET_HELP = """\
 Change the semi-sync ack policy of the whole cluster. Settings that you leave out stay as they are. The
@@ -177,7 +182,7 @@ def _add_settings(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--wait-timeout",
         metavar="TIME",
-        type=duration_s,
+        type=_parse_wait_timeout,
         help="how long a write waits for the policy. Give clients a longer timeout",
     )
     parser.add_argument(
@@ -217,6 +222,7 @@ def run_set(args: argparse.Namespace) -> Exit:
             output.text_lines(explain_policy(updated, state, is_met))
         else:
             met = {None: "", True: "; met now", False: "; not met now"}[is_met]
+            state = state_for_people(state, updated.on_timeout)
             output.line(f"{_policy_text(updated)}; {state}{met}" if updated.is_on else _policy_text(updated))
 
     return run(args, action, is_write=True)
@@ -271,6 +277,15 @@ def _parse_settings(args: argparse.Namespace) -> AckSettings:
     if settings == AckSettings():
         raise UsageError("no settings were given")
     return settings
+
+
+def _parse_wait_timeout(text: str) -> float:
+    """Parse a duration. A large number needs a unit, since MySQL's equivalent setting is in milliseconds."""
+    number = plain(text).strip()
+    with suppress(ValueError):
+        if BARE_WAIT_S_MAX < float(number) < math.inf:
+            raise argparse.ArgumentTypeError(f"{text!r} needs a unit: write {number}ms or {number}s")
+    return duration_s(text)
 
 
 def _milliseconds(seconds: float | None) -> int | None:
@@ -387,9 +402,8 @@ def _print_policy(output: Output, status: AckStatus) -> None:
     output.line(f"policy: {_policy_text(status.settings)}")
     if status.settings.is_on:
         met = {True: "yes", False: "no", None: "-"}[_is_met_now(status)]
-        output.line(
-            f"state: {status.state}, met now: {met}, acknowledged by {status.acked} besides the leader"
-        )
+        state = state_for_people(status.state, status.settings.on_timeout)
+        output.line(f"state: {state}, met now: {met}, acknowledged by {status.acked} besides the leader")
 
 
 def _print_status(output: Output, status: AckStatus) -> None:
@@ -470,7 +484,7 @@ def explain_policy(settings: AckSettings, state: str, is_met: bool | None) -> It
     else:
         yield f"{when}, the client gets an error. That does not undo the write."
     met = {None: "", True: ", and the policy is met now", False: ", and the policy is not met now"}[is_met]
-    yield f"The state is `{state}`{met}."
+    yield f"The state is `{state_for_people(state, settings.on_timeout)}`{met}."
 
 
 def _status_json(status: AckStatus) -> dict[str, Any]:

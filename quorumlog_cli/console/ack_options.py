@@ -108,6 +108,12 @@ def print_ack(args: argparse.Namespace, output: Output, ack: AckReport | None) -
         output.line(f"acknowledged: {_describe(ack)}")
 
 
+def state_for_people(state: str, on_timeout: str | None) -> str:
+    """Return the name of a policy's state. "degraded" promises that a majority is enough, but a policy that
+    fails its writes has the same state after a timeout."""
+    return "unmet" if state == "degraded" and on_timeout != "degrade" else state
+
+
 def describe_unmet(ack: AckReport) -> str:
     """Return the message for a request that was applied, but may not have met the ack policy."""
     if ack.met == "unknown":

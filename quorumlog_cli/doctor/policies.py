@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvstore.client import AckHealth, AckStatus, Recovery
+from quorumlog_cli.console.ack_options import state_for_people
 from quorumlog_cli.doctor.findings import Finding, Section
 from quorumlog_cli.doctor.observations import ClusterState
 
@@ -28,16 +29,20 @@ def diagnose_acks(status: AckStatus | None) -> Iterator[Finding]:
 
 
 def _unmet_policy_finding(status: AckStatus, health: AckHealth) -> Finding:
-    if status.settings.on_timeout == "degrade":
+    if status.settings.on_timeout == "degrade" and status.state == "sync":
+        wait_s = (status.settings.wait_timeout_ms or 0) / 1000
+        effect = f"Writes still wait for the policy, for up to {wait_s:g} s"
+    elif status.settings.on_timeout == "degrade":
         effect = "Writes fall back to a majority"
     elif status.settings.wait_point == "before_apply":
         effect = "Every write fails, and leases can neither be renewed nor expire"
     else:
         effect = "Every write is applied, but its client gets an error"
+    state = state_for_people(status.state, status.settings.on_timeout)
     repair = f"Repair or replace {', '.join(health.blocked_by)}" if health.blocked_by else "Add such members"
     return Finding(
         "",
-        f"ack policy {'degraded' if status.state == 'degraded' else 'unmet'}: {health.reason}. {effect}",
+        f"ack policy {'degraded' if state == 'degraded' else 'unmet'}: {health.reason}. {effect}",
         f"{repair}, or relax the policy with `quorumlog ack set`. For each member's lag: quorumlog ack show",
         Section.ACKS,
     )

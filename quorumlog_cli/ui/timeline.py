@@ -13,6 +13,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
+from quorumlog_cli.console.ack_options import state_for_people
 from quorumlog_cli.ui import logs
 from quorumlog_cli.ui.states import Json, LinkFault, NodeState, Report, RoleChange, find_leader
 
@@ -141,6 +142,7 @@ def current_policy(states: Sequence[NodeState]) -> Json | None:
     if best is None or best.policy is None:
         return None
     policy = dict(best.policy)
+    policy["state"] = state_for_people(policy["state"], policy["on_timeout"])
     if policy.pop("is_met") is False and policy["state"] != "degraded":
         policy["state"] = "unmet"
     return policy
