@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from kvstore.client import ClientError, Compare, Delete, OutcomeUnknown, PolicyUnmet, Put, Txn
+from kvstore.client import ClientError, Compare, Delete, NothingWritten, OutcomeUnknown, PolicyUnmet, Put, Txn
 
 
 def buggy_may_be_written(error):
@@ -21,7 +21,7 @@ def fixed_may_be_written(error):
 def release(client, owner):
     while True:
         with suppress(ClientError):
-            with suppress(PolicyUnmet):
+            with suppress(PolicyUnmet, NothingWritten):
                 client.txn(Txn().when(Compare("VALUE", "lock", "=", owner)).then(Delete("lock")))
             return
 

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -18,7 +19,9 @@ from kvstore.tasks.publication import publish_member
 from quorumlog_cli.commands.ack import explain_policy
 from quorumlog_cli.console.ack_options import REPLICAS_MAX
 from quorumlog_cli.console.exits import Exit
+from quorumlog_cli.doctor.policies import diagnose_acks
 from quorumlog_cli.main import main
+from quorumlog_cli.ui.timeline import current_policy
 from raft import AckedResult, AckState, PolicyUnmet, WriteFate
 from raft.core.acks.policy import AckView
 from raft.core.messages import MemberAcks
@@ -253,10 +256,53 @@ def test_a_write_says_by_whom_it_was_acknowledged(server: LocalServer, endpoint:
     for revision, command in ((6, ("put", "k", "y")), (7, ("txn", "--then", "put k z")), (8, ("del", "k"))):
         unmet = quorumlog(*command, *asks, "-o", "json", endpoints=endpoint)
         assert_one_line(unmet, Exit.UNMET, f"revision {revision}")
-        assert json.loads(unmet.text) == {
-            "header": {"revision": revision},
-            "ack": {"met": "no", "acked": 0, "needed": 1, "state": "off"},
-        }
+        found = json.loads(unmet.text)
+        assert found["header"]["revision"] == revision
+        assert found["ack"] == {"met": "no", "acked": 0, "needed": 1, "state": "off"}
+
+
+def test_a_write_that_misses_the_policy_says_what_it_did(server: LocalServer, endpoint: str) -> None:
+    def run(*words: str):
+        return quorumlog(*words, endpoints=endpoint)
+
+    server.replica.meets_policy_late = True
+    server.replica.ack_outcome = PolicyUnmet(None, 0, acked=0, needed=1)
+    claim = ("txn", "--compare", "version(seat) = 0", "--then", "put seat ann")
+    won, lost = run(*claim, "--fail-if-false"), run(*claim, "--else", "get seat", "--fail-if-false")
+    assert (won.status, won.text) == (Exit.UNMET, "SUCCESS\n\nOK\n")
+    assert (lost.status, lost.text) == (Exit.NEGATIVE_UNMET, "FAILURE\n\nseat\nann\n")
+    assert "nothing written" in lost.stderr and "applied" not in lost.stderr
+    lost = run(*claim, "-o", "json")
+    assert (lost.status, json.loads(lost.text)["succeeded"]) == (Exit.UNAVAILABLE, False)
+    large = run(*claim, "--else", "put large " + "x" * 3000, "--else", "get large", "--fail-if-false")
+    assert (large.status, large.text) == (Exit.NEGATIVE_UNMET, "FAILURE\n")
+    missing = run("del", "missing", "-o", "json")
+    assert (missing.status, json.loads(missing.text)["deleted"]) == (Exit.UNAVAILABLE, 0)
+
+
+@pytest.mark.parametrize("text", ["61", "10000", "100000"])
+def test_a_long_wait_timeout_needs_a_unit(endpoint: str, text: str) -> None:
+    refused = quorumlog("ack", "set", "--wait-timeout", text, endpoints=endpoint)
+    assert refused.status == Exit.USAGE and f"write {text}ms or {text}s" in refused.stderr
+    ok(quorumlog("ack", "set", "--wait-timeout", text + "ms", endpoints=endpoint))
+
+
+@pytest.mark.parametrize(
+    ("on_timeout", "state", "shown", "effect"),
+    [
+        ("fail", "degraded", "unmet", "Every write fails"),
+        ("degrade", "sync", "unmet", "Writes still wait"),
+        ("degrade", "degraded", "degraded", "Writes fall back to a majority"),
+    ],
+)
+def test_degraded_means_that_a_majority_is_enough(on_timeout, state, shown, effect) -> None:
+    settings = AckSettings(replicas=1, wait_point="before_apply", wait_timeout_ms=500, on_timeout=on_timeout)
+    health = SimpleNamespace(is_met=False, blocked_by=["n3"], reason="n3 is down")
+    [finding] = diagnose_acks(SimpleNamespace(settings=settings, state=state, health=health, recovery=None))
+    assert finding.what.startswith(f"ack policy {shown}: n3 is down. {effect}")
+    assert ("degraded" in " ".join(explain_policy(settings, state, False))) == (shown == "degraded")
+    policy = {"state": state, "on_timeout": on_timeout, "is_met": False}
+    assert current_policy([SimpleNamespace(commit_index=1, role="leader", policy=policy)])["state"] == shown
 
 
 def test_a_write_without_an_ack_policy_says_so(server: LocalServer, endpoint: str) -> None:

@@ -21,6 +21,7 @@ from kvstore.client import (
     AckReport,
     Client,
     KeyValue,
+    NothingWritten,
     OutcomeUnknown,
     PolicyUnmet,
     Put,
@@ -542,7 +543,8 @@ def test_an_import_that_fails_midway(run, client, key, file, monkeypatch, failur
 def test_an_unmet_ack_policy_is_reported_after_the_last_key(run, client, key, file, monkeypatch) -> None:
     async def unmet(self, txn, **options):
         await real(self, txn, **options)
-        raise PolicyUnmet("not met (revision 9)", code="DEADLINE_EXCEEDED", ack=AckReport("no", 1, 2, "sync"))
+        error = PolicyUnmet if txn.success else NothingWritten
+        raise error("not met (revision 9)", code="DEADLINE_EXCEEDED", ack=AckReport("no", 1, 2, "sync"))
 
     real = Client.txn
     file.write_bytes(lines({f"{key}{n}": "v" for n in range(200)}))

@@ -216,9 +216,9 @@ def test_a_range_delete_that_misses_the_ack_policy_names_its_range(server: Local
     fail_the_ack_policy(server)
     done = quorumlog("del", "a", "c", "--range", endpoints=store)
     hint, error = done.stderr.splitlines()
-    assert (done.status, done.text) == (7, "") and "ack policy unmet" in error
+    assert (done.status, done.text) == (7, "2\n") and "ack policy unmet" in error
     assert "from 'a' up to but excluding 'c'" in hint and hint.endswith(
-        f": quorumlog undo 5 --endpoints={store} --dry-run"
+        f": quorumlog undo 5 --endpoints={store}"
     )
 
 

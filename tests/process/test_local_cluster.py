@@ -14,6 +14,7 @@ import pytest
 from kvstore.client import (
     Compare,
     Delete,
+    NothingWritten,
     OutcomeUnknown,
     PolicyUnmet,
     Put,
@@ -168,8 +169,8 @@ def test_zones_and_an_ack_policy(quorumlog_cluster):
     client = cluster.client(main, timeout_s=TIMEOUT_S)
     with pytest.raises(PolicyUnmet):
         client.put("order", "paid")
-    for _ in range(2):  # the second one changes nothing
-        with pytest.raises(PolicyUnmet):
+    for error in PolicyUnmet, NothingWritten:
+        with pytest.raises(error):
             client.delete("order")
     cluster.assert_linearizable()
 

@@ -7,7 +7,16 @@ import itertools
 import random
 from contextlib import aclosing, contextmanager, suppress
 
-from kvstore.client import ClientError, LeaseLost
+from kvstore.client import (
+    ClientError,
+    Compare,
+    HistoryCompacted,
+    LeaseLost,
+    NothingWritten,
+    PolicyUnmet,
+    Put,
+    Txn,
+)
 from kvstore.client.connection import Method
 from kvstore.pb import election_pb2, lock_pb2, rpc_pb2
 from quorumlog import Coordinator, Saga, TransactionError
@@ -83,6 +92,31 @@ async def puts(trial, client):
     assert kept and not refused & kept
 
 
+async def competing_txns(trial, client):
+    """Three callers claim each seat. Whoever is told that it has won or lost, has."""
+
+    async def claim(seat, name):
+        txn = Txn().when(Compare("VERSION", seat, "=", 0)).then(Put(seat, name))
+        with trial.writing():
+            try:
+                return (await client.txn(txn)).succeeded
+            except (PolicyUnmet, NothingWritten) as error:
+                assert (error.applied == "yes") == error.succeeded, "a loser is told that its txn is applied"
+                assert trial.may_fail
+                return error.succeeded
+
+    names, told = (b"ann", b"bob", b"eve"), {}
+    async for number in trial.rounds(0.5):
+        seat = b"seat/%d" % number
+        told[seat] = await asyncio.gather(*(claim(seat, name) for name in names))
+    owners = {kv.key: kv.value for kv in await client.get_prefix("seat/")}
+    assert owners
+    # A recovery may lose a write that missed the policy.
+    for seat, answers in () if trial.sites.report else told.items():
+        for name, has_won in zip(names, answers, strict=True):
+            assert has_won in (None, owners.get(seat) == name), "a caller is told the wrong branch"
+
+
 async def range_reads(trial, client):
     """At every member, a read of a prefix either fails or has all that was acknowledged before it began."""
     acknowledged, answered = set(), set()
@@ -127,20 +161,42 @@ async def hidden_writes(trial, client):
 
 
 async def watches(trial, client):
-    seen = []
+    seen, copy = [], []
 
     async def follow():
         async with aclosing(client.follow_prefix("config/")) as results:
             async for result in results:
                 seen[:] = result.kvs
 
-    following = asyncio.create_task(follow())
+    async def follow_by_hand():
+        """Open a new watch after each failure, as a client that knows nothing but the revision."""
+        while True:
+            with suppress(ClientError):
+                found = await client.get_prefix("config/")
+                copy[:], revision = found.kvs, found.header.revision
+                while True:
+                    try:
+                        events = client.watch_prefix("config/", start_revision=revision + 1, tell_stale=True)
+                        async with aclosing(events):
+                            while (event := await anext(events)).kind == "PUT":
+                                copy.append(event.kv)
+                                revision = event.revision
+                    except HistoryCompacted:
+                        break
+                    except ClientError:
+                        await asyncio.sleep(0.1)
+            await asyncio.sleep(0.1)
+
+    following = asyncio.gather(follow(), follow_by_hand())
     async for number in trial.rounds(0.5):
         with trial.writing():
             await client.put(f"config/{number}", "")
     await asyncio.sleep(2)
     assert following.cancel()
-    assert seen == [*await client.get_prefix("config/")] != [], "a watcher has other keys than the store"
+    await asyncio.gather(following, return_exceptions=True)
+    assert {*seen} == {*copy} == {*await client.get_prefix("config/")} != set(), (
+        "a watcher has other keys than the store"
+    )
 
 
 async def contended_lock(trial, client):
@@ -237,6 +293,7 @@ async def sagas(trial, client):
 
 FEATURES = (
     puts,
+    competing_txns,
     range_reads,
     hidden_writes,
     watches,

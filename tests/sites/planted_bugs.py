@@ -64,6 +64,13 @@ PLANTED_BUGS = {
     "a watch crosses skipped revisions": PlantedBug(
         "kvstore.mvcc.history.gap_end", lambda *_: 0, "fail", "lost_site", "a watcher has other keys"
     ),
+    "a lost race counts as applied": PlantedBug(
+        "kvstore.server.requests.ack_metadata.has_written",
+        lambda _: True,
+        "fail",
+        "outage",
+        "a loser is told",
+    ),
     "a recovery keeps the revision": PlantedBug(
         "quorumlog_server.backup.report.safe_bump", lambda *_: 1, "degrade", "lost_site", "token has fallen"
     ),

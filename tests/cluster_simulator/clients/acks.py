@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from kvstore.client import ClientError, PolicyUnmet, Put, Txn
+from kvstore.client import ClientError, Compare, NothingWritten, PolicyUnmet, Put, Txn
 from tests.cluster_simulator.tolerance import meets
 from tests.cluster_simulator.world.loop import now_s
 
@@ -19,6 +19,26 @@ async def acked_writes(cluster):
         with suppress(ClientError, TimeoutError):
             async with asyncio.timeout(10):
                 await _write_some(cluster, cluster.pick())
+                await _compete(cluster)
+
+
+async def _compete(cluster):
+    """Three callers claim one seat. At most one is told that it has won, and only that one "applied"."""
+    seat = b"seat/" + cluster.random.randbytes(8).hex().encode()
+
+    async def has_won():
+        with suppress(ClientError):
+            async with cluster.client([cluster.pick().endpoint]) as client:
+                try:
+                    txn = Txn().when(Compare("VERSION", seat, "=", 0)).then(Put(seat))
+                    return (await client.txn(txn)).succeeded
+                except (PolicyUnmet, NothingWritten) as error:
+                    assert error.succeeded == (error.applied == "yes"), f"{error}, but {error.succeeded=}"
+                    return error.succeeded
+        return False
+
+    winners = sum(await asyncio.gather(has_won(), has_won(), has_won()))
+    assert winners <= 1, f"{winners} callers are told that they have won one seat"
 
 
 async def _write_some(cluster, machine):

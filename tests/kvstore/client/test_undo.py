@@ -14,8 +14,8 @@ from kvstore.client import (
     AckReport,
     Client,
     Delete,
+    NothingWritten,
     PermissionDenied,
-    PolicyUnmet,
     Put,
     RequestRefused,
     SyncClient,
@@ -186,7 +186,7 @@ async def test_a_txn_that_lost_a_race_and_missed_the_ack_policy_is_not_counted(
 ) -> None:
     async def unmet(request: Txn, **options):
         text = f"unmet (revision {(await send(request, **options)).header.revision})"
-        raise PolicyUnmet(text, code="ABORTED", ack=AckReport("no", 1, 2, "sync"))
+        raise NothingWritten(text, code="UNAVAILABLE", ack=AckReport("no", 1, 2, "sync"))
 
     revision = await filled_and_deleted(client, key, 1)
     send, client.txn = client.txn, unmet

@@ -189,7 +189,10 @@ def test_an_unmet_policy_says_that_the_write_is_there(
     put_with_previous = PutRequest(key=b"k", prev_kv=True)
     for revision, (method, request) in enumerate((*WRITES[:3], ("KV/Put", put_with_previous)), 2):
         answer = client.call(method, request)
-        assert answer[:2] == (grpc.StatusCode.ABORTED, "etcdserver: " + text.format(revision)), method
+        expected = text.replace("revision", "the then branch ran, revision") if method == "KV/Txn" else text
+        assert answer[:2] == (grpc.StatusCode.ABORTED, "etcdserver: " + expected.format(revision)), method
+        assert answer.trailers.pop("quorumlog-response")
+        assert answer.trailers.pop("quorumlog-succeeded", None) == ("true" if method == "KV/Txn" else None)
         assert trailers_of(answer.trailers) == {
             "quorumlog-ack-met": met,
             "quorumlog-acked": "1",
