@@ -29,7 +29,7 @@ def diagnose_acks(status: AckStatus | None) -> Iterator[Finding]:
 
 
 def _unmet_policy_finding(status: AckStatus, health: AckHealth) -> Finding:
-    if status.settings.on_timeout == "degrade" and status.state == "sync":
+    if status.settings.on_timeout == "degrade" and status.state != "degraded":
         wait_s = (status.settings.wait_timeout_ms or 0) / 1000
         effect = f"Writes still wait for the policy, for up to {wait_s:g} s"
     elif status.settings.on_timeout == "degrade":

@@ -292,6 +292,7 @@ def test_a_long_wait_timeout_needs_a_unit(endpoint: str, text: str) -> None:
     [
         ("fail", "degraded", "unmet", "Every write fails"),
         ("degrade", "sync", "unmet", "Writes still wait"),
+        ("degrade", "recovering", "unmet", "Writes still wait"),
         ("degrade", "degraded", "degraded", "Writes fall back to a majority"),
     ],
 )

@@ -4,8 +4,8 @@ Each process keeps a *mirror*: a copy of the coordinator's keys, loaded at one r
 single watch. All reads use the mirror, and the watch events are also the change feed. As on a member of our
 own store, reads are therefore never ahead of the feed or behind it.
 
-Every txn also puts the key `marker`, whether or not its conditions hold. Each txn thus produces an event, and
-the marker's revision identifies the latest write by any process:
+Every txn also gives the key `marker` a random value, whether or not its conditions hold. Each txn thus
+produces an event, and the marker's revision identifies the latest write by any process:
 
     write      sends a txn, and waits until the mirror has its revision
     catch_up   reads the marker linearizably, and waits until the mirror has its revision
