@@ -398,6 +398,10 @@ class WatchingClient(Client):
         self.waits.set()
         return super().watch(*args, **arguments)
 
+    def _watch_copy(self, *args):
+        self.waits.set()
+        return super()._watch_copy(*args)
+
 
 @pytest.mark.parametrize("is_left_behind", [False, True])
 async def test_the_holder_of_a_lock_may_put_a_key_below_it(
