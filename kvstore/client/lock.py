@@ -149,6 +149,11 @@ class Lock:
         return self._is_acquired and self._lease.is_held
 
     @property
+    def remaining_s(self) -> float:
+        """How long the lock stays held if no further renewal succeeds. It is 0 unless `is_held`."""
+        return self._lease._remaining_s() if self._is_acquired else 0.0
+
+    @property
     def lease_id(self) -> int:
         """The id of the lease to which the lock's key is attached."""
         return self._lease.id

@@ -97,7 +97,7 @@ class GuardedProgram:
             raise cancelled
 
     def _deadline(self) -> float:
-        return guard.now_s() + self._lock._lease._remaining_s() if self._lock else inf
+        return guard.now_s() + self._lock.remaining_s if self._lock else inf
 
 
 def _start_guard(connection: socket.socket) -> subprocess.Popen[bytes]:

@@ -40,6 +40,7 @@ lease (hexadecimal). OPERATOR: `=`, `!=`, `<` or `>`. A missing key has version,
 
 An operation is put, get or del with that command's key, value, TTL, range and revision options.
 Double quotes keep spaces and allow the escapes `\\" \\\\ \\n \\r \\t \\xHH`; single quotes keep everything.
+JSON without spaces, such as `{"a":"b"}`, is taken as written. Any other quote inside a word is refused.
 """
 
 _EXAMPLES = """\

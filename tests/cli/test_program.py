@@ -66,9 +66,7 @@ TTL_S = 3600
 
 
 def held_lock() -> Any:
-    lock = SimpleNamespace(key=b"k/%d" % os.getpid(), token=1, lease_id=1, remaining_s=TTL_S)
-    lock._lease = SimpleNamespace(_remaining_s=lambda: lock.remaining_s)
-    return lock
+    return SimpleNamespace(key=b"k/%d" % os.getpid(), token=1, lease_id=1, remaining_s=TTL_S)
 
 
 async def run(program: list[str], lock: Any = None) -> Exit:
