@@ -341,7 +341,7 @@ class Failover:
         """Yield the responses of a long-lived stream, such as a watch, and None whenever it breaks.
         Then resume at another endpoint with the result of `next_request`, retrying indefinitely. `timeout_s`
         applies until the first response. `more` generates further requests for each stream. `check` gets each
-        stream's first response. If it raises Unavailable, the stream counts as failed."""
+        stream's first response. If it raises Unavailable, the stream counts as broken."""
         deadline = self.deadline(timeout_s)
         await self._race_once(deadline)
         has_started = False
@@ -363,9 +363,9 @@ class Failover:
                     )
                     async with aclosing(stream):
                         async for response in stream:
-                            if check is not None and not has_responded:
+                            is_first, has_responded, has_started = not has_responded, True, True
+                            if is_first and check is not None:
                                 await check(response)
-                            has_responded = has_started = True
                             backoff_s = _BACKOFF_S_MIN
                             self._record_success(connection, moves)
                             yield response

@@ -26,6 +26,9 @@ def diagnose_acks(status: AckStatus | None) -> Iterator[Finding]:
         yield _recovery_finding(status.recovery)
     if status.health is not None and status.health.is_met is False:
         yield _unmet_policy_finding(status, status.health)
+    elif state_for_people(status.state, status.settings.on_timeout) == "unmet":
+        problem = "ack policy unmet: a write has timed out, and new ones are refused"
+        yield Finding("", problem, "Find the members that lag: quorumlog ack show", Section.ACKS)
 
 
 def _unmet_policy_finding(status: AckStatus, health: AckHealth) -> Finding:

@@ -301,6 +301,9 @@ def test_degraded_means_that_a_majority_is_enough(on_timeout, state, shown, effe
     health = SimpleNamespace(is_met=False, blocked_by=["n3"], reason="n3 is down")
     [finding] = diagnose_acks(SimpleNamespace(settings=settings, state=state, health=health, recovery=None))
     assert finding.what.startswith(f"ack policy {shown}: n3 is down. {effect}")
+    health.is_met = None
+    findings = diagnose_acks(SimpleNamespace(settings=settings, state=state, health=health, recovery=None))
+    assert any("refused" in each.what for each in findings) == (on_timeout == "fail")
     assert ("degraded" in " ".join(explain_policy(settings, state, False))) == (shown == "degraded")
     policy = {"state": state, "on_timeout": on_timeout, "is_met": False}
     assert current_policy([SimpleNamespace(commit_index=1, role="leader", policy=policy)])["state"] == shown

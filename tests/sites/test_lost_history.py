@@ -12,7 +12,7 @@ from coordinator.storage.etcd.kv import EtcdKV, build_group_txn
 from coordinator.storage.etcd.mirror import MirrorLost
 from coordinator.storage.keys import PREFIX
 from coordinator.storage.kv import Write
-from kvstore.client import HistoryCompacted
+from kvstore.client import HistoryCompacted, Unavailable
 from raft import AckPolicy
 from tests.sites.cluster import ZONES, on_sites
 
@@ -62,6 +62,17 @@ async def test_a_copy_is_read_again_even_if_its_watch_had_not_begun(sites, write
         await start_empty(sites, writes)
         found = await asyncio.wait_for(anext(results), 60)
         assert ([kv.value for kv in found], found.is_stale) == ([b"new"], False)
+        await results.aclose()
+
+
+@on_sites(AckPolicy())
+async def test_a_copy_that_cannot_be_checked_is_stale(sites):
+    async with sites.client() as client:
+        results = client.follow_prefix("config/")
+        await anext(results)
+        with mock.patch.object(client, "get_prefix", side_effect=Unavailable("down", code="UNAVAILABLE")):
+            assert (await anext(results)).is_stale
+        assert not (await anext(results)).is_stale
         await results.aclose()
 
 
