@@ -21,6 +21,7 @@ from coordinator.storage.queries import Query
 from coordinator.storage.topics import Topic
 from coordinator.transaction import Transaction
 from coordinator.workflows.inspection import for_operators, is_hidden
+from quorumlog._protocol.stored_text import take_shape
 from quorumlog._text.words import plain
 
 PAGE_MAX: Final = 1_000
@@ -77,7 +78,7 @@ class Admin:
             branches = []
         elif transaction.model == "workflow":
             result, steps = await self._coordinator.workflows.dtm.progress(transaction)
-            view |= {"result": result} if result else {}
+            view |= {"result": take_shape(result)[0]} if result else {}
             branches = views.dtm_steps(transaction, steps)
         else:
             branches = views.dtm_branches(transaction)

@@ -25,9 +25,10 @@ from coordinator.transaction import Operator, Status, Transaction
 from coordinator.workflows.index import Index
 from coordinator.workflows.quotas import Quotas
 from coordinator.workflows.slots import Slots
-from quorumlog._protocol.entries import Entry
+from quorumlog._protocol.entries import FORMAT_SHAPES, Entry
 from quorumlog._protocol.machine import ChildEnd, Decision
 from quorumlog._protocol.state import Run
+from quorumlog._protocol.stored_text import activate
 
 EMPTY_WRITE: Final = Write()
 
@@ -281,6 +282,11 @@ async def read_child_outcomes(kv: KV, index: Index, parent: Workflow) -> list[Ch
             continue  # this service may not see the result
         has_succeeded = child.status is Status.SUCCEED
         text = await workflows.result(kv, stored) if has_succeeded else child.outcome().reported_reason
+        if (
+            has_succeeded
+            and index.service(parent.service).oldest_format(parent.run.function) >= FORMAT_SHAPES
+        ):
+            text = activate(text)  # release 0.13 needs this condition: its workers would halt at a shape
         size += len(text) + 200
         if (
             child.model != "workflow"

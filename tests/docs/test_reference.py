@@ -85,6 +85,8 @@ def test_the_workflow_reference_begins_with_the_signatures_of_run() -> None:
     for node in ast.walk(run):
         if isinstance(node, ast.arg):
             node.annotation = None
+        elif isinstance(node, ast.arguments) and node.kwarg and node.kwarg.arg == "unknown":
+            node.kwarg = None  # it only improves an error message
     signatures = [
         f"{node.name}({ast.unparse(node.args).removeprefix('self').removeprefix(', ')})"
         for node in run.body

@@ -192,14 +192,14 @@ def test_a_request_may_have_several_pieces_of_work(bank: Bank) -> None:
 def test_the_first_answer_is_what_a_retry_will_get(bank: Bank) -> None:
     answer = {"seats": (1, 2), "3": "ü 😀 \0 % ? 'quoted' \\"}
     first = call(bank.connect, barrier(), lambda cursor: answer)
-    assert first == {"seats": [1, 2], "3": answer["3"]}
+    assert first == {"seats": (1, 2), "3": answer["3"]}
     assert call(bank.connect, barrier(), lambda cursor: None) == first
 
 
-def test_keys_that_are_not_strings_are_restored_and_also_found_as_strings(bank: Bank) -> None:
+def test_keys_that_are_not_strings_are_restored(bank: Bank) -> None:
     for work in (lambda cursor: {7: 30, "seats": 2}, lambda cursor: None):
         result = call(bank.connect, barrier(), work)
-        assert ([*result], result[7], result["7"]) == ([7, "seats"], 30, 30)
+        assert result == {7: 30, "seats": 2}
     assert [each.answer for each in outcomes(bank.connect)] == [{"7": 30, "seats": 2}]
     query = {"gid": "g", "trans_type": "saga", "branch_id": "01", "op": "action"}
     assert answer_check_back(bank.connect, query)[:2] == (200, '{"7": 30, "seats": 2}')

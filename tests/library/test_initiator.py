@@ -325,6 +325,17 @@ async def test_tries_are_confirmed(
     assert bank.balance() == START - 60
 
 
+@pytest.mark.parametrize("who", ["participant", "block"])
+async def test_a_refusal_in_a_task_group_is_the_reason(fake, coordinator, service: str, who: str) -> None:
+    with pytest.raises(ExceptionGroup) as caught:
+        async with coordinator.tcc(Tcc(gid="g")) as tries, asyncio.TaskGroup() as group:
+            if who == "block":
+                raise Refused("not enough money")
+            group.create_task(tries.call(f"{service}/take", "http://a/pay", "http://a/give", {"sum": 130}))
+    assert "not enough money" in fake.transactions["g"]["rollback_reason"]
+    assert who == "block" or not caught.value.exceptions[0].may_be_committed
+
+
 async def test_an_answer_without_text_is_a_reason(
     fake: FakeCoordinator, coordinator: Coordinator, service: str
 ) -> None:

@@ -192,8 +192,8 @@ async def test_a_decision_of_xa_needs_no_free_thread(bank: Bank) -> None:
 
 
 def test_an_answer_that_is_no_json(bank: Bank) -> None:
-    with pytest.raises(TypeError, match="the answer cannot be sent as JSON"):
-        Barrier("g", "saga", "01", "action").call(bank.connect, lambda cursor: {"apples"})
+    with pytest.raises(TypeError, match="the answer cannot be stored"):
+        Barrier("g", "saga", "01", "action").call(bank.connect, lambda cursor: object())
 
 
 def test_a_decorator_without_its_database() -> None:

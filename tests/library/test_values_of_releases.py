@@ -2,7 +2,7 @@
 
 import json
 from copy import deepcopy
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
 from enum import Enum, IntEnum
@@ -14,7 +14,9 @@ from pydantic import BaseModel, Field, Json, SecretStr, computed_field, field_se
 from pydantic.alias_generators import to_camel
 
 from quorumlog import Saga, from_json
-from quorumlog.values import Lost, NotStorable, from_stored, to_exact_json, to_stored
+from quorumlog._protocol.stored_text import with_shape
+from quorumlog.values import NotStorable, from_stored, to_exact_json, to_stored, to_stored_input
+from quorumlog.values.migrations import LostPart
 from quorumlog.workflows.serialization.arguments import (
     decode_arguments,
     encode_arguments,
@@ -112,7 +114,6 @@ OWN_FORMS = [
 def test_a_model_is_sent_in_its_own_form(model):
     form = {"a": [model.model_dump(mode="json")]}
     assert json.loads(payload({"a": [model]})) == form
-    assert restored({"a": [model]}) == form
 
 
 def test_a_class_reads_its_own_form():
@@ -125,7 +126,7 @@ def test_a_class_reads_its_own_form():
 
 
 def test_journals_keep_their_stored_form():
-    assert to_stored(Priced(), "it", Priced) == to_exact_json(Priced(), "it") == '{"price": 5}'
+    assert to_stored_input(Priced(), "it", Priced)[0] == to_exact_json(Priced(), "it") == '{"price": 5}'
     with pytest.raises(NotStorable):
         to_exact_json(Hidden(cost=7), "it")
 
@@ -149,16 +150,16 @@ def test_a_payload_with_a_wrong_value_is_refused(model):
 @pytest.mark.parametrize("annotation", [Any, dict, dict[str, Any], UUID])
 def test_keys_keep_their_types(annotation):
     value = {202: [{None: 1, 1.5: 2}], "400": {True: {Status.OK: 3}}}
-    assert dict(restored(value, annotation)) == value
+    assert repr(restored(value, annotation)) == repr(value)
 
 
-def test_a_restored_key_is_also_found_by_its_string():
-    counts = restored({202: 98, 400: 2})
+def test_a_key_that_an_earlier_release_stored_is_also_found_by_its_string():
+    counts = from_stored('{"202": 98, "400": 2}\n[[[], "keys", []]]', Any)
     assert ([*counts], counts["202"], counts.get("400"), "202" in counts) == ([202, 400], 98, 2, True)
     assert counts == {"202": 98, "400": 2} != {202: 98}
     counts["202"] += 1
     assert dict(deepcopy(counts)) == {202: 99, 400: 2}
-    assert 202 not in restored({"202": 98})
+    assert 202 not in restored({"202": 98}) and "202" not in restored(counts)
 
 
 @pytest.mark.parametrize("part", [DAY, Decimal("1.10"), UUID(int=1), {3}, {4: [DAY]}])
@@ -172,7 +173,7 @@ def test_a_standard_type_in_a_field_of_any_type_is_restored(part):
 def test_a_result_that_does_not_match_its_annotation_arrives_as_it_is(value, annotation):
     assert restored(value, annotation) == value
     with pytest.raises(NotStorable, match="not a valid"):
-        to_stored(value, "it", annotation, is_input=True)
+        to_stored_input(value, "it", annotation)
 
 
 class SameLine(Line): ...
@@ -183,12 +184,7 @@ class ById(Hidden):
         return isinstance(other, ById)
 
 
-@dataclass
-class Uncompared:
-    when: Any = field(compare=False)
-
-
-@pytest.mark.parametrize("is_input", [False, True])
+@pytest.mark.parametrize("store", [to_stored, to_stored_input])
 @pytest.mark.parametrize(
     ("value", "annotation", "message"),
     [
@@ -197,21 +193,32 @@ class Uncompared:
         ({"value": Account()}, Loose, r"at \[\.\.\.\]\.token: .* Leave the secret out"),
         (Hidden(cost=7), Hidden, r"at \.cost: .* not private, excluded"),
         ([ById(cost=7)], list[ById], r"at \[0\]\.cost"),
-        ([Uncompared(DAY)], list[Uncompared], r"at \[0\]\.when: .* Annotate it"),
         (Cents(amount=1), Cents, r"at \.amount: .* changed by its own code"),
         (Private().counted(), Private, r"at \._count: .* not private"),
+        ({1: "a", "1": "b"}, Any, "two of its keys"),
+        (object(), Any, "Convert it to JSON"),
+    ],
+)
+def test_what_would_not_come_back_is_refused(value, annotation, message, store):
+    with pytest.raises(NotStorable, match=message) as raised:
+        store(value, "it", annotation)
+    assert "hunter2" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("value", "annotation", "message"),
+    [
         (Loose(value=Colour.RED), Loose, r"at \.value: .* Annotate it"),
         (LongLine(metres=2), Line, "Convert it to Line, or annotate it as LongLine"),
         (Holder(line=SameLine()), Holder, r"at \.line: .* Convert it to Line"),
-        (Line(), Charge, "Correct the value or its annotation"),
-        ({1: "a", "1": "b"}, Any, "a key of type int"),
-        (Lost("an attribute of a refusal"), Any, "Convert it to JSON"),
+        (Line(), Any, "its Line would arrive as dict. Annotate it"),
+        (Line(), Charge, "not a valid Charge"),
     ],
 )
-def test_what_would_not_come_back_is_refused(value, annotation, message, is_input):
-    with pytest.raises(NotStorable, match=message) as raised:
-        to_stored(value, "it", annotation, is_input=is_input)
-    assert "hunter2" not in str(raised.value)
+def test_only_a_result_may_name_its_class(value, annotation, message):
+    assert repr(restored(value, annotation)) == repr(value)
+    with pytest.raises(NotStorable, match=message):
+        to_stored_input(value, "it", annotation)
 
 
 ACCOUNT = '{"name": "ada", "token": "**********"}\n[[["token"], "lost", "a secret would arrive masked"]]'
@@ -231,7 +238,7 @@ HIDDEN = '{}\n[[["cost"], "lost", "at .cost, its int would arrive with another v
 )
 def test_a_lost_part_of_an_earlier_release_can_be_passed_on_but_not_used(text, annotation, use):
     got = deepcopy(from_stored(text, annotation))
-    as_argument = from_stored(to_stored(got, "it", annotation, is_input=True), annotation)
+    as_argument = from_stored(with_shape(*to_stored_input(got, "it", annotation)), annotation, is_own=False)
     for each in (got, restored(got, annotation), as_argument):
         with pytest.raises(NotStorable):
             use(each)
@@ -239,8 +246,8 @@ def test_a_lost_part_of_an_earlier_release_can_be_passed_on_but_not_used(text, a
 
 def test_the_parts_beside_such_a_lost_part_can_be_used():
     account = from_stored(ACCOUNT, Account)
-    assert account.name == restored(account)["name"] == "ada"
-    assert isinstance(restored(account)["token"], Lost)
+    assert account.name == restored(account).name == "ada"
+    assert isinstance(restored(account).token, LostPart)
     assert from_stored(LONG_LINE, Line).piece_count == 3
     assert payload(from_stored(HIDDEN, Hidden)) == "{}"
 

@@ -46,6 +46,7 @@ class Result(NamedTuple):
     programs: list
     trace: list
     counts: Counter
+    outcomes: dict
 
     def lines(self):
         for program in self.programs:
@@ -60,7 +61,9 @@ def simulate(seed, body=None, **conditions):
     with simulation.isolated(), asyncio.Runner(loop_factory=ProcessLoop) as runner:
         runner.run(simulation.run())
     history = simulation.history
-    return Result(history.violation, [*history.programs.values()], history.trace, simulation.counts)
+    return Result(
+        history.violation, [*history.programs.values()], history.trace, simulation.counts, history.outcomes
+    )
 
 
 class Simulation(logging.Handler):

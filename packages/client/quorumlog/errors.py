@@ -65,11 +65,11 @@ class NotVerified(Exception):
 
 
 class StepFailed(Exception):
-    """A workflow step failed or timed out on the last attempt that its `Retry` allows.
+    """A workflow step failed or timed out on the last attempt that its `Retry` allows, or with a final error.
 
     Unlike with `Refused`, the step may have taken effect. The workflow may catch this exception. Otherwise
-    the workflow is rolled back, and the failed step is compensated too. `__cause__` has the last error's
-    class and message as recorded in the journal.
+    the workflow is rolled back, and the failed step is compensated too. `__cause__` is the last error as
+    recorded in the journal: its class, its message, and those attributes that are numbers or short strings.
     """
 
     def __init__(self, step: str, attempts: int, cause: str) -> None:

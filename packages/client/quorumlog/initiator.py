@@ -35,6 +35,7 @@ from .errors import (
     Stopped,
     TransactionError,
     Unavailable,
+    find_refusals,
 )
 from .http import Reply
 from .io import BlockingIo, Io, LoopIo, run, run_outside_loop
@@ -242,7 +243,8 @@ class Coordinator:
             async with self._verify_earlier_commit(transaction):
                 refusals = ", ".join(branch.detailed_reason for branch in phase.pending.values())
                 if await self._abort(transaction, error, refusals):
-                    phase._note_abort(error)
+                    for cause in _causes(error):
+                        phase._note_abort(cause)
             raise
         phase.ack = await self._decide("submit", transaction.to_wire())
 
@@ -455,21 +457,22 @@ class Coordinator:
         Return whether the coordinator stored the decision. Raises Stopped or AlreadyCommitted if `error`
         implies a rollback that an operator or another attempt prevented.
         """
-        reason = type(error).__name__  # the message may contain sensitive values
-        if isinstance(error, RolledBack):
-            reason = refusals or error.reason
-        elif isinstance(error, Refused):
-            reason = str(error)
+        cause = _causes(error)[0]
+        reason = type(cause).__name__  # the message may contain sensitive values
+        if isinstance(cause, RolledBack):
+            reason = refusals or cause.reason
+        elif isinstance(cause, Refused):
+            reason = str(cause)
         body = {"gid": transaction.gid, "trans_type": transaction.KIND, "rollback_reason": reason}
         try:
             with suppress(PolicyUnmet):  # the abort still takes effect
                 await self._decide("abort", body)
         except Stopped as stopped:
-            if isinstance(error, RolledBack):
+            if isinstance(cause, RolledBack):
                 raise stopped from error
             error.add_note("An operator has stopped the transaction, so it is not rolled back.")
         except AlreadyCommitted as committed:
-            if isinstance(error, TransactionError | Refused):
+            if isinstance(cause, TransactionError | Refused):
                 raise committed from error
             error.add_note("Another attempt has committed the transaction, so it is not rolled back.")
         except TransactionError as abort_error:
@@ -479,6 +482,11 @@ class Coordinator:
         else:
             return True
         return False
+
+
+def _causes(error: BaseException) -> list[BaseException]:
+    """Return the refusals and failed calls that ended a block, also in a task group, or else the error."""
+    return find_refusals(error, lambda each: isinstance(each, TransactionError)) or [error]
 
 
 class BlockingCoordinator(Coordinator):

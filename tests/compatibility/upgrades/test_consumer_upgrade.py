@@ -77,7 +77,7 @@ async def send(mock: MockKafka, directory: Path, orders: dict[str, list[list[Any
         await until(shop.is_done)
 
 
-async def test_rows_that_are_ordered_only_by_key_keep_their_order_through_a_rolling_deploy(
+async def test_each_key_keeps_its_order_through_a_rolling_deploy(
     account: Account, mock: MockKafka, old: Any, tmp_path: Path
 ) -> None:
     async def send_more(special: dict[int, str]) -> None:
@@ -85,10 +85,6 @@ async def test_rows_that_are_ordered_only_by_key_keep_their_order_through_a_roll
         orders = [[number, special.get(number, "pay")] for number in numbers]
         await send(mock, tmp_path, {f"k{key}": orders[key::16] for key in range(16)})
         await until(lambda: len(account.states()) == len(sent))
-
-    def stored_by_both() -> bool:
-        rows = account.select("SELECT check_back FROM quorumlog_outbox ORDER BY number DESC LIMIT 48")
-        return len({"partition=" in each for (each,) in rows}) == 2
 
     def pay(cursor: Any, order: list[Any]) -> None:
         if order[1] == "fail once" and not is_mended:
@@ -102,8 +98,7 @@ async def test_rows_that_are_ordered_only_by_key_keep_their_order_through_a_roll
         await send_more(dict.fromkeys(range(8), "fail once"))
         await until(lambda: len(account.status().stuck) == 8)
         await new.__aenter__()
-        while not stored_by_both():
-            await send_more({})
+        await send_more({})
         await until(lambda: len(account.paid()) == len(sent) // 2)
     try:
         is_mended = True

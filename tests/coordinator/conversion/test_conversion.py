@@ -12,6 +12,7 @@ import pytest
 from coordinator.storage import keys
 from coordinator.storage.kv import Write
 from coordinator.workflows.requests import Worker
+from quorumlog._protocol.stored_text import split_stored
 from tests.coordinator.conversion.programs import SCRIPTS, Programs
 from tests.coordinator.conversion.stage import GID, Stage, Surroundings, now_ms, staged
 from tests.support.virtual_loop import run_virtually
@@ -142,7 +143,7 @@ def check(log: list[list], cut: int, *, is_late=False, downtime_s=0, crash_after
     if cancel_after < 0:
         end = next(each[2] for each in reversed(log) if each[1] == "end" and each[2]["gid"] == GID)
         assert status == end["status"]
-        assert status == "failed" or json.loads(found.result) == json.loads(end["data"])
+        assert status == "failed" or json.loads(split_stored(found.result)[0]) == json.loads(end["data"])
         called_ms = {each[3]: each[0] for each in reversed(log) if each[1] == "call"}
         for at_ms, _, _, name, _, op, _ in after:
             assert op != "action" or at_ms > called_ms.get(name, 1e9) - SLACK_MS, f"{name} is not due"

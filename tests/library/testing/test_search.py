@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import random
+from contextlib import nullcontext
 
 import pydantic
 import pytest
 
 from quorumlog import Refused, Run, SyncRun, SyncWorkflows, Workflows, testing
-from quorumlog.testing import io_loop
+from quorumlog._text import progress
+from quorumlog.testing import io_loop, search
 
 flows = Workflows("shop")
 other_flows = Workflows("warehouse")
@@ -186,7 +189,7 @@ async def weighs(run: Run, parcel: Parcel) -> int:
 
 def test_arguments_are_like_those_of_a_workflow_that_runs() -> None:
     assert testing.everywhere(weighs, Parcel(weight=3), check=lambda outcome: outcome.result == 3)
-    with pytest.raises(ValueError, match="workflow argument parcel cannot be sent as JSON"):
+    with pytest.raises(ValueError, match="workflow argument parcel cannot be stored"):
         testing.everywhere(weighs, {3}, check=passes)
     with pytest.raises(
         TypeError, match=r"pass a workflow, such as a function decorated with @flows\.workflow, or a saga"
@@ -314,3 +317,29 @@ def test_events_are_like_those_that_are_sent() -> None:
     testing.everywhere(receives, events=events, check=lambda outcome: outcome.result == {"weight": 3})
     with pytest.raises(ValueError, match="an event cannot be sent as JSON"):
         testing.everywhere(receives, events={"parcel": object()}, check=passes)
+
+
+@pytest.fixture
+def one_step():
+    async def order(run: Run) -> None:
+        await run.step(abs, 1, undo=abs)
+
+    return Workflows("shop").workflow(order)
+
+
+def test_a_budget_ends_the_search_and_says_so(one_step, monkeypatch, capsys) -> None:
+    outcomes = []
+    monkeypatch.setattr(search, "monotonic", lambda: len(outcomes))  # each run takes a second
+    assert testing.everywhere(one_step, check=outcomes.append, budget_s=5) == 5
+    assert "the budget ended after 5 of " in capsys.readouterr().err
+    assert testing.everywhere(one_step, check=outcomes.append, budget_s=5_000) > 5
+    assert "budget" not in capsys.readouterr().err
+
+
+def test_a_long_search_shows_its_progress(one_step, monkeypatch) -> None:
+    outcomes, terminal = [], io.StringIO()
+    for module in (search, progress):
+        monkeypatch.setattr(module, "monotonic", lambda: len(outcomes))
+    monkeypatch.setattr(search, "open", lambda *_, **__: nullcontext(terminal), raising=False)
+    runs = testing.everywhere(one_step, check=outcomes.append)
+    assert terminal.getvalue().count(" runs known so far\n") == (runs - 1) // 5

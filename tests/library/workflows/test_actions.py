@@ -321,7 +321,7 @@ async def test_the_later_steps_are_undone_in_reverse_order_and_run_again(world: 
 
     await world.start()
     operator = asyncio.create_task(operate())
-    assert await outcome(world, order) == [7, 8]
+    assert await outcome(world, order) == (7, 8)
     await operator
     assert [line for line, _ in groupby(diary.lines)] == ["a", "b", "c", "not c (c!)", "not b (b!)", "b", "c"]
     _, story = await request(world, "GET", "1/story")
@@ -448,7 +448,7 @@ async def test_a_later_timer_begins_anew_and_an_earlier_one_keeps_its_deadline(
         await until(lambda: world.journal("1", "closed"))
         assert "02.01" not in world.state("1").timers
         await rerun(world, "01.02")
-        assert await flow.result("1") == [1, 30]
+        assert await flow.result("1") == (1, 30)
     assert diary.lines == ["first", "second", "second"]
 
 

@@ -41,9 +41,9 @@ async def test_concurrent_steps_are_known_by_their_branch(world: World, diary: D
         found += [pair async for pair in run.as_finished(slow("c", 3), slow("d", 1))]
         return found
 
-    orders = [[[1, "d!"], [0, "c!"]], [[0, "c!"], [1, "d!"]]]  # the second one only after a crash
+    orders = [[(1, "d!"), (0, "c!")], [(0, "c!"), (1, "d!")]]  # the second one only after a crash
     both, *others = await outcome(world, order)
-    assert both == ["a!", "b!"]
+    assert both == ("a!", "b!")
     assert others in (orders if world.journal("1", "claim") else orders[:1])
     assert {*diary.lines} == {"a", "b", "c", "d"}
     assert len(diary.lines) <= 6  # two steps may be in flight

@@ -70,11 +70,11 @@ async def test_changed_code_stops_and_names_both_ways(world: World, diary: Diary
 async def test_a_result_that_is_not_json_blocks_retries_of_its_step(world: World, diary: Diary) -> None:
     async def order(run: Run) -> None:
         await run.step(diary.write, "a", undo=diary.strike)
-        await run.step(lambda: {diary.write("b")})
+        await run.step(lambda: iter(diary.write("b")))
 
     for _ in range(2):
         async with running(world, order) as flow:
-            with pytest.raises(NeedsAttention, match=r"its set would arrive as list.*Step 02 was executed"):
+            with pytest.raises(NeedsAttention, match=r"Convert it to JSON.*Step 02 was executed"):
                 await flow.run("1")
     assert diary.lines == ["a", "b"]
     await world.coordinator.retry("1", "ada")

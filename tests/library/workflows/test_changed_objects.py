@@ -7,6 +7,7 @@ from collections import deque
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cached_property, partial
+from importlib import import_module
 from types import SimpleNamespace
 
 import pytest
@@ -16,7 +17,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from quorumlog import NeedsAttention, Refused, RolledBack, Run, Workflows, testing
 from quorumlog.values import InvalidValue, from_stored
-from quorumlog.workflows.introspection.shared_state import SharedObjects
+from quorumlog.workflows.introspection.shared_state import SharedObjects, is_library
 from quorumlog.workflows.introspection.snapshots import Snapshot
 from tests.library.workflows.operators import act, rerun
 from tests.library.workflows.world import outcome, running, virtually
@@ -279,3 +280,17 @@ async def test_an_undo_is_not_called_without_a_result_that_was_lost(world, diary
     await act(world, "done?step=02/compensate")
     assert await outcome(world, travel) == "rolled back: cancelled"
     assert "undo" not in diary.lines
+
+
+def test_a_library_counts_as_one_wherever_it_is_installed(tmp_path, monkeypatch) -> None:
+    """As with `pip install --target .`, which puts libraries beside the application."""
+    for name in ("vendored_sdk", "own_models"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "__init__.py").touch()
+    (tmp_path / "vendored_sdk-1.0.dist-info").mkdir()
+    (tmp_path / "vendored_sdk-1.0.dist-info/RECORD").write_text("vendored_sdk/__init__.py,,\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert [is_library(import_module(name).__name__, ()) for name in ("vendored_sdk", "own_models")] == [
+        True,
+        False,
+    ]

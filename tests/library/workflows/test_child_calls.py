@@ -58,7 +58,7 @@ async def test_a_replay_makes_no_call_again(world: World) -> None:
         await run_for(3, world, order)
         market.link.is_cut_off = True
         await world.send("1", "go")
-        assert await outcome(world, order) == [70, None]
+        assert await outcome(world, order) == (70, None)
 
 
 @virtually

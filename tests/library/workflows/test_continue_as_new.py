@@ -116,7 +116,7 @@ async def test_it_keeps_its_events_its_progress_and_the_ids_of_its_messages(worl
         await flow.start("1", True)
         await send(world, 1)
         await send(world, 2)
-        assert await flow.result("1") == [7, 2]
+        assert await flow.result("1") == (7, 2)
 
 
 @with_a_fault_anywhere

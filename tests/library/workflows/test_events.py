@@ -29,7 +29,7 @@ from tests.library.workflows.world import (
 )
 
 
-@pytest.mark.parametrize("end", [lambda: 1 / 0, lambda: {1, 2}], ids=["an exception", "no JSON"])
+@pytest.mark.parametrize("end", [lambda: 1 / 0, object], ids=["an exception", "no JSON"])
 @virtually
 async def test_a_bug_in_the_workflow_does_not_prevent_its_rollback(
     world: World, diary: Diary, end: Callable[[], object]
@@ -77,7 +77,7 @@ async def test_branches_that_wait_for_the_same_event_all_receive_it(world: World
         await flow.start("1")
         await asyncio.sleep(5)
         await flow.send("1", "paid", 3)
-        assert await asyncio.wait_for(flow.run("1"), 30) == [3, 3]
+        assert await asyncio.wait_for(flow.run("1"), 30) == (3, 3)
 
 
 @virtually

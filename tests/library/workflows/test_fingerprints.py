@@ -31,7 +31,7 @@ def test_the_order_within_a_dict_or_a_set_does_not_count(size: int) -> None:
 def test_the_format_is_fixed() -> None:
     assert (
         stored({"euros": 9, "at": 1.5}, "https://shop/orders")
-        == ":=!,52LS+RCt,yVZAO1nO,gtAgobCR,J8+e8VMx,hC0UUiYq,SzS59EuruUUfDU6l,6gKpcdJI"
+        == ":=,52LS+RCt,yVZAO1nO,gtAgobCR,J8+e8VMx,hC0UUiYq,SzS59EuruUUfDU6l,6gKpcdJI"
     )
 
 
@@ -78,7 +78,7 @@ def test_a_secret_under_an_ordinary_name_cannot_be_guessed_without_the_other_val
     """No hash stays the same if only the value beside it changes."""
     first, second = (inputs_of(*shape(pin, other)).fingerprint for other in ("unknown", "another"))
     assert not first.values
-    assert all(ours != theirs for ours, theirs in zip(first[:-1], second[:-1], strict=True) if ours)
+    assert all(ours != theirs for ours, theirs in zip(first[:-2], second[:-2], strict=True) if ours)
 
 
 def test_hashes_differ_between_workflows() -> None:

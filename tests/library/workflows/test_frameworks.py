@@ -13,12 +13,33 @@ from pathlib import Path
 
 import flask
 import pytest
+from django.utils import timezone, translation
 
 from quorumlog import Refused, Retry, RolledBack, SyncRun, SyncWorkflows
 from quorumlog.workflows.runtime.environment import StepThreads
 from tests.library.web import set_up_django
 
 ONCE = Retry(attempts=1)
+
+
+def test_a_step_has_the_language_and_the_time_zone_of_its_call(url: str) -> None:
+    set_up_django()
+    flows = SyncWorkflows("languages", url)
+
+    def look() -> str:
+        return f"{translation.get_language()} {timezone.get_current_timezone_name()}"
+
+    async def look_async() -> str:
+        return look()
+
+    @flows.workflow
+    def greet(run: SyncRun) -> list[str]:
+        with translation.override("nb"), timezone.override("Europe/Oslo"):
+            seen = [run.step(look), run.step(look_async), *run.gather(lambda run: run.step(look))]
+        return [*seen, run.step(look)]
+
+    with flows:
+        assert greet.run("1") == [*["nb Europe/Oslo"] * 3, look()]
 
 
 def application_name() -> str:

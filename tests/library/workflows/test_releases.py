@@ -6,14 +6,15 @@ import asyncio
 import json
 
 import pytest
+from pydantic import BaseModel
 
 from coordinator.workflows.watchdog import UNSERVED_GRACE_S
 from quorumlog import NeedsAttention, Rejected, Run
-from quorumlog._protocol.entries import FORMAT, FORMAT_FINGERPRINTS
+from quorumlog._protocol.entries import FORMAT, FORMAT_FINGERPRINTS, FORMAT_SHAPES
 from quorumlog._protocol.release import RELEASE
 from quorumlog.workflows.worker import worker
 from tests.library.workflows.clients import connected, serving
-from tests.library.workflows.world import PATIENCE_S, World, running, virtually
+from tests.library.workflows.world import PATIENCE_S, World, outcome, run_for, running, virtually
 
 SENDER = {"service": "shop", "process": "w1"}
 
@@ -116,3 +117,70 @@ async def test_only_a_worker_that_reads_fingerprints_gets_a_journal_with_one(wor
         await asyncio.sleep(5)
     await world.request("poll", json.dumps(SENDER | {"patience_ms": 5_000, **named}))
     assert await start(world, "fetch_one") == answer
+
+
+class Patch(BaseModel):
+    name: str = ""
+
+
+async def takes_a_patch(run: Run, patch: Patch) -> None:
+    await run.event("go")
+
+
+async def gets_a_tuple(run: Run) -> None:
+    await run.step(tuple)
+    await run.event("go")
+
+
+async def continues_with_a_tuple(run: Run, pair: tuple | None = None) -> None:
+    await (run.event("go") if pair else run.continue_as_new((1, 2)))
+
+
+@pytest.mark.parametrize(
+    ("function", "arguments", "needed"),
+    [
+        (takes_a_patch, [Patch(name="a")], 0),
+        (takes_a_patch, [Patch()], FORMAT_SHAPES),
+        (gets_a_tuple, [], FORMAT_SHAPES),
+        (continues_with_a_tuple, [], FORMAT_SHAPES),
+    ],
+)
+@virtually
+async def test_a_shape_needs_a_worker_that_reads_it(world: World, function, arguments, needed: int) -> None:
+    await run_for(5, world, function, *arguments)
+    assert world.state("1").format == needed
+
+
+async def pair(run: Run) -> tuple:
+    await run.sleep(5)
+    return 1, 2
+
+
+@pytest.mark.parametrize("has_older_worker", [False, True])
+@virtually
+async def test_a_childs_result_has_its_shape_only_if_all_workers_read_it(world, has_older_worker) -> None:
+    """Otherwise a replay in one worker would get another value than the first run in another."""
+    async with running(world, pair, service="pairs") as child:
+
+        async def order(run: Run) -> None:
+            seen.append(await child.run("p"))
+            await run.event("go")
+
+        seen: list[object] = []
+        await run_for(1, world, order)
+        if has_older_worker:
+            poll = {"patience_ms": 60_000, "format": FORMAT_FINGERPRINTS, "functions": {"order": [0, 0]}}
+            assert (await world.request("poll", json.dumps(SENDER | poll))).status == 200
+        await asyncio.sleep(10)
+        await world.send("1", "other")  # any change of the parent brings the outcome of its child
+        for _ in range(2):
+            await run_for(1, world, order)
+        assert await child.result("p") == (1, 2)
+    assert seen == [[1, 2] if has_older_worker else (1, 2)] * 2
+
+
+@virtually
+async def test_a_client_in_another_language_gets_a_result_as_json(world: World) -> None:
+    assert await outcome(world, pair) == (1, 2)
+    reply = await world.request("batch", json.dumps(SENDER | {"commands": [{"do": "result", "gid": "1"}]}))
+    assert json.loads(reply.text)["answers"][0]["text"] == "[1, 2]"

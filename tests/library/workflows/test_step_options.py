@@ -214,8 +214,8 @@ class NeedsArguments(Exception):
             ConnectionRefusedError,
         ),
         (Declined(), "Declined", Declined),
-        (NeedsArguments(502), "NeedsArguments: status 502", Exception),
-        (ExceptionGroup("two", [Declined()]), "ExceptionGroup: two (1 sub-exception)", Exception),
+        (NeedsArguments(502), "NeedsArguments: status 502", NeedsArguments),
+        (ExceptionGroup("two", [Declined()]), "ExceptionGroup: two (1 sub-exception)", ExceptionGroup),
         (Declined("\ud800"), "Declined: ?", Declined),
     ],
 )

@@ -358,7 +358,7 @@ async def test_the_reason_for_a_halt_quotes_no_hidden_value(world: World) -> Non
 
 
 def read_card() -> Card:
-    return {"number": SECRET, "read": datetime(2026, 1, 2).astimezone()}  # it cannot be stored unconverted
+    return {"number": SECRET, "read": object()}  # it cannot be stored
 
 
 @virtually

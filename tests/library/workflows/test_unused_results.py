@@ -43,7 +43,7 @@ async def test_a_transaction_stores_its_result_like_a_step(world: World, tmp_pat
 
     async def order(run: Run) -> None:
         prices = await run.transaction(connect, lambda cursor: {7: 30})
-        assert prices[7] == prices["7"] == 30
+        assert prices == {7: 30}
         await run.transaction(connect, sign_up)
 
     with pytest.raises(NeedsAttention, match=r"sign_up .* at \.token: .* Leave the secret out"):
@@ -70,7 +70,7 @@ def count_statuses() -> dict:
 
 async def newsletter(run: Run) -> dict:
     statuses = await run.step(count_statuses)
-    assert statuses[202] == statuses["202"] == 98
+    assert statuses[202] == 98
     return statuses
 
 

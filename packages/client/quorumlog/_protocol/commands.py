@@ -29,6 +29,7 @@ from .limits import (
 )
 from .machine import Append, Functions, Restart
 from .state import Run, Status
+from .stored_arguments import are_arguments, format_of_arguments
 
 _SENT_KINDS: Final = OWNER_KINDS | DELIVERED_KINDS
 _END_STATUSES: Final = {"succeed": Status.SUCCEED, "failed": Status.FAILED, "aborting": Status.ABORTING}
@@ -129,19 +130,9 @@ def read_message(body: Fields) -> tuple[str, str, str]:
 def read_arguments(body: Fields, field: str = "arguments") -> str:
     """Return a workflow's arguments as JSON. An optional third item holds type corrections."""
     arguments = json_text(body, field)
-    match parse(arguments, field):
-        case [list(), dict()]:
-            return arguments
-        case [list(), dict(), dict(corrections)] if all(map(_are_corrections, corrections.values())):
-            return arguments
-    raise BadRequest(f'{field} must be JSON like [[1, 2], {{"name": 3}}] (args and kwargs)')
-
-
-def _are_corrections(value: object) -> bool:
-    """Return whether `value` is a valid list of corrections, none of which bypasses the annotation."""
-    return isinstance(value, list) and all(
-        isinstance(item, list) and len(item) == 3 and item[1] in ("keys", "type", "lost") for item in value
-    )
+    if not are_arguments(parse(arguments, field)):
+        raise BadRequest(f'{field} must be JSON like [[1, 2], {{"name": 3}}] (args and kwargs)')
+    return arguments
 
 
 def read_call(body: Fields) -> tuple[Run, str]:
@@ -149,7 +140,8 @@ def read_call(body: Fields) -> tuple[Run, str]:
     function, arguments = read_name(body, "function"), read_arguments(body)
     at_once, per_minute = read_limits(body)
     queue = function if at_once or per_minute else ""
-    return Run("", 0, queue=queue, at_once=at_once, per_minute=per_minute, function=function), arguments
+    run = Run("", 0, queue=queue, at_once=at_once, per_minute=per_minute, function=function)
+    return run.with_format(format_of_arguments(arguments)), arguments
 
 
 def read_parent(fields: Fields, gid: str) -> str:

@@ -13,10 +13,11 @@ from enum import Enum, auto
 from typing import Final, Literal, NamedTuple
 
 from .effects import Effects, effects_of_workflow
-from .entries import CALL_KINDS, FINGERPRINT_NEEDED, FORMAT_CALLS, FORMAT_FINGERPRINTS, Entry, Kind
+from .entries import Entry
 from .errors import Conflict, Replaced
 from .rewinds import Rewind
 from .state import BARRIERS, ROLLBACK, Run, Status
+from .stored_arguments import format_of_arguments
 
 SUSPECT_FROM: Final = 3
 """A workflow that loses this many workers in a row is suspected of crashing them. A worker runs only one
@@ -264,7 +265,8 @@ def append(
             status=request.status, text=request.text, attention="", is_stopped=is_stopped
         )
     elif request.restart is not None and not run.is_aborting:
-        return decision._replace(run=_restart(run, request.restart), text=request.text, attention="")
+        run = _restart(run, request.restart).with_format(format_of_arguments(request.text))
+        return decision._replace(run=run, text=request.text, attention="")
     decision = end_waits(decision, now, token, child_ends)
     run = decision.run
     if request.suspend is not None and request.seen == run.length and not run.is_aborting:
@@ -336,10 +338,11 @@ def _record(run: Run, request: Append, now: Now) -> Decision:
             if had_locks or run.locks:
                 raise Conflict("a workflow must lock all its keys at once")
             run = run._replace(locks=tuple(json.loads(entry.name)), lock_wait=entry.id)
-        elif entry.kind in CALL_KINDS:
-            run = _apply_call_entry(run, entry.kind)
-        elif entry.sibling.startswith(FINGERPRINT_NEEDED):
-            run = run._replace(format=FORMAT_FINGERPRINTS)
+        elif entry.kind == "unlock":
+            run = run._replace(locks=(), lock_wait="")
+        elif entry.kind == "pivot":
+            run = run._replace(is_irreversible=True)
+        run = run.with_format(entry.format)
     if request.awaited is not None:
         run = run._replace(awaited=request.awaited)
     if request.is_checked:
@@ -364,15 +367,6 @@ def _record(run: Run, request: Append, now: Now) -> Decision:
     if run.is_flagged and request.attention is not None:  # the report replaces the text of the flag
         run = run._replace(is_flagged=False)
     return Decision(run, entries, attention=request.attention)
-
-
-def _apply_call_entry(run: Run, kind: Kind) -> Run:
-    """Apply an entry of one of the `CALL_KINDS`, and raise the journal's format to `FORMAT_CALLS`."""
-    if kind == "unlock":
-        run = run._replace(locks=(), lock_wait="")
-    return run._replace(
-        format=max(run.format, FORMAT_CALLS), is_irreversible=run.is_irreversible or kind == "pivot"
-    )
 
 
 def has_due_timer(run: Run, now: Now) -> bool:
@@ -401,7 +395,7 @@ def _append_child_end(decision: Decision, end: ChildEnd) -> Decision:
     entry = Entry("ended", step, end.how, end.gid, data=end.text, at=end.unix_ms)
     entry = entry._replace(may_be_committed=int(end.may_be_committed))
     awaited = {gid: step_id for gid, step_id in run.awaited.items() if gid != end.gid}
-    ended = _notify(_apply_call_entry(run, "ended")._replace(awaited=awaited, size=size), [entry])
+    ended = _notify(run.with_format(entry.format)._replace(awaited=awaited, size=size), [entry])
     return decision._replace(run=ended.run, entries=[*decision.entries, entry])
 
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from .starts import FOR_BARRIERS
 from .state import Run, Status
+from .stored_text import take_shape
 
 type Json = dict[str, Any]
 
@@ -50,6 +51,8 @@ def taken(arguments: str) -> Json:
 def ended(status: Status, text: str, *, is_stopped: bool, may_be_committed: bool, started_by: str) -> Json:
     """Report that the workflow finished. `text` is the JSON result or the rollback reason."""
     answer: Json = {"is": "ended", "status": status, "text": text, "stopped": is_stopped}
+    if status is Status.SUCCEED and "\n" in text:  # a client in another language expects only JSON
+        answer["text"], answer["shape"] = take_shape(text)
     if status is Status.FAILED:
         answer["may_be_committed"] = may_be_committed
     return {**answer, "started_by": started_by} if started_by else answer

@@ -99,6 +99,10 @@ class Run(NamedTuple):
     is_irreversible: bool = False
     """Whether the workflow is past its point of no return."""
 
+    def with_format(self, needed: int) -> Run:
+        """Return this state with a format of at least `needed`."""
+        return self if needed <= self.format else self._replace(format=needed)
+
     def with_holds(self, *holds: str) -> Run:
         return self._replace(holds=tuple(dict.fromkeys((*self.holds, *holds))))
 

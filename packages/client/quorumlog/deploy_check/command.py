@@ -37,9 +37,9 @@ and each function runs to the end of its journal. Start-up hooks, such as a life
 
 _EPILOG = """\
 verdicts:
-  would halt      a worker with this code cannot resume it
+  would halt      a worker with this code cannot resume it, or cannot roll it back
   not checked     the check cannot tell, for example because code outside steps hangs
-  at risk         it replays, but halts if it is rolled back, or if changed data reaches a later step
+  at risk         a finished step now gets other data, and it halts if that reaches a later step
   already halted  it had halted before this deploy
   passed          it replays up to its next step or wait
 

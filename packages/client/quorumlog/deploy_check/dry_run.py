@@ -28,7 +28,8 @@ from ..workflows.determinism.fingerprints import Inputs
 from ..workflows.execution.execution import Execution
 from ..workflows.journal.connection import Answer, Connection
 from ..workflows.replay.scopes import Operation
-from ..workflows.serialization.refusals import describe_bug, text_of
+from ..workflows.serialization.exceptions import text_of
+from ..workflows.serialization.refusals import describe_bug
 from ..workflows.signals import Gone, Halted
 from ..workflows.worker.suspension import find_external_waiters
 from ..workflows.worker.worker import Settings, run_workflow
@@ -42,6 +43,10 @@ CURRENT: Final[ContextVar[DryRun | None]] = ContextVar("dry_run", default=None)
 _CHANGED_DATA: Final = (
     "step {id}, {name}, now receives data that differs from the journal. The workflow halts if the new value"
     " reaches a later step, a child or the result"
+)
+_RENAMED: Final = (
+    "step {id}, {name}, now receives a renamed field with another value. The workflow halts at its next use,"
+    " or goes on without the old value. Let the field accept its old name too"
 )
 
 
@@ -281,12 +286,15 @@ class DryRun(Execution):
                 return "would_halt", *problem
         elif not self.replay.is_irreversible and (problem := self._check_compensations(only_later=False)):
             if self.tasks:  # without tasks, the workflow has already succeeded
-                return "at_risk", f"{problem[0]} (only if the workflow is rolled back)", problem[1]
-        elif self.tasks and (
-            step := next(filter(self._has_changed_data, self.replay.operations.values()), None)
-        ):
-            cause = _CHANGED_DATA.format(id=step.id, name=redact(step.entry.name))
-            return "at_risk", cause, self._call_site(step)
+                return "would_halt", f"{problem[0]} (only if the workflow is rolled back)", problem[1]
+        elif self.tasks and (divergence := self.comparison.divergence):
+            changed = [*filter(self._has_changed_data, self.replay.operations.values())]
+            renamed = [step for step in changed if divergence.has_renamed_field(step.id)]
+            for step in renamed or changed:
+                cause = (_RENAMED if renamed else _CHANGED_DATA).format(
+                    id=step.id, name=redact(step.entry.name)
+                )
+                return "would_halt" if renamed else "at_risk", cause, self._call_site(step)
         return "passed", "", Location()
 
     def _check_compensations(self, *, only_later: bool) -> tuple[str, Location] | None:

@@ -5,20 +5,17 @@ from __future__ import annotations
 import os
 import sys
 import textwrap
-import time
 from bisect import insort
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 from .._protocol.holds import DIFFERS
+from .._text.progress import ProgressLine
 from .verdicts import Kind, Verdict
 
 EXAMPLES_MAX: Final = 3
 """The number of ids shown per group in the table. The JSON output lists all of them."""
-TERMINAL_INTERVAL_S: Final = 0.1
-LOG_INTERVAL_S: Final = 5.0
-"""The intervals between progress updates on a terminal and in other output."""
 
 _LABELS: Final[Mapping[Kind, str]] = {
     "would_halt": "would halt",
@@ -50,9 +47,8 @@ class Report:
         self.error = ""
         """The reason the check is incomplete, or an empty string."""
         self._groups: dict[tuple[str, Verdict], _Group] = {}
-        self._expected: int | None = None
-        self._is_terminal = sys.stderr.isatty()
-        self._last_progress_s = time.monotonic()
+        self._expected = 0
+        self._progress = ProgressLine(sys.stderr)
 
     @property
     def checked(self) -> int:
@@ -60,7 +56,7 @@ class Report:
 
     def begin(self, count: int, *, is_in_use: bool) -> None:
         self._expected, self.is_in_use = count, is_in_use
-        self._show_progress()
+        self._progress.show(self._progress_text())
 
     def add(self, gid: str, function: str, verdict: Verdict) -> None:
         self.counts[verdict.kind] += 1
@@ -70,22 +66,14 @@ class Report:
             insort(group.ids, gid)
             if group.ids[0] == gid:
                 self._groups[key] = group._replace(verdict=verdict)
-        interval_s = TERMINAL_INTERVAL_S if self._is_terminal else LOG_INTERVAL_S
-        if time.monotonic() >= self._last_progress_s + interval_s:
-            self._show_progress()
+        self._progress.update(self._progress_text())
 
-    def _show_progress(self) -> None:
-        done, self._last_progress_s = self.counts.total(), time.monotonic()
-        text = (
-            f"replaying {printable(self.service)}: {done:,} of {max(done, self._expected or 0):,} workflows"
-        )
-        sys.stderr.write(f"\r{text}" if self._is_terminal else f"{text}\n")
-        sys.stderr.flush()
+    def _progress_text(self) -> str:
+        done = self.counts.total()
+        return f"replaying {printable(self.service)}: {done:,} of {max(done, self._expected):,} workflows"
 
     def end_progress(self) -> None:
-        if self._is_terminal and self._expected is not None:
-            sys.stderr.write("\r\x1b[K")
-            sys.stderr.flush()
+        self._progress.clear()
 
     def _sorted_groups(self) -> list[_Group]:
         return sorted(

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from .._protocol.state import Status
+from .._protocol.stored_text import activate
 from ..databases import Source
 from ..errors import RolledBack
 from ..outbox import Relay
@@ -15,8 +16,8 @@ from ..transactions import Saga
 from ..values import InvalidValue, from_stored, result_type
 from ..workflows import SyncWorkflow, SyncWorkflows, Workflow, Workflows
 from .faults import MAY_ROLL_BACK, Fault, faults_at, stops_during_rollback
-from .io_loop import WaitsForever
 from .runner import AnyWorkflow, Outcome, Runner, RunResult, as_async, set_up
+from .search import Search
 from .services import Service
 
 _HINTS: Final = {
@@ -27,12 +28,17 @@ _HINTS: Final = {
         "Running workflows keep their arguments. Keep the old parameters, give each new one a default, and"
         " let the annotations accept the old values."
     ),
+    r"of the class .* cannot be imported": (
+        "Keep the class under its old name too, or annotate the step's result with the new one."
+    ),
     r"the recorded result of": (
         "Running workflows keep the results of their steps. Give each new field a default, or let the"
         " return annotation accept the old values too."
     ),
     r"had the compensation": "Keep the compensation for as long as a workflow with this step may roll back.",
-    r"no such subclass of Refused": "Keep the exception class until all workflows that recorded it finish.",
+    r"no such subclass of Refused|this code cannot import": (
+        "Keep the exception class until all workflows that recorded it finish."
+    ),
     r"nondeterminism|its replay waits": (
         'Put the change under `if await run.patched("a-name"):`, and keep the old steps for the other case.'
         "\n      If a function was only renamed, give the step its old name with `name=`."
@@ -110,7 +116,7 @@ def run_once(
         error = RolledBack(record.gid, record.reported_text)
         error.may_be_committed = record.may_be_committed
         raise error
-    return from_stored(record.text, result_type(setup.workflow.function))
+    return from_stored(activate(record.text), result_type(setup.workflow.function))
 
 
 def everywhere(
@@ -126,6 +132,7 @@ def everywhere(
     cancels: bool = False,
     outbox: Source | Relay | None = None,
     start: Callable[[], object] | None = None,
+    budget_s: float | None = None,
 ) -> int:
     """Run a workflow or saga many times, with a crash or other fault at every point, and check each outcome.
 
@@ -133,7 +140,8 @@ def everywhere(
     refuse, fail, run twice, time out and exhaust their attempts, and calls to services arrive late. The
     journal is in memory and time is virtual, so sleeps, backoff and timers take no real time.
 
-    The arguments are the same as for `run_once`, so both can share a setup.
+    The arguments are the same as for `run_once`, so both can share a setup. After two seconds, it shows its
+    progress on the terminal.
 
     Args:
         what, *arguments, services, events, messages, workers, rounds, outbox: As for `run_once`. The relay
@@ -147,6 +155,8 @@ def everywhere(
             that has no compensation. False by default.
         start: As for `run_once`. It must use the same workflow id each time. It never crashes, and in a run
             with a fault it may raise `Rejected` or `RolledBack`.
+        budget_s: Begin no further run after this many seconds. The faults are then tried in a fixed, shuffled
+            order, so that the runs are spread over the workflow. By default, all are tried.
 
     Returns:
         The number of runs.
@@ -156,30 +166,12 @@ def everywhere(
             initial fault-free run fails, its own exception is raised with the trace as a note.
         TypeError, ValueError, RuntimeError: As for `run_once`.
     """
+    if budget_s is not None and not budget_s > 0:
+        raise ValueError("budget_s must be a positive number of seconds")
     setup = set_up(what, arguments, services, events, messages, workers, rounds, outbox, start)
     with Runner(setup, fresh) as runner:
-        faults = [*faults_at(runner.run_without_faults(check).events, cancels=cancels)]
-        single = _run_each(runner, ([fault] for fault in faults), check)
-        runs = zip(faults, (run.events for run in single), strict=True)
-        _run_each(runner, stops_during_rollback(runs, "crash"), check)
+        Search(runner, check, budget_s).run(cancels=cancels)
     return runner.runs
-
-
-def _run_each(
-    runner: Runner, all_faults: Iterable[Sequence[Fault]], check: Callable[[Outcome], object]
-) -> list[RunResult]:
-    """Run once per sequence of faults, and raise the error with the shortest trace, if any."""
-    runs = []
-    for faults in all_faults:
-        runs.append(runner.run(faults, check))
-        if isinstance(runs[-1].error, WaitsForever):  # every further run could take just as long
-            break
-    if failed := [run for run in runs if run.error is not None]:
-        shortest = min(failed, key=lambda run: (len(run.events), len(run.trace)))
-        error = shortest.error
-        name = "" if isinstance(error, AssertionError) else f"{type(error).__name__}: "
-        raise AssertionError(f"{name}{error}\n\nThe shortest failing trace:\n{shortest.trace}") from error
-    return runs
 
 
 def across_deploy(

@@ -25,6 +25,7 @@ from .._protocol.limits import REASON_CHARACTERS_MAX
 from .._protocol.locks import Locks
 from .._protocol.machine import ChildEnd, Decision, Functions, Lease, Now
 from .._protocol.state import Run, Status
+from .._protocol.stored_text import activate
 from .._protocol.trace_context import read_trace, trace_fields
 from ..errors import Rejected
 from ..workflows.journal.connection import Answer
@@ -366,7 +367,7 @@ class Coordinator:
                 child.changed_unix_ms,
                 gid,
                 child.status,
-                child.reported_text,
+                activate(child.reported_text),
                 is_stopped=child.is_stopped,
                 may_be_committed=child.may_be_committed,
             )

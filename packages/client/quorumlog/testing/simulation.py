@@ -9,17 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import json
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import Context, copy_context
 from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple, NoReturn
 from unittest.mock import patch
 
-from .._protocol.entries import Entry
 from ..barrier import Barrier
 from ..databases import Database
 from ..errors import Refused, Rejected, RolledBack
@@ -27,10 +25,8 @@ from ..outbox import table
 from ..workflows import SyncWorkflows, Workflow, WorkflowClient, Workflows
 from ..workflows.calls.requests import Call
 from ..workflows.calls.service_client import ServiceClient
-from ..workflows.introspection.functions import look_up
 from ..workflows.journal import journal
 from ..workflows.runtime import background
-from ..workflows.serialization import refusals
 from ..workflows.signals import Gone
 from ..workflows.worker.worker import GRACE_S
 from . import io_loop
@@ -40,6 +36,7 @@ from .faults import Fault, Injector
 from .io_loop import IoLoop, WaitsForever
 from .process import Process
 from .relay import database_name, outbox_clock
+from .renaming import Renaming
 from .services import Network, Services
 
 GID: Final = "test-1"
@@ -363,51 +360,3 @@ class Simulation:
                 )
             if record.attention:
                 yield f"{subject} needs attention: {record.attention}."
-
-
-class Renaming(NamedTuple):
-    """A mapping from the module or package `old` to its later version, `new`."""
-
-    old: str
-    new: str
-
-    @classmethod
-    def between(cls, old: Callable[..., Any], new: Callable[..., Any]) -> Renaming:
-        """Derive a renaming from two functions: `v1.orders` and `v2.orders` map the package `v1` to `v2`."""
-        old_parts, new_parts = old.__module__.split("."), new.__module__.split(".")
-        while len(old_parts) > 1 and len(new_parts) > 1 and old_parts[-1] == new_parts[-1]:
-            del old_parts[-1], new_parts[-1]
-        return cls(".".join(old_parts), ".".join(new_parts))
-
-    def module(self, name: str) -> str:
-        """Return the name that a module has in the new code."""
-        is_old, is_new = (f"{name}.".startswith(f"{prefix}.") for prefix in self)
-        if not is_old or (is_new and len(self.new) > len(self.old)):  # one package may contain the other
-            return name
-        return self.new + name.removeprefix(self.old)
-
-    def entry(self, entry: Entry) -> Entry:
-        """Return a journal entry as the new modules would have written it."""
-        error = entry.error
-        if entry.kind == "failed":
-            error = self._origin(error)
-        elif error:
-            module, *rest = json.loads(error)
-            error = json.dumps([self.module(module), *rest])
-        return entry._replace(origin=self._origin(entry.origin), error=error)
-
-    def _origin(self, origin: str) -> str:
-        module, colon, name = origin.partition(":")
-        return f"{self.module(module)}:{name}" if colon else origin
-
-    def hide_old_refusals(self) -> AbstractContextManager[object]:
-        """Hide from replays the subclasses of `Refused` that exist only in the old code."""
-        subclasses = refusals._subclasses
-
-        def visible(base: type[Refused]) -> Iterator[type[Refused]]:
-            for kind in subclasses(base):
-                module = self.module(kind.__module__)
-                if module == kind.__module__ or look_up(f"{module}:{kind.__qualname__}") is kind:
-                    yield kind
-
-        return patch.object(refusals, "_subclasses", visible)

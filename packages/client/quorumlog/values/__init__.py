@@ -5,22 +5,20 @@ annotations determine the target types. pydantic does the conversions, and is im
 annotation that goes beyond JSON.
 
 The sender enforces the guarantee by decoding what it encoded and comparing. Start with `codec.py`.
+A value that only this library reads back, such as a step's result, also keeps its types: see `stored.py`.
 """
 
-from .._protocol.stored_text import join_stored, split_stored
+from .._protocol.stored_text import split_stored
 from .adapters import has_model, is_converted
 from .codec import UNKNOWN, from_json, from_json_strict, to_exact_json, to_json
 from .errors import InvalidValue, NotStorable
 from .parts import is_model
 from .signatures import parameter_types, parameters_of, result_type, signature_of
-from .stand_ins import Lost
-from .stored import STANDARD_TYPES, check_models, from_stored, to_stored
+from .stored import check_models, from_stored, to_stored, to_stored_input, to_stored_result
 
 __all__ = [
-    "STANDARD_TYPES",
     "UNKNOWN",
     "InvalidValue",
-    "Lost",
     "NotStorable",
     "check_models",
     "from_json",
@@ -29,7 +27,6 @@ __all__ = [
     "has_model",
     "is_converted",
     "is_model",
-    "join_stored",
     "parameter_types",
     "parameters_of",
     "result_type",
@@ -38,4 +35,6 @@ __all__ = [
     "to_exact_json",
     "to_json",
     "to_stored",
+    "to_stored_input",
+    "to_stored_result",
 ]

@@ -60,6 +60,14 @@ def to_exact_json(value: Any, what: str) -> str:
     return _to_json(value, what, UNKNOWN, _ExactEncoder)
 
 
+def to_stored_json(value: Any) -> str:
+    """Return the JSON of a value that is stored. The caller checks that it can be read back.
+
+    The arguments of a start are identified by its hash, so the output must not change.
+    """
+    return to_text(_ExactEncoder(Any, is_checked_later=True).encode(value, ""))
+
+
 def to_text(plain: Any) -> str:
     """Like `json.dumps`, but raise ValueError for data that other programs could not read or store."""
     text = _STRICT_JSON.encode(plain)
@@ -112,10 +120,10 @@ def _not_storable(path: str, reason: str) -> NotStorable:
 class _ExactEncoder:
     """Converts a value for `json.dumps`, giving each object a form that its class can read back."""
 
-    def __init__(self, annotation: Any) -> None:
+    def __init__(self, annotation: Any, *, is_checked_later: bool = False) -> None:
         self._by_name = annotation is not UNKNOWN or None
         """True if the receiver is `from_json`, which reads fields by name. Others may need their aliases."""
-        self._is_checked_later = annotation is not UNKNOWN and is_converted(annotation)
+        self._is_checked_later = is_checked_later or (annotation is not UNKNOWN and is_converted(annotation))
         """Whether the annotation is checked later. It may be narrower than the class, like `Page[Item]`."""
 
     def encode(self, value: Any, path: str) -> Any:
@@ -302,6 +310,11 @@ def from_json(text: str | bytes, annotation: Any = Any) -> Any:
     if numbers is None:
         return plain
     return _convert(plain, annotation, by_name=True, fits_floats=numbers.fit_floats, may_repair=True)
+
+
+def convert(plain: Any, annotation: Any) -> Any:
+    """Like `from_json`, for JSON that is already parsed."""
+    return _convert(plain, annotation, by_name=True, may_repair=True)
 
 
 def _repair_input(plain: Any, adapter: TypeAdapter[Any], details: Sequence[Mapping[str, Any]]) -> bool:

@@ -25,7 +25,7 @@ def parts_of(value: Any) -> Mapping[Any, Any] | None:
     if isinstance(value, Mapping):
         return value
     if is_model(value):
-        fields = {name: getattr(value, name, None) for name in type(value).model_fields}
+        fields = {name: getattr(value, name, None) for name in type(value).__pydantic_fields__}
         for name in ("__pydantic_extra__", "__pydantic_private__"):  # a row that SQLModel loads has neither
             fields |= getattr(value, name, None) or {}
         return fields
@@ -75,13 +75,19 @@ def replace(value: Any, path: Sequence[str | int], change: Callable[[Any], Any])
     part, value = replace(parts.get(key), path[1:], change), copy(value)
     if isinstance(value, dict):
         value[key] = part
-    elif is_model(value) and key in value.__private_attributes__:
-        value.__pydantic_private__[key] = part
-    elif is_model(value) and key in (value.__pydantic_extra__ or ()):
-        value.__pydantic_extra__[key] = part
     else:
-        object.__setattr__(value, key, part)  # it may be frozen, or validate assignments
+        set_field(value, key, part)
     return value
+
+
+def set_field(record: Any, name: str, part: Any) -> None:
+    """Set a field of a model or a dataclass, even if that is frozen or validates assignments."""
+    if is_model(record) and name in record.__private_attributes__:
+        record.__pydantic_private__[name] = part
+    elif is_model(record) and name in (getattr(record, "__pydantic_extra__", None) or ()):
+        record.__pydantic_extra__[name] = part
+    else:
+        object.__setattr__(record, name, part)
 
 
 @lru_cache(1_024)

@@ -23,6 +23,7 @@ from typing import (
     Any,
     Concatenate,
     Final,
+    Never,
     NoReturn,
     Self,
     cast,
@@ -42,6 +43,7 @@ from .runtime.workflow_threads import Channel, ThreadMessage, in_thread
 from .serialization.arguments import HasFunction, encode_progress
 from .service import Workflow, Workflows, on_stop_signal
 from .steps.forks import Race
+from .steps.step import check_keywords
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -112,6 +114,30 @@ class SyncRun:
             retry: Retry = ...,
             name: str = "",
         ) -> Result: ...
+        @overload
+        def post[Result](
+            self,
+            url: str,
+            payload: Any = None,
+            *,
+            undo: str = "",
+            returns: type[Result],
+            timeout_s: float | None = None,
+            retry: Retry = ...,
+            name: str = "",
+        ) -> Result: ...
+        @overload
+        def post(
+            self,
+            url: str,
+            payload: Any = None,
+            *,
+            undo: str = "",
+            returns: Any = ...,
+            timeout_s: float | None = None,
+            retry: Retry = ...,
+            name: str = "",
+        ) -> Any: ...
         def post(
             self,
             url: str,
@@ -157,6 +183,7 @@ class SyncRun:
         timeout_s: float | None = None,
         retry: Retry = FOREVER,
         name: str = "",
+        **unknown: Never,
     ) -> Result:
         """Call a function as a step, record its result, and return it.
 
@@ -166,6 +193,7 @@ class SyncRun:
 
         See `Run.step` for the arguments, result and exceptions.
         """
+        check_keywords(function, unknown)
         return self._wait(
             self._run.step(function, *arguments, undo=undo, timeout_s=timeout_s, retry=retry, name=name)
         )

@@ -8,6 +8,7 @@ from math import inf
 from typing import Any, Final, Literal, NamedTuple
 
 from .._protocol.backoff import backoff_s
+from ..errors import find_refusals
 from ..prefix_headers import PrefixHeaders
 from .serialization.arguments import check_name
 
@@ -42,20 +43,31 @@ class Retry:
             default, None, retries until the step succeeds or is refused.
         first_s: The backoff after the first failure, in seconds. It doubles each time, and has jitter.
         max_s: The longest backoff. Defaults to 60 seconds, or to `first_s` if that is longer.
+        final: A class of errors that a retry would not help, or a tuple of them, as for `except`. At such an
+            error, the step raises `StepFailed` at once.
 
     Raises:
         ValueError: A value is out of range.
+        TypeError: `final` has something other than exception classes.
     """
 
     attempts: int | None = None
     first_s: float = 0.5
     max_s: float | None = None
+    final: type[Exception] | tuple[type[Exception], ...] = ()
 
     def __post_init__(self) -> None:
         if self.attempts is not None and self.attempts not in range(1, 1_001):
             raise ValueError("attempts must be between 1 and 1,000, or None for no limit")
         if not (0 <= self.first_s < inf and 0 <= (self.max_s or 0) < inf):
             raise ValueError("first_s and max_s must be finite, non-negative numbers of seconds")
+        kinds: tuple[object, ...] = self.final if isinstance(self.final, tuple) else (self.final,)
+        if not all(isinstance(kind, type) and issubclass(kind, Exception) for kind in kinds):
+            raise TypeError("final must be an exception class, or a tuple of them")
+
+    def is_final(self, error: Exception) -> bool:
+        """Internal: return whether an error is final, also inside an exception group."""
+        return bool(self.final and find_refusals(error, lambda each: isinstance(each, self.final)))
 
     def backoff_s(self, retries: int) -> float:
         """Internal: return how long to wait after this many retries."""

@@ -118,7 +118,7 @@ class Workflow[**Parameters, Result](HasFunction):
 
     async def result(self, gid: str) -> Result:
         """Wait for an already started workflow, and return its result. Raises the same errors as `run`."""
-        result: Result = await self._flows.worker.result(gid, result_type(self.function))
+        result: Result = await self._flows.worker.result(gid, result_type(self.function), is_own=True)
         return result
 
     async def status(self, gid: str) -> Status:

@@ -51,6 +51,23 @@ class TaxedReceipt:
 Paid = TaxedReceipt if IS_WRONG else Receipt
 
 
+@dataclass
+class Coupon:
+    code: str = "none"
+
+
+@dataclass
+class RenamedCoupon:
+    name: str = "none"
+
+
+Discount = RenamedCoupon if IS_WRONG else Coupon
+
+
+def find_coupon() -> Discount:
+    return Coupon("spring")
+
+
 def reserve(*_: object) -> None:
     note("reserve")
 
@@ -209,6 +226,12 @@ async def lost_undo(run: Run) -> None:
 @flows.workflow
 async def new_price(run: Run) -> None:
     await run.step(charge, 1_200 if IS_WRONG else 1_000)  # at: new_price
+    await wait(run)
+
+
+@flows.workflow
+async def new_field(run: Run) -> None:
+    await run.step(charge, await run.step(find_coupon))  # at: new_field
     await wait(run)
 
 

@@ -72,7 +72,7 @@ def all_wait(url: str) -> bool:
         rest = workflows_of(url, "shop", gid=gid, seen=len(each["entries"])) if gid == "long" else [each]
         if Counter(WAITS.get(gid, "wait").split()) - Counter(entry["kind"] for entry in rest[0]["entries"]):
             return False
-    return len(by_id) == 36 and by_id["broken"]["halted"]
+    return len(by_id) == 37 and by_id["broken"]["halted"]
 
 
 @pytest.fixture(autouse=True)
@@ -129,7 +129,8 @@ FINDINGS = [
     ("tainted", "would_halt", "the new value would reach step 02, hang"),
     ("long", "would_halt", "step 13 was step charge"),
     ("new_call", "unchecked", "a worker would start a child workflow"),
-    ("lost_undo", "at_risk", "(only if the workflow is rolled back)"),
+    ("lost_undo", "would_halt", "(only if the workflow is rolled back)"),
+    ("new_field", "would_halt", "step 02, charge, now receives a renamed field"),
     ("new_price", "at_risk", "step 01, charge, now receives data that differs"),
     ("broken", "halted", "KeyError: 'old'"),
 ]
@@ -146,9 +147,9 @@ def test_the_findings_are_grouped_and_counted(wrong) -> None:
     assert "no workflow called renamed" in wrong.groups["renamed"]["cause"]
     assert wrong.groups["bug"]["ids"] == ["bug", "bug-2"]
     assert wrong.groups["new_argument"]["ids"] == ["new_argument", "new_argument-queued"]
-    counts = {"would_halt": 14, "unchecked": 1, "at_risk": 2, "halted": 1, "passed": 7}
+    counts = {"would_halt": 16, "unchecked": 1, "at_risk": 1, "halted": 1, "passed": 7}
     assert (wrong.status, wrong.report["counts"]) == (1, counts)
-    assert wrong.err.startswith("replaying shop: 0 of 25 workflows\n")
+    assert wrong.err.startswith("replaying shop: 0 of 26 workflows\n")
 
 
 def test_the_same_deploy_passes_once_it_is_right() -> None:
@@ -159,7 +160,7 @@ def test_the_same_deploy_passes_once_it_is_right() -> None:
         "already halted  1      broken    -      broken",
         "    its journal replays with this code",
         "",
-        "shop: 1 already halted, 24 passed",
+        "shop: 1 already halted, 25 passed",
     ]
 
 
@@ -174,7 +175,12 @@ def test_blocking_workflows_are_checked_although_their_module_opens_its_worker()
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "status"),
-    [("--function new_price", 0), ("--function new_price --strict", 1), ("--function new_call", 3)],
+    [
+        ("--function lost_undo", 1),
+        ("--function new_price", 0),
+        ("--function new_price --strict", 1),
+        ("--function new_call", 3),
+    ],
 )
 def test_the_exit_status(arguments: str, status: int) -> None:
     assert check("wrong", "shop:flows", *arguments.split()).status == status

@@ -39,7 +39,7 @@ from ..introspection.tasks import start_task
 from ..journal.connection import AccessDenied, Answer, Cluster, Connection, Transport, rejection
 from ..replay.outcomes import Ended
 from ..runtime.slots import Slots
-from ..serialization.arguments import are_equal_arguments
+from ..serialization.arguments import are_equal_arguments, untyped
 from ..steps.branches import Branch
 from .child_calls import ChildCall
 from .requests import Call, check_gid, encode_event, message_fields
@@ -106,15 +106,18 @@ class ServiceClient:
 
     async def run(self, call: Call, returns: Any) -> Any:
         """Start a workflow unless it exists, and return its result."""
-        return _decode_result(call.gid, await self.outcome(call), returns)
+        return _decode_result(
+            call.gid, await self.outcome(call), returns, is_own=call.function is not untyped
+        )
 
-    async def result(self, gid: str, returns: Any) -> Any:
+    async def result(self, gid: str, returns: Any, *, is_own: bool = False) -> Any:
+        """Return a workflow's result. `is_own` says that `returns` is the annotation of its function."""
         with self._slots.lend(gid):
             if child := self._child_call(gid):
                 ended = await child.result()
             else:
                 ended = await self._wait_for_outcome(gid, partial(self.send_read, gid, {"do": "result"}))
-        return _decode_result(gid, ended, returns)
+        return _decode_result(gid, ended, returns, is_own=is_own)
 
     async def outcome(self, call: Call) -> Ended:
         """Start a workflow unless it exists, and wait for it to finish."""
@@ -238,7 +241,7 @@ class ServiceClient:
         return "succeeded" if ended.succeeded else "stopped" if ended.is_stopped else "rolled back"
 
     async def progress(self, gid: str, returns: Any) -> Any:
-        return from_stored((await self.send_read(gid, {"do": "progress"}))["data"], returns)
+        return from_stored((await self.send_read(gid, {"do": "progress"}))["data"], returns, is_own=False)
 
     async def send_request(self, gid: str, route: str, body: Mapping[str, object]) -> Answer:
         """Send a request that appends to a workflow's journal."""
@@ -287,7 +290,7 @@ def _resolve(future: asyncio.Future[Any], result: object) -> None:
         future.set_result(result)
 
 
-def _decode_result(gid: str, ended: Ended, returns: Any) -> Any:
+def _decode_result(gid: str, ended: Ended, returns: Any, *, is_own: bool) -> Any:
     """Return the result of a workflow, or raise RolledBack.
 
     PolicyUnmet is raised only if the caller is not a workflow. A workflow continues as far as the policy
@@ -300,7 +303,7 @@ def _decode_result(gid: str, ended: Ended, returns: Any) -> Any:
         raise error
     if current_caller() is None:
         read_ack(ended.ack, gid)
-    return from_stored(ended.text, returns)
+    return from_stored(ended.text, returns, is_own=is_own)
 
 
 class Results:

@@ -94,6 +94,14 @@ class Divergence:
         """Return whether a step's data differs from the journal, which may cause a halt later."""
         return step_id in self._changed_steps and step_id not in self._exempt
 
+    def has_renamed_field(self, step_id: str) -> bool:
+        """Return whether a step's data has one field in place of another, and a value has changed with it."""
+        inputs = self._changed_steps.get(step_id) if self.has_changed(step_id) else None
+        if inputs is None or (recorded := fingerprint_of(self._recorded.records[step_id])) is None:
+            return False
+        is_renamed = recorded.field_tags - inputs.parts.fields and inputs.parts.fields - recorded.field_tags
+        return bool(is_renamed and (self._taints or Difference.between(recorded, inputs).lost))
+
     # --- steps ----------------------------------------------------------------------------------------------
 
     def task_matcher(self, name: str, inputs: Inputs) -> Callable[[Entry], bool]:

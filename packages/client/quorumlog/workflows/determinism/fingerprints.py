@@ -19,7 +19,7 @@ from functools import cached_property, lru_cache
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
-from ..._protocol.entries import FINGERPRINT_NEEDED, FINGERPRINT_START, Entry
+from ..._protocol.entries import FINGERPRINT_ORDERED, FINGERPRINT_START, Entry
 from ..introspection.functions import literals_in
 from ..introspection.shared_state import find_shared, nonlocal_names
 from ..migrations.digests import Digest
@@ -46,13 +46,20 @@ class Fingerprint(NamedTuple):
     """The concatenated hashes of the values that are not private."""
     fields: str
     """The concatenated tags (short hashes of the names) of the inputs and their fields."""
+    contents: str = ""
+    """The hash of the contents of the hidden inputs (`ambiguity.py`)."""
 
-    def encode(self) -> str:
-        return ",".join((FINGERPRINT_NEEDED, *self))
+    def encode(self, *, is_ordered: bool = False) -> str:
+        mark = FINGERPRINT_ORDERED if is_ordered else FINGERPRINT_START
+        return ",".join((mark, *(self if self.contents else self[:-1])))
 
     @property
     def value_hashes(self) -> frozenset[str]:
         return _split(self.values, _HASH_CHARACTERS)
+
+    @property
+    def field_tags(self) -> frozenset[str]:
+        return _split(self.fields, _TAG_CHARACTERS)
 
 
 class JournalValues:
@@ -85,15 +92,15 @@ class Inputs:
         self, journal: JournalValues, workflow: Any, digest: Digest, arguments: Sequence[Input]
     ) -> None:
         """Collect the inputs of a call to `digest.function` from the workflow function `workflow`."""
-        self.journal, self.digest, self._workflow = journal, digest, workflow
+        self.journal, self.digest, self.workflow = journal, digest, workflow
         self._names: dict[int, str] | None = None
         self._restricted: dict[str, Inputs] = {}
         bound = [*bound_inputs(digest.function)] if digest.function is not None else []
-        if bound and self._global_name(digest.function):
+        if bound and self.global_name(digest.function):
             # A global function is identified by its name alone.
             bound = [Input("function", "function", digest.function)]
         self.arguments = [*bound, *arguments]
-        self.parts = Description(self.arguments, journal, self._global_name)
+        self.parts = Description(self.arguments, journal, self.global_name)
 
     def restricted_to(self, fields: str) -> Inputs:
         """Return only the inputs whose tags are in `fields`, leaving out any that a later deploy added."""
@@ -104,7 +111,7 @@ class Inputs:
             other = self._restricted[fields] = copy(self)
             other._restricted, other.parts = (
                 {},
-                Description(self.arguments, self.journal, self._global_name, known_tags),
+                Description(self.arguments, self.journal, self.global_name, known_tags),
             )
             vars(other).pop("fingerprint", None)
         return self._restricted[fields]
@@ -126,7 +133,7 @@ class Inputs:
             id(item.value if item.holder is None or not self.is_scalar(item) else item.holder)
             for item in inputs
         }
-        return find_shared(ids, [self._workflow], [self.digest.function]) == ids
+        return find_shared(ids, [self.workflow], [self.digest.function]) == ids
 
     @cached_property
     def fingerprint(self) -> Fingerprint:
@@ -153,7 +160,7 @@ class Inputs:
             return True
         if value.is_time or issubclass(value.kind, float | timedelta) or _SMALL_NUMBER.fullmatch(value.text):
             return False
-        return value.text not in literals_in(self._workflow) and value.text not in self.journal
+        return value.text not in literals_in(self.workflow) and value.text not in self.journal
 
     def journal_has_hash(self, hashes: Container[str]) -> bool:
         """Return whether any of `hashes` matches a value in the journal."""
@@ -171,9 +178,9 @@ class Inputs:
             digest.update(f"\0{key}\0{len(text)}\0{text}".encode(errors="surrogatepass"))
         return b64encode(digest.digest()[:6]).decode()
 
-    def _global_name(self, value: object) -> str | None:
+    def global_name(self, value: object) -> str | None:
         if self._names is None:
-            self._names = nonlocal_names(self._workflow, self.digest.function)
+            self._names = nonlocal_names(self.workflow, self.digest.function)
         return self._names.get(id(value))
 
 

@@ -2,7 +2,7 @@
 
     data        scalars, containers, dataclasses and models, whatever their size
     locations   URL hosts and the names of global objects. They distinguish steps but may change
-    hidden      credentials, clients and other objects. They are never stored
+    hidden      credentials, clients and other objects. They may change (but see `ambiguity.py`)
 
 A credential that already appears in the journal counts as data. Journals store hashes of the resulting text
 (`fingerprints.py`), so these rules must not change.
@@ -13,6 +13,7 @@ another thread may be mutating it.
 
 from __future__ import annotations
 
+import builtins
 import re
 import struct
 from base64 import b64encode
@@ -70,6 +71,7 @@ _CONTAINERS: Final = (
     UserList,
     ChainMap,
     MappingView,
+    getattr(builtins, "frozendict", dict),  # from Python 3.15 on
 )
 _VALUE_PACKAGES: Final = frozenset(
     ("datetime", "ipaddress", "pathlib", "pydantic", "pydantic_core", "uuid", "yarl", "zoneinfo")
@@ -161,12 +163,15 @@ class Description:
             return
         self.fields.add(tag(argument.key))
         count = len(self.values)
-        text = self._describe(argument.value, argument.key, _is_credential(argument.name))
+        text = self._describe(argument.value, argument.key, self._is_secret(argument.name, argument.value))
         if argument.is_location:
             self.locations.append(text)
             del self.values[count:]
         else:
             self.data[argument.key] = text
+
+    def _is_secret(self, name: str, value: Any) -> bool:
+        return _is_credential(name)
 
     def _describe(self, value: Any, path: str, is_secret: bool) -> str:
         cls: type = type(value)
@@ -184,9 +189,11 @@ class Description:
         if kind != "constant" and (name := self._global_name(value)):
             self.locations.append(name)
             return "?"
-        if kind == "object" or len(self._ancestor_ids) > DEPTH_MAX:
+        if len(self._ancestor_ids) > DEPTH_MAX:
             self._hide(value)
             return "?"
+        if kind == "object":
+            return self._format_object(value, path, is_secret)
         self._revisits += id(value) in self._seen
         if self._revisits > REVISITS_MAX and id(value) in self._seen:
             return "^"
@@ -195,6 +202,10 @@ class Description:
         text = self._format_compound(value, path, is_secret)
         self._ancestor_ids.pop()
         return text
+
+    def _format_object(self, value: Any, path: str, is_secret: bool) -> str:
+        self._hide(value)
+        return "?"
 
     def _format_leaf(self, value: Any, is_secret: bool) -> str:
         kind, text = type(value), _format_scalar(value)
@@ -217,7 +228,7 @@ class Description:
         if user:
             self._hide(user)
         shown = (
-            f"{name}={self._format_leaf(text, True) if _is_credential(name) else text}"
+            f"{name}={self._format_leaf(text, True) if self._is_secret(name, text) else text}"
             for name, _, text in parameters
         )
         return f"{path}?{'&'.join(shown)}" if parameters else path
@@ -267,7 +278,7 @@ class Description:
         return self._format_field(self._describe(key, path, is_secret), value, path, is_secret, key)
 
     def _format_field(self, label: str, value: Any, path: str, is_secret: bool, name: object) -> str:
-        is_secret = is_secret or (type(name) is str and _is_credential(name))
+        is_secret = is_secret or (type(name) is str and self._is_secret(name, value))
         return f"{label}={self._describe(value, path, is_secret)}"
 
     def _kept_fields(self, records: Sequence[Any], path: str) -> list[str]:
@@ -362,7 +373,7 @@ class Description:
             return None
         self._ancestor_ids.append(id(rows))
         parts = [
-            f"{name!r}={self._format_list(items, path, _is_credential(name))}"
+            f"{name!r}={self._format_list(items, path, self._is_secret(name, items[0]))}"
             for (name, path, _), items in zip(columns, contents, strict=True)
         ]
         self._ancestor_ids.pop()

@@ -21,6 +21,7 @@ from ..._protocol.hints import tx_command
 from ..._protocol.limits import MESSAGE_CHARACTERS_MAX, TRACEBACK_CHARACTERS_MAX
 from ..._protocol.redaction import redact
 from ..._protocol.refusals import Refusal
+from ...contexts import adopt_context
 from ...databases import InvalidUsage
 from ...errors import Refused, RolledBack, Stopped, UnclearAnswer, find_refusals
 from ...tracing import has_tracer, span
@@ -32,7 +33,9 @@ from ..options import SECONDS_MAX
 from ..replay.identity import is_workflow_call, workflow_method
 from ..replay.outcomes import stopped_fields
 from ..replay.scopes import Operation, Work
-from ..serialization.refusals import encode_class, failure_fields, text_of
+from ..serialization.exceptions import text_of
+from ..serialization.failures import failure_fields
+from ..serialization.refusals import encode_class
 from ..signals import Gone, Halted, Held, ResultLost
 from .restores import check_refusal
 from .state import CALLER, ExecutionState
@@ -178,6 +181,7 @@ class Attempts:
 
     async def _run(self) -> Entry | None:
         CALLER.set(self)
+        adopt_context()  # a blocking workflow has set it in its own thread
         try:
             return await (self._attempt_late() if self.is_late else self._retry())
         finally:
@@ -217,12 +221,13 @@ class Attempts:
                     self._report(error, began, None)
                 raise
             except Exception as error:
-                is_retried = attempts != limit and not self._is_stopped
+                is_last = attempts == limit or self._work.retry.is_final(error)
+                is_retried = not (is_last or self._is_stopped)
                 backoff_s = self._work.retry.backoff_s(self._failures) if is_retried else None
                 self._report(error, began, backoff_s)
-                if attempts == limit or not self._is_stopped:
+                if is_last or not self._is_stopped:
                     self._log_failure(error)
-                if attempts == limit:
+                if is_last:
                     return self._new_outcome(began, attempts, failure_fields(error))
                 if backoff_s is not None:
                     await self._back_off(backoff_s)

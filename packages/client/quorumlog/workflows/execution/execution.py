@@ -26,6 +26,7 @@ from ..._protocol.holds import HOLD, RESENT, UNCHECKED
 from ..._protocol.limits import AWAITED_MAX
 from ..._protocol.redaction import redact
 from ..._protocol.state import BARRIERS
+from ..._protocol.stored_text import split_stored
 from ...errors import NeedsAttention
 from ..determinism.comparison import Comparison
 from ..determinism.fingerprints import Inputs
@@ -36,7 +37,8 @@ from ..migrations.legacy import LegacyReplay
 from ..replay.outcomes import Ended
 from ..replay.replay import Replay
 from ..replay.scopes import Operation
-from ..serialization.refusals import describe_bug, reason_to_roll_back, text_of
+from ..serialization.exceptions import text_of
+from ..serialization.refusals import describe_bug, reason_to_roll_back
 from ..signals import Cancelled, Continued, Gone, Halted, Held, ResultLost
 from .attempts import Attempts, failure_entry, guard_cancellation
 from .restores import check_barriers, check_rollback, resent_hold_error
@@ -216,8 +218,8 @@ class Execution(ExecutionState):
             if replay.is_irreversible and replay.rollback is None:
                 raise Irreversible(_IRREVERSIBLE.format(reason=reason))
         else:
-            result = self.encode(task.result(), "the result of the workflow", returns)
-            self.comparison.check_output(result, "its result")
+            result = self.encode(task.result(), "the result of the workflow", returns, is_final=True)
+            self.comparison.check_output(split_stored(result)[0], "its result")
             self.lost_steps.check_end()
             await self._drain_if_locked()
             self.journal.set_status("succeed", result)

@@ -14,7 +14,7 @@ from ..._protocol import payload_digests, step_rows
 from ..._protocol.entries import Entry
 from ..._protocol.redaction import redact
 from ...http import Reply
-from ...values import InvalidValue, NotStorable, from_json_strict, to_stored
+from ...values import InvalidValue, NotStorable, from_json_strict, to_stored, to_stored_result
 from ..determinism.comparison import Comparison
 from ..determinism.mutations import TaskActivity, UnusableResults
 from ..journal.connection import Answer, Cluster
@@ -171,10 +171,11 @@ class ExecutionState:
         if operation.work is not None and operation.work.retry.attempts is not None:
             self.append(Entry("attempt", operation.id, attempts=number - 1))
 
-    def encode(self, value: Any, subject: str, annotation: Any) -> str:
-        """Return a result in its stored form. Raises Halted if it is not storable or too large."""
+    def encode(self, value: Any, subject: str, annotation: Any, *, is_final: bool = False) -> str:
+        """Return a step's result in its stored form, or with `is_final` the workflow's. Raises Halted if it
+        is not storable or too large."""
         try:
-            data = to_stored(value, subject, annotation)
+            data = (to_stored_result if is_final else to_stored)(value, subject, annotation)
         except NotStorable as error:
             raise Halted(str(error)) from None
         if not self.reserve_space(data):

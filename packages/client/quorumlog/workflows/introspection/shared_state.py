@@ -6,10 +6,12 @@ State is shared if it is reachable from a function's globals or closure, as in `
 from __future__ import annotations
 
 import gc
+import os
+import re
 import sys
 import sysconfig
 from collections import deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Container, Iterable
 from contextvars import copy_context
 from functools import cache, lru_cache
 from types import AsyncGeneratorType, CoroutineType, FrameType, FunctionType, GeneratorType, ModuleType
@@ -29,6 +31,8 @@ _OPAQUE_PACKAGES: Final = frozenset(
 )
 """Packages that are not searched: their tasks, log records, mocks or sessions refer to workflow locals."""
 _INSTALL_PATHS: Final = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
+_FIRST_NAME: Final = re.compile(r"^\w+(?=/|\.py,|\.[\w.-]*(?:so|pyd),)", re.MULTILINE)
+"""Matches the package or the module in each line of a distribution's list of files."""
 
 
 def package_of(module: object) -> str:
@@ -142,4 +146,21 @@ def _may_reference_locals(kind: type) -> bool:
 def _is_installed(module: str) -> bool:
     if package_of(module) in sys.stdlib_module_names or package_of(module) == "quorumlog":
         return True
-    return str(getattr(sys.modules.get(module), "__file__", "")).startswith(_INSTALL_PATHS)
+    file = str(getattr(sys.modules.get(module), "__file__", ""))
+    return file.startswith(_INSTALL_PATHS) or any(
+        file.startswith(root + os.sep) and package_of(module) in _installed_packages(root)
+        for root in map(os.path.abspath, sys.path)
+    )
+
+
+@cache
+def _installed_packages(directory: str) -> Container[str]:
+    """Return the top-level names that an installer has put into a directory, as `pip --target` does."""
+    from importlib.metadata import distributions
+
+    names: set[str] = set()
+    for distribution in distributions(path=[directory]):
+        names.update(_FIRST_NAME.findall(distribution.read_text("RECORD") or ""))
+        if directory.endswith(("site-packages", "dist-packages")):  # a system's packages may lack a RECORD
+            names.update((distribution.read_text("top_level.txt") or "").split())
+    return names

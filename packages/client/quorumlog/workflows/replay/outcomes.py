@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from ..._protocol.entries import Entry, Kind
+from ..._protocol.stored_text import activate
 from ...errors import Stopped
 
 
@@ -29,7 +30,8 @@ class Ended(NamedTuple):
     @classmethod
     def of(cls, answer: Mapping[str, Any]) -> Ended:
         succeeded, is_stopped = answer["status"] == "succeed", answer["stopped"]
-        ended = cls(succeeded, answer["text"], is_stopped, answer.get("ack"), not (succeeded or is_stopped))
+        text = activate(answer["text"], answer.get("shape")) if succeeded else answer["text"]
+        ended = cls(succeeded, text, is_stopped, answer.get("ack"), not (succeeded or is_stopped))
         return ended._replace(may_be_committed=answer.get("may_be_committed"))
 
 

@@ -21,6 +21,7 @@ from typing import Any, Final
 
 from ..._protocol.signing import Keys
 from ...cancellation import shield
+from ...contexts import adopt_context
 from ...databases import scopes
 from ...databases.scopes import close_connections, current_application
 from ...http import Reply
@@ -160,6 +161,7 @@ class StepThreads:
 
 
 def _call[Result](function: Callable[[], Result]) -> Result:
+    adopt_context()
     with request_scope():
         return function()
 

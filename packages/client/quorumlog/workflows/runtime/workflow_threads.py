@@ -19,6 +19,8 @@ from contextvars import Context, ContextVar, Token, copy_context
 from threading import Thread, local
 from typing import Any, Final, NamedTuple
 
+from ...contexts import adopt_context
+
 
 class ThreadMessage(NamedTuple):
     """A message from the thread: an awaitable, or None once the thread has put its result in `answer`."""
@@ -87,6 +89,7 @@ async def in_thread[Result](
         _THREAD.channel = channel
         ended: Future[Result] = Future()
         try:
+            adopt_context()
             ended.set_result(function(channel))
         except SystemExit as error:  # would end the event loop
             ended.set_exception(RuntimeError(f"a workflow must not call sys.exit({error.code!r})"))

@@ -26,20 +26,19 @@ from typing import Any, Final, Literal, NamedTuple, get_origin
 from ..._protocol.limits import EVENT_NAME_CHARACTERS_MAX, PROGRESS_BYTES_MAX
 from ..._protocol.payload_digests import TIMES_FIELD, Digests, digests_of, is_excluded
 from ..._protocol.starts import CANONICAL_DIGEST, CANONICAL_HASH, hash_arguments
+from ..._protocol.stored_text import activate, as_correction, has_shape, join_stored
 from ...values import (
     NotStorable,
     check_models,
     from_stored,
     has_model,
     is_model,
-    join_stored,
     parameter_types,
     parameters_of,
     result_type,
     signature_of,
-    split_stored,
     to_json,
-    to_stored,
+    to_stored_input,
 )
 from ...values.parts import field_names
 from ..introspection.functions import uses_only_literals
@@ -96,13 +95,13 @@ def step_result_type(function: Callable[..., Any]) -> Any:
     return result_type(function)
 
 
-def undo_result_type(undo: Callable[..., Any], step_type: Any) -> Any:
+def undo_result_type(undo: Callable[..., Any], step_type: Any, stored: str) -> Any:
     """Return the type of a compensation's `result`: its own annotation, or else the step's.
 
-    A compensation receives a pydantic model only if it declares one. Others may rely on receiving a dict.
+    A model that was `stored` without a shape is from a release up to 0.13.0, whose undo got it as a dict.
     """
     declared = parameter_types(undo).get("result", Any)
-    return step_type if declared is Any and not has_model(step_type) else declared
+    return step_type if declared is Any and (has_shape(stored) or not has_model(step_type)) else declared
 
 
 def encode_progress(value: Any) -> str:
@@ -120,7 +119,7 @@ def untyped(run: object, /, *args: Any, **kwargs: Any) -> Any:
 def encode_arguments(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
     """Return a workflow's arguments after `run` as JSON: `[[positional...], {named...}]`.
 
-    If `to_stored` produces any corrections, a third item holds them, keyed by argument position or name.
+    If any has a shape, a third item holds those, keyed by argument position or name.
 
     Raises TypeError if the function does not accept them, and NotStorable if they would not arrive unchanged.
     """
@@ -134,8 +133,8 @@ def encode_arguments(function: Callable[..., Any], args: Sequence[Any], kwargs: 
     def encode(value: Any, key: str, name: str, annotation: Any) -> Any:
         if function is untyped:
             return _encode_untyped(value)
-        stored = to_stored(value, f"workflow argument {name}", annotation, is_input=True)
-        text, corrections[key] = split_stored(stored)
+        text, shape = to_stored_input(value, f"workflow argument {name}", annotation)
+        corrections[key] = [as_correction(shape)] if shape else []
         return json.loads(text)
 
     encoded = _map_arguments(function, args, kwargs, encode)
@@ -167,7 +166,11 @@ def _read_arguments(
 
     def convert(written: Any, key: str, name: str, annotation: Any) -> Any:
         fixes = corrections.get(key, ())
-        return read(written, lambda form: from_stored(join_stored(json.dumps(form), fixes), annotation))
+
+        def decode(form: Any) -> Any:
+            return from_stored(activate(join_stored(json.dumps(form), fixes)), annotation, is_own=False)
+
+        return read(written, decode)
 
     return _map_arguments(function, args, kwargs, convert)
 

@@ -1,4 +1,4 @@
-"""Stores the exception of a refused or failed step in the journal, and restores it.
+"""Stores the exception of a refused step in the journal, and restores it.
 
 A *refusal* is a `Refused` exception, with which a step declares that it did nothing and must not be retried.
 """
@@ -6,33 +6,35 @@ A *refusal* is a `Refused` exception, with which a step declares that it did not
 from __future__ import annotations
 
 import json
-import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
 from ..._protocol.entries import Entry
 from ..._protocol.redaction import redact
+from ..._protocol.stored_text import has_shape
 from ...errors import Refused, RolledBack, StepFailed, find_refusals
-from ...values import STANDARD_TYPES, Lost, NotStorable, from_stored, to_json, to_stored
-from ..introspection.functions import look_up
+from ...values import NotStorable, from_stored, to_stored
+from ...values.classes import find_class
+from ...values.migrations import STANDARD_TYPES
 from ..signals import Cancelled, Halted
-
-TEXT_CHARACTERS_MAX: Final = 10_000
+from .exceptions import (
+    TEXT_CHARACTERS_MAX,
+    attributes_of,
+    class_of,
+    lost_attributes,
+    rebuild,
+    subclasses_of,
+    text_of,
+)
 
 # Reserved keys among the stored attributes of a refusal.
 _TYPED: Final = "<typed>"
-"""The attributes that do not survive a JSON round trip, as [standard type name or "", stored form]."""
+"""The attributes that are more than JSON, as ["", stored form]. Up to 0.13.0, a type could come first."""
 _LOST: Final = "<lost>"
-"""The attributes that were not stored but have a class-level default."""
+"""The names of the attributes that were not stored."""
 _BASES: Final = "<bases>"
 """The modules and names of the classes between the refusal's class and `Refused`."""
-
-
-def text_of(error: BaseException) -> str:
-    """Return the message of an error, in a form that can be stored."""
-    text = error.reason if isinstance(error, RolledBack) else str(error)
-    return text[:TEXT_CHARACTERS_MAX].encode(errors="replace").decode()
 
 
 def describe_bug(error: BaseException) -> str:
@@ -53,7 +55,7 @@ def encode_class(error: BaseException) -> str:
 
     Raises Halted for a class that `decode_refusal` could not find.
     """
-    kind = type(error).__bases__[1] if isinstance(error, _RecordedMessage) else type(error)
+    kind = class_of(error)
     if kind is Refused or not isinstance(error, Refused):
         return ""
     if _find(kind.__module__, kind.__qualname__) is not kind:
@@ -70,27 +72,18 @@ def encode_class(error: BaseException) -> str:
 
 def _encode_attributes(error: Refused) -> dict[str, Any]:
     fields: dict[str, Any] = {}
-    budget = TEXT_CHARACTERS_MAX
-    for name, value in {"args": error.args, **vars(error)}.items():
-        type_name, text = _encode_attribute(name, value)
-        if not text or len(text) > budget:
-            if name != "args" and hasattr(type(error), name):
-                fields.setdefault(_LOST, []).append(name)
-        elif type_name is None:
-            fields[name], budget = json.loads(text), budget - len(text)
+    budget, lost = TEXT_CHARACTERS_MAX, [*lost_attributes(error)]
+    for name, value in attributes_of(error).items():
+        stored = ""
+        with suppress(NotStorable):
+            stored = to_stored([*value] if name == "args" else value, name, Any)
+        if not 0 < len(stored) <= budget:
+            lost += [name] if name != "args" else []  # the message stands in for those
+        elif has_shape(stored):
+            fields.setdefault(_TYPED, {})[name], budget = ["", stored], budget - len(stored)
         else:
-            fields.setdefault(_TYPED, {})[name], budget = [type_name, text], budget - len(text)
-    return fields
-
-
-def _encode_attribute(name: str, value: Any) -> tuple[str | None, str]:
-    """Return an attribute's type name (None for plain JSON) and text ("" if it cannot be stored)."""
-    with suppress(NotStorable):
-        return None, to_json(value, name, Any)
-    type_name = type(value).__name__ if type(value) in STANDARD_TYPES.values() else ""
-    with suppress(NotStorable):
-        return type_name, to_stored(value, name, STANDARD_TYPES.get(type_name, Any), is_input=True)
-    return None, ""
+            fields[name], budget = json.loads(stored), budget - len(stored)
+    return fields | {_LOST: lost} if lost else fields
 
 
 def decode_refusal(entry: Entry) -> Refused:
@@ -98,7 +91,7 @@ def decode_refusal(entry: Entry) -> Refused:
     if not entry.error:
         return Refused(entry.data)
     module, name, fields = json.loads(entry.error)
-    kind = _find_nearest([(module, name), *fields.pop(_BASES)]) if _BASES in fields else _find(module, name)
+    kind = _find_nearest([(module, name), *fields.pop(_BASES, ())])
     if kind is None:
         raise Halted(
             f"nondeterminism: step {entry.id} raised {name}, and this code has no such subclass of Refused."
@@ -106,65 +99,9 @@ def decode_refusal(entry: Entry) -> Refused:
         )
     for key, (type_name, text) in fields.pop(_TYPED, {}).items():
         fields[key] = from_stored(text, STANDARD_TYPES.get(type_name, Any))
-    for key in fields.pop(_LOST, ()):
-        fields[key] = Lost(f"the {key} attribute of {name} is too large or not JSON-serializable")
-    args = tuple(fields.pop("args", [entry.data]))
-    error = _create(kind, args, fields)
-    with suppress(Exception):
-        if text_of(error) == entry.data:
-            return error
-    return _create(_with_message(kind), args, fields | {"_recorded_message": entry.data})
-
-
-def _create(kind: type[Refused], args: tuple[Any, ...], attributes: dict[str, Any]) -> Refused:
-    error = kind.__new__(kind)  # the constructor's arguments may differ from `args`
-    object.__setattr__(error, "args", args)  # it may be a frozen dataclass
-    vars(error).update(attributes)
-    return error
-
-
-class _RecordedMessage:
-    """A mixin for a refusal whose own `__str__` needs attributes that are not in the journal."""
-
-    _recorded_message: str
-
-    def __str__(self) -> str:
-        return self._recorded_message
-
-
-def _with_message(kind: type[Refused]) -> type[Refused]:
-    """Return a subclass of the same name whose `__str__` returns the recorded message."""
-    names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
-    return type(kind.__name__, (_RecordedMessage, kind), names)
-
-
-def failure_fields(error: Exception) -> dict[str, Any]:
-    """Return the entry fields for a step whose last attempt failed with `error`."""
-    kind = type(error)
-    return {
-        "kind": "failed",
-        "data": redact(text_of(error)),
-        "error": f"{kind.__module__}:{kind.__qualname__}",
-        "unsure": 1,
-    }
-
-
-def decode_failure(entry: Entry) -> StepFailed:
-    name = entry.error.partition(":")[2].rpartition(".")[2]
-    failure = StepFailed(entry.name, entry.attempts, f"{name}: {entry.data}" if entry.data else name)
-    failure.__cause__ = _restore(look_up(entry.error), entry.data) or Exception(failure.cause)
-    return failure
-
-
-def _restore(kind: object, text: str) -> Exception | None:
-    """Return an exception of this class with only a message, or None if it needs its attributes."""
-    if isinstance(kind, type) and issubclass(kind, Exception):
-        with suppress(Exception):
-            error = kind.__new__(kind)
-            error.args = (text,)
-            str(error)
-            return error
-    return None
+    lost = fields.pop(_LOST, ())
+    refusal: Refused = rebuild([kind], entry.data, fields, lost)
+    return refusal
 
 
 def _find_nearest(classes: Sequence[Sequence[str]]) -> type[Refused] | None:
@@ -173,20 +110,14 @@ def _find_nearest(classes: Sequence[Sequence[str]]) -> type[Refused] | None:
     A replay does not run the step, so it cannot catch such a class, but it can catch a base class.
     """
     for module, name in classes:
+        find_class(f"{module}:{name}")  # imports the module, which the workflow may otherwise do later
         kind = _find(module, name)
-        if kind is not None or (module in sys.modules and "<locals>" not in name):
+        if kind is not None or "<locals>" not in name:
             return kind
     return Refused
 
 
 def _find(module: str, name: str) -> type[Refused] | None:
-    """Return the newest subclass with this name, preferably from this module. This imports nothing."""
-    candidates = [kind for kind in _subclasses(Refused) if kind.__qualname__ == name]
+    """Return the newest subclass with this name, preferably from this module."""
+    candidates = [kind for kind in subclasses_of(Refused) if kind.__qualname__ == name]
     return max(reversed(candidates), key=lambda kind: kind.__module__ == module, default=None)
-
-
-def _subclasses(kind: type[Refused]) -> Iterator[type[Refused]]:
-    for subclass in kind.__subclasses__():
-        if not issubclass(subclass, _RecordedMessage):
-            yield subclass
-        yield from _subclasses(subclass)

@@ -6,7 +6,7 @@ Each step consists of its first journal entry and the `Work` that `attempts.py` 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextvars import Context
 from functools import partial
 from inspect import ismethod
@@ -127,7 +127,7 @@ class Step(NamedTuple):
                 keywords: dict[str, Any] = {"reason": reason} if _wants_reason(undo) else {}
                 if wants_result(undo):
                     result = data if is_done else late_result
-                    keywords["result"] = from_stored(result, undo_result_type(undo, returns))
+                    keywords["result"] = from_stored(result, undo_result_type(undo, returns, result))
                 return keywords
 
             def in_transaction(handle: Any) -> Any:
@@ -209,6 +209,15 @@ def check_call(function: Callable[..., Any], arguments: Sequence[Any], *, is_und
     except TypeError as error:
         role = "compensation" if is_undo else "function"
         raise TypeError(f"{role} {identify(function)[0]} does not accept these arguments: {error}") from None
+
+
+def check_keywords(function: Callable[..., Any], unknown: Collection[str]) -> None:
+    """Raise TypeError for keyword arguments that were meant for a step's function."""
+    for keyword in unknown:
+        raise TypeError(
+            f"a step has no option `{keyword}`. To give its function a keyword argument, pass"
+            f" functools.partial({identify(function)[0]}, {keyword}=...)"
+        )
 
 
 def undo_arguments(

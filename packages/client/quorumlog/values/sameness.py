@@ -1,0 +1,142 @@
+"""The one definition of "as it was", for stored values.
+
+Two values are the same if they have the same class, and their parts are the same and in the same order.
+That is stricter than `==`, which ignores the difference between `1` and `1.0` or a `Counter` and a dict, the
+digits of a `Decimal`, a time zone, and which fields of a model were set.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Iterator, Mapping
+from dataclasses import is_dataclass
+from datetime import date, datetime, time, tzinfo
+from decimal import Decimal
+from enum import Enum
+from functools import cached_property
+from typing import Any, Final
+from uuid import UUID
+
+from .equality import JSON_TYPES, MISSING, Difference
+from .migrations import LostPart, RestoredKeys
+from .parts import is_model, parts_of
+
+_SCALARS: Final = frozenset((str, int, float, bool, type(None)))
+_EXACT: Final = frozenset((str, int, bool, type(None), date, UUID))
+"""The classes whose `==` leaves nothing out."""
+
+
+def is_plain(value: Any) -> bool:
+    """Return whether a value consists of JSON's own types, without subclasses."""
+    kind = type(value)
+    if kind is list:
+        return _SCALARS.issuperset(map(type, value)) or all(map(is_plain, value))
+    if kind is dict:
+        return {str}.issuperset(map(type, value)) and all(map(is_plain, value.values()))
+    return kind in _SCALARS
+
+
+def class_of(value: Any) -> type:
+    """Return a value's class. The parameters of a generic model do not count, as with a generic dataclass."""
+    kind = type(value)
+    if kind in _SCALARS or not (is_model(value) or kind is RestoredKeys):
+        return kind
+    return dict if kind is RestoredKeys else value.__pydantic_generic_metadata__["origin"] or kind
+
+
+def is_converted_input(sent: Any, received: Any) -> bool:
+    """Return whether an annotation has converted plain JSON, as it may for the argument of a workflow."""
+    return type(received) not in JSON_TYPES and is_plain(sent)
+
+
+def is_same_scalar(sent: Any, received: Any) -> bool:
+    """A shortcut for the most frequent parts. It returns False for all that need a closer look."""
+    kind = type(sent)
+    if kind is not type(received):
+        return False
+    return sent == received if kind in _EXACT else kind in (float, Decimal) and repr(sent) == repr(received)
+
+
+def find_change(sent: Any, received: Any, *, is_input: bool = False) -> Difference | None:
+    """Return the first place at which a value would not come back as it was, or None."""
+    if is_same_scalar(sent, received):
+        return None
+    kind = class_of(sent)
+    if kind is not class_of(received):
+        if is_input and received is not MISSING and is_converted_input(sent, received):
+            return None
+        fate = "be lost" if received is MISSING else f"arrive as {type(received).__name__}"
+        return Difference(sent, received, f"its {kind.__name__} would {fate}")
+    if kind is LostPart:
+        return None
+    if kind not in _SCALARS:
+        for place, part, received_part in _paired_parts(sent, received):
+            if change := find_change(part, received_part, is_input=is_input):
+                return change._replace(place=place + change.place)
+    if _own_state(sent) != _own_state(received):
+        what = "time zone" if zone_of(sent) != zone_of(received) else "value"
+        return Difference(sent, received, f"its {kind.__name__} would arrive with another {what}")
+    return None
+
+
+def _paired_parts(sent: Any, received: Any) -> Iterator[tuple[str, Any, Any]]:
+    """Yield the place of each part of a value, the part, and what is in that place of the other value."""
+    if isinstance(sent, set | frozenset):
+        equal = {item: item for item in received}
+        yield from (("[...]", item, equal.get(item, MISSING)) for item in sent)
+    elif isinstance(sent, Mapping):
+        for pairs in zip(sent.items(), received.items(), strict=False):
+            yield from (("[...]", *pair) for pair in zip(*pairs, strict=True))
+    elif isinstance(sent, list | tuple | deque):
+        yield from ((f"[{index}]", *pair) for index, pair in enumerate(zip(sent, received, strict=False)))
+    elif (fields := parts_of(sent)) is not None:
+        others = parts_of(received) or {}
+        yield from ((f".{name}", part, others.get(name, MISSING)) for name, part in fields.items())
+    if is_dataclass(sent) or (isinstance(sent, (*JSON_TYPES, tuple, set)) and not isinstance(sent, Enum)):
+        yield from _paired_attributes(sent, received)
+
+
+def _paired_attributes(sent: Any, received: Any) -> Iterator[tuple[str, Any, Any]]:
+    """Like `_paired_parts`, for undeclared attributes. A cache does not count, nor a helper like a lock."""
+    declared = getattr(sent, "__dataclass_fields__", ())
+    for name, part in getattr(sent, "__dict__", {}).items():
+        other = vars(received).get(name, MISSING)
+        is_helper = type(part) is type(other) and not _has_equality(type(part))
+        if not (
+            name in declared or is_helper or isinstance(getattr(type(sent), name, None), cached_property)
+        ):
+            yield f".{name}", part, other
+
+
+def _has_equality(kind: type) -> bool:
+    return any("__eq__" in vars(base) for base in kind.__mro__[:-1])
+
+
+def _own_state(value: Any) -> object:
+    """Return what must be equal in two values of one class, apart from their parts."""
+    if is_model(value):
+        return value.model_fields_set, [*(getattr(value, "__pydantic_extra__", None) or ())]
+    if isinstance(value, float | Decimal):
+        return repr(value)
+    if isinstance(value, datetime | time):
+        return value.isoformat(), value.fold, zone_of(value)
+    if isinstance(value, list | tuple | set | frozenset | deque | Mapping):
+        # A subclass of dict may show only some of what it holds, as Django's QueryDict does.
+        held = []
+        if isinstance(value, dict) and type(value).items is not dict.items:
+            held = [*map(class_of, dict.values(value))]
+        return len(value), setting_of(value), held
+    return None if is_dataclass(value) else value
+
+
+def zone_of(value: Any) -> tuple[type, str] | None:
+    """Return the class and the name of the time zone of a datetime or a time, if it has one."""
+    zone = value.tzinfo if isinstance(value, datetime | time) else None
+    return (type(zone), getattr(zone, "key", None) or repr(zone)) if isinstance(zone, tzinfo) else None
+
+
+def setting_of(collection: Any) -> Any:
+    """Return what a collection was created with, apart from its items."""
+    if isinstance(collection, defaultdict):
+        return collection.default_factory
+    return collection.maxlen if isinstance(collection, deque) else None

@@ -1,0 +1,1 @@
+"""Ordinary programs must end as workflows as they do in plain Python."""
