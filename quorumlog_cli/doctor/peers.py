@@ -12,8 +12,8 @@ from typing import Final
 from kvstore.client import MemberStatus
 from quorumlog_cli.doctor.findings import Finding, Section
 from quorumlog_cli.doctor.observations import ClusterState, samples
-from quorumlog_server.monitoring.metrics import OUTSIDER, OUTSIDER_LABELS
 from raft import OutsiderKind
+from raft.metrics import OUTSIDER, OUTSIDER_LABELS
 
 _WRONG_MEMBER: Final = (
     "This address leads to another member: check how the name resolves on the host of {source}. If the "

@@ -73,7 +73,7 @@ class Certificates:
         # Imported late: it takes 2 MB of memory.
         from prometheus_client.core import GaugeMetricFamily
 
-        from quorumlog_server.monitoring.metrics import gauge
+        from raft.metrics import gauge
 
         text = "Unix time at which this port's certificate or one of its CAs expires."
         family = GaugeMetricFamily(EXPIRY_METRIC, text, labels=["port", "role", "common_name"])

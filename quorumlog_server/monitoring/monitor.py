@@ -111,8 +111,8 @@ class Monitor:
             Metrics,
             ack_metrics,
             as_text,
-            gauge,
         )
+        from raft.metrics import gauge
 
         self._metrics = self._metrics or Metrics(self._node, self.context, self.health, self.servers)
         families = [*self._metrics.read(await self.health.results()), *ack_metrics(self.context)]

@@ -12,7 +12,7 @@ from coordinator.metrics import BOUNDS_S, FINAL, Metrics
 from coordinator.models import MODELS
 from coordinator.storage.workflows import RunState
 from coordinator.transaction import Result
-from quorumlog_server.monitoring.metrics import gauge, gauges
+from raft.metrics import gauge, gauges
 
 if TYPE_CHECKING:
     from coordinator.participants.reports import Participant

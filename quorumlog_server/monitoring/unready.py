@@ -91,7 +91,7 @@ class UnreadyStatus:
         self.reason = reason
 
     def metrics(self) -> list[Metric]:
-        from quorumlog_server.monitoring.metrics import counter, gauges  # imported late: it takes 2 MB
+        from raft.metrics import counter, gauges  # imported late: it takes 2 MB
 
         by_cause = {(cause.value,): cause is self.cause for cause in Cause}
         return [

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from math import ceil
 
@@ -15,7 +15,7 @@ from raft.core.types import NO_NODE, NodeId
 from raft.storage import record
 from raft.storage.directory import InitialMember
 from raft.storage.log_store import LogOptions
-from raft.transport.address import address_of
+from raft.transport.address import address_of, without_tls_scheme
 from raft.transport.options import TransportOptions
 
 MIB = 1024 * 1024
@@ -179,6 +179,10 @@ class NodeConfig:
     def __post_init__(self) -> None:
         if not _are_members(self.members):
             raise ConfigError(["members must map ids to InitialMember, as members_at(*addresses) does"])
+        try:
+            self._store_urls()
+        except ValueError as error:
+            raise ConfigError([str(error)]) from None
         problems = []
         if NO_NODE in self.members:
             problems.append("0 is not a node id")
@@ -234,6 +238,20 @@ class NodeConfig:
             problems.extend(error.faults)
         if problems:
             raise ConfigError(problems)
+
+    def stored_urls(self, urls: Iterable[str]) -> tuple[str, ...]:
+        """Internal: return peer URLs as they are stored. Raises ValueError for https without TLS."""
+        if isinstance(urls, str):  # the caller reports this mistake
+            return urls  # type: ignore[return-value]
+        return tuple(without_tls_scheme(url, has_tls=self.transport.tls is not None) for url in urls)
+
+    def _store_urls(self) -> None:
+        members = {
+            i: each._replace(peer_urls=self.stored_urls(each.peer_urls)) for i, each in self.members.items()
+        }
+        object.__setattr__(self, "members", members)
+        for name in ("peer_urls", "listen_peer_urls"):
+            object.__setattr__(self, name, self.stored_urls(getattr(self, name)))
 
     @property
     def own_name(self) -> str:

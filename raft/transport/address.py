@@ -43,6 +43,18 @@ def stored_address_of(url: str, *, may_be_https: bool = False) -> str:
     return f"{host}:{port}"
 
 
+def without_tls_scheme(url: str, *, has_tls: bool) -> str:
+    """Return a peer URL as it is stored: with http, since TLS is a setting of each member (ADR 0021).
+
+    Raises ValueError for an https URL if this member has no TLS.
+    """
+    if url[:6].lower() != "https:":
+        return url
+    if not has_tls:
+        raise ValueError(f"the URL {url!r} needs TLS: pass transport=TransportOptions(tls=PeerTls(...))")
+    return "http:" + url[6:]
+
+
 _NAME = re.compile(rb"[A-Za-z0-9._-]{1,254}")
 
 

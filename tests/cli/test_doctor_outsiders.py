@@ -10,8 +10,9 @@ from quorumlog_cli.doctor.cluster import diagnose
 from quorumlog_cli.doctor.findings import Section
 from quorumlog_cli.doctor.observations import ClusterState
 from quorumlog_cli.doctor.peers import parse_outsiders
-from quorumlog_server.monitoring.metrics import as_text, outsider_metrics
+from quorumlog_server.monitoring.metrics import as_text
 from raft import OutsiderKind
+from raft.metrics import outsider_metrics
 from raft.transport.interface import TransportStats
 from tests.cli.observations import MEMBERS, seen
 

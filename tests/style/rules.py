@@ -191,13 +191,13 @@ def public_names(init_source: str) -> set[str]:
 
 def raft_by_its_public_names(names: set[str]) -> Rule:
     """Layers above raft use `import raft` and `from raft import X`, with X in its __all__. Nothing deeper
-    is allowed but `raft.internal`, and `raft.release`, the rule that all layers share."""
+    is allowed but `raft.internal`, `raft.metrics`, and `raft.release`, the rule that all layers share."""
 
     def rule(source: Source) -> Iterator[str]:
         if source.layer not in LAYERS or source.layer == "raft" or not source.is_python:
             return
         for line, module, name in _imports(source):
-            if module in ("raft.internal", "raft.release"):
+            if module in ("raft.internal", "raft.metrics", "raft.release"):
                 continue
             if module.startswith("raft.") or (module == "raft" and name is not None and name not in names):
                 what = f"{module}.{name}" if name else module
