@@ -367,11 +367,11 @@ def test_a_workflow_of_another_service_need_not_run() -> None:
 
 
 @pytest.mark.slow
-def test_a_retried_step_sends_a_message_without_an_id_only_once() -> None:
+@pytest.mark.parametrize("workers", [[warehouse], []], ids=["received", "never received"])
+def test_a_test_finds_a_step_that_sends_a_message_without_an_id(workers) -> None:
     async def have_packed_carelessly() -> None:
         await client.start("pack", "parcel")
-        await client.send_message("parcel", "label", "Paris")
-        await client.result("parcel")
+        await client.send_message("parcel" if workers else "elsewhere", "label", "Paris")
 
-    # A second message would be refused, since the first one ends the workflow, and that would raise here.
-    assert outcomes_of(with_step(have_packed_carelessly), workers=[warehouse])[0] == Outcome()
+    with pytest.raises(AssertionError, match="a retry may repeat a message"):
+        outcomes_of(with_step(have_packed_carelessly), workers=workers)
