@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import subprocess
 import sys
 from pathlib import Path
 from traceback import format_exception
@@ -14,7 +15,7 @@ from quorumlog import Refused, Retry, Run, StepFailed
 from quorumlog._protocol.entries import FORMAT_SHAPES, Entry
 from quorumlog.workflows.serialization.failures import decode_failure, failure_fields
 from quorumlog.workflows.serialization.refusals import decode_refusal, encode_class
-from quorumlog.workflows.signals import Halted
+from quorumlog.workflows.signals import Halted, NotRecorded
 from tests.library.workflows.diary import Diary
 from tests.library.workflows.stories import story
 from tests.library.workflows.world import World, outcome, virtually
@@ -37,6 +38,31 @@ def test_no_credential_is_stored() -> None:
     )
     assert secret not in str(entry) and entry.format == FORMAT_SHAPES
     assert decode_failure(entry).__cause__.url == "https://a/?key=***"
+
+
+@pytest.mark.parametrize("text", ['{"access_token": "hunter2"}', "Bearer hunter2", "host=a password=hunter2"])
+def test_no_string_that_names_a_credential_is_stored(text: str) -> None:
+    assert "hunter2" not in str(stored(ApiError(detail=text, key="hunter2")))
+
+
+SCRIPT = """
+import sys
+from quorumlog.values.classes import class_name, find_class
+
+class Declined(Exception): ...
+
+def main():
+    print(class_name(Declined), find_class("shop:Declined") is Declined)
+
+if __name__ == "__main__":
+    main()
+"""
+
+
+@pytest.mark.parametrize("arguments", [["shop.py"], ["-m", "shop"], ["-c", "import shop; shop.main()"]])
+def test_a_class_is_the_same_in_a_script_and_in_its_module(tmp_path: Path, arguments: list[str]) -> None:
+    (tmp_path / "shop.py").write_text(SCRIPT)
+    assert subprocess.check_output([sys.executable, *arguments], cwd=tmp_path) == b"shop:Declined True\n"
 
 
 def test_an_error_with_lost_attributes_can_be_logged_and_stored_again() -> None:
@@ -88,7 +114,7 @@ class Offer(Refused):
 def test_a_lost_attribute_of_a_refusal_says_why() -> None:
     refusal = Offer("no")
     refusal.reply = object()
-    with pytest.raises(ValueError, match="`reply` of this Offer is not in the journal"):
+    with pytest.raises(NotRecorded, match="`reply` of this Offer is not in the journal"):
         decode_refusal(Entry("refused", data="no", error=encode_class(refusal))).reply  # noqa: B018
 
 

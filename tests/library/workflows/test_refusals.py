@@ -8,8 +8,8 @@ import pytest
 
 from quorumlog import Refused, RolledBack, Run
 from quorumlog._protocol.entries import Entry
-from quorumlog.values import NotStorable
 from quorumlog.workflows.serialization.refusals import decode_refusal, encode_class
+from quorumlog.workflows.signals import NotRecorded
 from tests.library.workflows.diary import Diary
 from tests.library.workflows.world import World, running, virtually
 
@@ -58,7 +58,7 @@ def test_a_default_does_not_replace_an_attribute_that_was_lost():
     for each in (error, decode_refusal(entry_of(error))):
         assert isinstance(each, WithDefault)
         assert str(each) == "range(0, 3) is missing"
-        with pytest.raises(NotStorable):
+        with pytest.raises(NotRecorded):
             bool(each.what)
 
 

@@ -4,11 +4,22 @@ from __future__ import annotations
 
 import sys
 from importlib import import_module
+from importlib.util import find_spec
 from operator import attrgetter
+from pathlib import Path
+from types import ModuleType
 
 
 def class_name(kind: type) -> str:
-    """Return a name such as `shop.models:Order`."""
+    """Return a name such as `shop.models:Order`.
+
+    A class of the main script is named as if that were imported, as it may be by another worker.
+    """
+    if kind.__module__ == "__main__" and (file := _main_file()):
+        spec = sys.modules["__main__"].__spec__
+        name = f"{spec.name if spec else file.stem}:{kind.__qualname__}"
+        if "<locals>" in name or find_class(name) is kind:
+            return name
     return f"{kind.__module__}:{kind.__qualname__}"
 
 
@@ -19,10 +30,23 @@ def find_class(name: str) -> type | None:
     Use this only for names that the service itself has stored.
     """
     module, _, path = name.partition(":")
-    if module.rpartition(".")[2] == "__main__" and module not in sys.modules:  # that would run a program
-        return None
     try:
-        found: object = attrgetter(path)(sys.modules.get(module) or import_module(module))
+        found: object = attrgetter(path)(sys.modules.get(module) or _load(module))
     except Exception:  # a module may raise anything while it is imported
         return None
     return found if isinstance(found, type) else None
+
+
+def _load(module: str) -> ModuleType | None:
+    """Import a module, unless that would run a program, or make a second copy of the main script."""
+    spec, main_file = find_spec(module), _main_file()
+    if spec is None:  # another process may have run it as a script inside its package
+        return next((each for name, each in [*sys.modules.items()] if name.endswith(f".{module}")), None)
+    if main_file and spec.origin and Path(spec.origin).resolve() == main_file.resolve():
+        return sys.modules["__main__"]
+    return None if module.endswith(".__main__") else import_module(module)
+
+
+def _main_file() -> Path | None:
+    file = getattr(sys.modules.get("__main__"), "__file__", None)
+    return Path(file) if file else None

@@ -49,6 +49,18 @@ def is_converted_input(sent: Any, received: Any) -> bool:
     return type(received) not in JSON_TYPES and is_plain(sent)
 
 
+def is_mismatch(sent: Any, received: Any) -> bool:
+    """Return whether an annotation has made something else of plain JSON, other than an equal number.
+
+    Nobody knows whether its reader expects the value or the annotation, so such a result is refused.
+    """
+    if class_of(sent) is class_of(received) or received is MISSING or not is_plain(sent):
+        return False
+    if type(received) is str:  # JSON itself does that to a key
+        return False
+    return not ({type(sent), type(received)} <= {int, float, Decimal} and sent == received)
+
+
 def is_same_scalar(sent: Any, received: Any) -> bool:
     """A shortcut for the most frequent parts. It returns False for all that need a closer look."""
     kind = type(sent)
@@ -92,7 +104,9 @@ def _paired_parts(sent: Any, received: Any) -> Iterator[tuple[str, Any, Any]]:
     elif (fields := parts_of(sent)) is not None:
         others = parts_of(received) or {}
         yield from ((f".{name}", part, others.get(name, MISSING)) for name, part in fields.items())
-    if is_dataclass(sent) or (isinstance(sent, (*JSON_TYPES, tuple, set)) and not isinstance(sent, Enum)):
+    if is_dataclass(sent) or (
+        isinstance(sent, (*JSON_TYPES, tuple, set, Mapping)) and not isinstance(sent, Enum)
+    ):
         yield from _paired_attributes(sent, received)
 
 
@@ -101,11 +115,13 @@ def _paired_attributes(sent: Any, received: Any) -> Iterator[tuple[str, Any, Any
     declared = getattr(sent, "__dataclass_fields__", ())
     for name, part in getattr(sent, "__dict__", {}).items():
         other = vars(received).get(name, MISSING)
-        is_helper = type(part) is type(other) and not _has_equality(type(part))
-        if not (
-            name in declared or is_helper or isinstance(getattr(type(sent), name, None), cached_property)
-        ):
+        is_cache = isinstance(getattr(type(sent), name, None), cached_property)
+        if name in declared or name.startswith("__") or is_cache:
+            continue
+        if type(part) is not type(other) or _has_equality(type(part)):
             yield f".{name}", part, other
+        elif is_plain(state := getattr(part, "__dict__", {})):
+            yield f".{name}", state, getattr(other, "__dict__", {})
 
 
 def _has_equality(kind: type) -> bool:

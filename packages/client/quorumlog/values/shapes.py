@@ -40,7 +40,7 @@ from .equality import JSON_TYPES
 from .errors import InvalidValue
 from .migrations import ALREADY_LOST, LostPart
 from .parts import is_model, parts_of, path_key, set_field
-from .sameness import class_of, is_converted_input, is_same_scalar, setting_of, zone_of
+from .sameness import class_of, is_converted_input, is_mismatch, is_same_scalar, setting_of, zone_of
 
 STANDARD_CLASSES: Final[dict[str, type]] = {
     kind.__name__: kind
@@ -66,7 +66,7 @@ def shape_of(value: Any, received: Any, *, is_input: bool) -> Shape:
     shape: Shape = {}
     kind = class_of(value)
     if kind is not class_of(received) or setting_of(value) != setting_of(received):
-        if is_input and is_converted_input(value, received):
+        if is_converted_input(value, received) if is_input else is_mismatch(value, received):
             return shape
         try:
             received = _add_class(shape, value, received)
@@ -90,7 +90,7 @@ def _add_class(shape: Shape, value: Any, received: Any) -> Any:
     is_collection = _is_collection(kind)
     if type(received) not in JSON_TYPES and not (is_collection and _is_collection(type(received))):
         text = to_stored_json(value)
-        if not (isinstance(value, type(received)) or text == to_stored_json(received)):
+        if not (isinstance(value, type(received)) or value == received or text == to_stored_json(received)):
             raise ValueError("its class keeps this part out of its JSON")
         shape["json"], received = json.loads(text), json.loads(text)
         if kind is type(received):

@@ -17,7 +17,7 @@ from .equality import MASKED_REMEDY, Difference
 from .errors import InvalidValue, NotStorable
 from .migrations import corrections_for, decode_corrected, without_lost_parts
 from .parts import format_path, is_model, parts_of, walk
-from .sameness import find_change, is_plain
+from .sameness import find_change, is_mismatch, is_plain
 from .shapes import Restorer, shape_of
 
 _ANNOTATE: Final = "Annotate it with its exact type, or define that class once, at module level"
@@ -27,7 +27,7 @@ _USE_ZONEINFO: Final = "Convert it to a ZoneInfo, or to UTC"
 def to_stored(value: Any, what: str, annotation: Any) -> str:
     """Encode a result for `from_stored`. Raises NotStorable, naming the value `what`.
 
-    A result that does not match its annotation is stored as it is, since its work is already done.
+    A result that its annotation rejects is stored as it is, since its work is already done.
     """
     text, shape = _encode(value, what, annotation, is_input=False)
     # An empty shape tells this result from one whose undo expects a dict (`undo_result_type`).
@@ -91,6 +91,10 @@ class _Refusal(Exception):
     """A value would not come back as it was. The arguments are the place, and the reason with a remedy."""
 
 
+class _Mismatch(_Refusal):
+    """The annotation would convert plain JSON in a result."""
+
+
 def _encode(value: Any, what: str, annotation: Any, *, is_input: bool) -> tuple[str, Shape]:
     try:
         if is_plain(value):
@@ -128,6 +132,8 @@ def _find_shape(value: Any, text: str, annotation: Any, *, is_input: bool) -> Sh
     """Return the shape with which a value comes back from its JSON, by its annotation or else without it."""
     try:
         return _check_shape(value, text, annotation, {}, is_input=is_input)
+    except _Mismatch:
+        raise
     except Exception:  # a validator may raise anything
         if not is_input and is_converted(annotation):
             with suppress(Exception):
@@ -153,7 +159,8 @@ def _check_shape(value: Any, text: str, annotation: Any, shape: Shape, *, is_inp
         is_zone = change is not None and change.change.endswith("zone")
         raise _Refusal("", f"it is {error}. {_USE_ZONEINFO if is_zone else _ANNOTATE}") from None
     if change := find_change(value, received, is_input=is_input):
-        raise _Refusal(change.place, f"{change.change}. {_remedy(change)}")
+        refusal = _Mismatch if is_mismatch(change.sent, change.received) else _Refusal
+        raise refusal(change.place, f"{change.change}. {_remedy(change)}")
     return shape
 
 

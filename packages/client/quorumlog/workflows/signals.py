@@ -23,6 +23,13 @@ class Continued(BaseException):
         """The arguments of the next run, as JSON."""
 
 
+class NotRecorded(BaseException):
+    """The function read an attribute of an error that the journal does not have, which halts the workflow.
+
+    It bypasses `except Exception`, whose fallback would differ from what plain Python does.
+    """
+
+
 class Halted(Exception):
     """The workflow cannot continue, for example because of nondeterminism. Never raised into its function."""
 

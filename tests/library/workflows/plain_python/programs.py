@@ -79,6 +79,12 @@ class Fare:
     extras: dict[str, Any] = field(default_factory=dict)
 
 
+@dataclass
+class Page[Item]:
+    items: list[Item]
+    total: Decimal = Decimal(0)
+
+
 def annotated(value, annotation):
     def step():
         return value
@@ -98,7 +104,9 @@ returning("a_defaultdict", lambda: defaultdict(list, {3: [Tier.GOLD]}))
 returning("rows", annotated([{"net": Decimal("1.10")}, {"net": None}], list[dict[str, Any]]))
 returning("an_integer_as_a_float", annotated(Fare(3, {"until": date(2027, 5, 1)}), Fare))
 returning("the_sum_of_no_decimals", annotated(sum([]), Decimal))
-returning("a_dict_for_a_model", annotated({"seat": "7a"}, Ticket))
+returning("a_dict_that_is_no_model", annotated({"row": 7}, Ticket))
+returning("a_generic_dataclass", annotated(Page[int]([1]), Page[int]))
+returning("a_zero_in_a_decimal_field", annotated(Page([], 0), Page))
 returning("a_time_in_utc", annotated(datetime(2027, 5, 1, tzinfo=UTC), datetime))
 returning("a_rendered_template", lambda: mark_safe("<b>7a</b>"))
 
@@ -134,6 +142,9 @@ class Login(BaseModel):
 
 
 HALTS[returning("a_secret", lambda: Login(password="hunter2"))] = "secret would arrive masked"
+HALTS[returning("a_dict_for_a_model", annotated({"seat": "7a"}, Ticket))] = "Convert it to Ticket"
+HALTS[returning("a_value_for_an_enum", annotated([1], list[Tier]))] = "Convert it to Tier"
+HALTS[returning("text_for_a_key", annotated({"7": 1}, dict[int, int]))] = "its str would arrive as int"
 HALTS[returning("a_plain_object", lambda: Money(1))] = "Convert it to JSON"
 HALTS[returning("a_defaultdict_of_a_lambda", lambda: defaultdict(lambda: 1))] = "cannot be imported"
 
@@ -188,6 +199,13 @@ def not_found():
         return error
 
 
+def read_or_fall_back(name, error):
+    try:
+        return getattr(error, name, None) is None
+    except Exception:
+        return "the fallback"
+
+
 def caused():
     error = GatewayError("down")
     error.__cause__ = ConnectionResetError(errno.ECONNRESET, "reset")
@@ -225,7 +243,7 @@ failing("a_refusal", seat_taken, lambda error: (error.args, error.others, error.
 failing("a_final_error", lambda: GatewayError(1), lambda error: error.code, Retry(final=GatewayError))
 for lost, value in {"response": object(), "api_key": "sk-1", "code": "x" * 501}.items():
     error = partial(GatewayError, **{"code": 1, lost: value})
-    HALTS[failing(f"a_lost_{lost}", error, lambda error, lost=lost: getattr(error, lost, None) is None)] = (
+    HALTS[failing(f"a_lost_{lost}", error, partial(read_or_fall_back, lost))] = (
         f"the attribute `{lost}` of this GatewayError is not in the journal"
     )
 

@@ -36,7 +36,7 @@ from ..replay.scopes import Operation, Work
 from ..serialization.exceptions import text_of
 from ..serialization.failures import failure_fields
 from ..serialization.refusals import encode_class
-from ..signals import Gone, Halted, Held, ResultLost
+from ..signals import Gone, Halted, Held, NotRecorded, ResultLost
 from .restores import check_refusal
 from .state import CALLER, ExecutionState
 
@@ -250,7 +250,7 @@ class Attempts:
                 result = await self.execution.redelivery.attempt(
                     self.operation, self._call_with_restore_check, is_undo=self.is_undo
                 )
-        except (NotStorable, InvalidUsage) as error:  # raised in a transaction, which was rolled back
+        except (NotStorable, InvalidUsage, NotRecorded) as error:  # no retry would help
             raise Halted(f"{step} in step {self.operation.id}: {error}") from error
         except Exception as error:
             refusals = find_refusals(error, lambda each: isinstance(each, RolledBack))

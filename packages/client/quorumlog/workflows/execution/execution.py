@@ -39,7 +39,7 @@ from ..replay.replay import Replay
 from ..replay.scopes import Operation
 from ..serialization.exceptions import text_of
 from ..serialization.refusals import describe_bug, reason_to_roll_back
-from ..signals import Cancelled, Continued, Gone, Halted, Held, ResultLost
+from ..signals import Cancelled, Continued, Gone, Halted, Held, NotRecorded, ResultLost
 from .attempts import Attempts, failure_entry, guard_cancellation
 from .restores import check_barriers, check_rollback, resent_hold_error
 from .rollback import CancelChild, Rollback
@@ -212,6 +212,8 @@ class Execution(ExecutionState):
         elif error := (RuntimeError("its task was cancelled") if task.cancelled() else task.exception()):
             request = _find_continue_request(error)
             reason_or_none = await self._continue(request) if request else reason_to_roll_back(error)
+            if isinstance(error, NotRecorded):
+                raise Halted(str(error)) from error
             if reason_or_none is None:
                 raise error if isinstance(error, Exception) else RuntimeError(f"it has raised {error!r}")
             reason = reason_or_none

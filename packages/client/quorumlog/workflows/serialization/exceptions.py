@@ -8,7 +8,7 @@ from types import GetSetDescriptorType, MemberDescriptorType
 from typing import Any, ClassVar, Final
 
 from ...errors import RolledBack
-from ...values import NotStorable
+from ..signals import NotRecorded
 
 TEXT_CHARACTERS_MAX: Final = 10_000
 """The limit on an error's stored message, and on all its stored attributes together."""
@@ -79,7 +79,7 @@ def rebuild(
         error = _create(type(name, (_Rebuilt, *kinds), namespace), message, members)
     except Exception:  # a compiled class such as pydantic's ValidationError, which `isinstance` still finds
         base = next(each for each in kind.__mro__ if each.__module__ == "builtins")
-        namespace["_lost"] |= {key for key in dir(kind) if not (hasattr(base, key) or key in attributes)}
+        namespace["_lost"] |= {key for key in dir(kind) if key[:2] != "__"} - {*dir(base), *attributes}
         namespace["__class__"] = property(lambda _: kind)
         error = _create(type(name, (_Rebuilt, base), namespace), message, members)
     BaseException.__init__(error, *attributes["args"])
@@ -115,7 +115,7 @@ class _Rebuilt:
 
     def __getattribute__(self, name: str) -> Any:
         if name in type(self)._lost:
-            raise NotStorable(
+            raise NotRecorded(
                 f"the attribute `{name}` of this {type(self).__name__} is not in the journal, since it is an"
                 " object, is too large, or may be a credential. Read it inside the step, and return it or"
                 " raise an error that has it as a number or a short string"

@@ -12,6 +12,7 @@ its simple attributes are kept. `Entry.details` has these keys:
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from enum import Enum
@@ -19,7 +20,7 @@ from numbers import Number
 from typing import Any, Final
 
 from ..._protocol.entries import Entry
-from ..._protocol.redaction import is_credential_name, redact
+from ..._protocol.redaction import is_credential_name, is_secret_name, redact
 from ...errors import StepFailed
 from ...values import NotStorable, from_stored, to_stored
 from ...values.classes import class_name, find_class
@@ -40,6 +41,9 @@ STRING_CHARACTERS_MAX: Final = 500
 NESTED_MAX: Final = 50
 """The limit on the causes and group members that are stored with an error."""
 
+_LABEL: Final = re.compile(r"""([\w-]+)["']?\s*[:=](?!\*\*\*)""")
+"""Matches the name of each unredacted value in a string, as in a body, a header or a connection string."""
+_AUTHORIZATION: Final = re.compile(r"\b(?:Basic|Bearer) \S")
 _OF_GROUPS: Final = ("args", "message", "exceptions")
 
 
@@ -69,7 +73,9 @@ class _Encoder:
             del attributes["args"]
         if isinstance(error, AttributeError):
             del attributes["obj"]  # a traceback reads it
-        values = {name: stored for name, value in attributes.items() if (stored := self._store(name, value))}
+        values = {
+            name: stored for name, value in attributes.items() if (stored := self._store(name, value, text))
+        }
         details |= {"values": values, "lost": sorted({*attributes, *lost_attributes(error)} - values.keys())}
         if isinstance(error, BaseExceptionGroup):
             members = error.exceptions[: max(self._nested_left, 1)]
@@ -80,22 +86,30 @@ class _Encoder:
             details["cause"] = self.encode(error.__cause__)
         return {key: detail for key, detail in details.items() if detail or key == "text"}
 
-    def _store(self, name: str, value: Any) -> str:
+    def _store(self, name: str, value: Any, message: str) -> str:
         """Return the stored form of an attribute, or "" if it is not kept."""
         with suppress(NotStorable):
-            simple = [*map(_simple, value)] if name == "args" else _simple(value)
+            simple = [_simple(each, message) for each in value] if name == "args" else _simple(value, message)
             stored = to_stored(simple, name, Any)
-            if len(stored) <= self._characters_left and (value is None or not is_credential_name(name)):
+            if len(stored) <= self._characters_left and (value is None or not is_secret_name(name)):
                 self._characters_left -= len(stored)
                 return stored
         return ""
 
 
-def _simple(value: Any) -> Any:
-    """Return a number, a boolean, None or a short string, with credentials redacted. Raises NotStorable."""
+def _simple(value: Any, message: str) -> Any:
+    """Return a number, a boolean, None or a short string, with its URLs redacted. Raises NotStorable.
+
+    A string that names a credential is kept only if it is part of the message, which is stored anyway.
+    """
     content = value.value if isinstance(value, Enum) else value
     if isinstance(content, str) and len(content) <= STRING_CHARACTERS_MAX:
-        return value if (redacted := redact(content)) == content else redacted
+        redacted = redact(content)
+        has_credential = _AUTHORIZATION.search(redacted) or any(
+            map(is_credential_name, _LABEL.findall(redacted))
+        )
+        if redacted in message or not has_credential:
+            return value if redacted == content else redacted
     if content is None or isinstance(content, Number):
         return value
     raise NotStorable
