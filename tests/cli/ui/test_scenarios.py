@@ -145,7 +145,7 @@ async def test_a_scenario_that_waits_can_be_closed(browser: Browser, script: Scr
         await browser.click("[data-scenario=saga]")
         await browser.click("#guide-close")
         assert await browser.run(IS_CLOSED)
-        assert "没有响应" in await text_of(browser, "#alerts")
+        await browser.wait_for_text("没有响应", "#alerts")
         await view.process.wait()
 
 
