@@ -4,6 +4,7 @@ These are the public names. Anything not listed here may change without notice.
 """
 
 import logging
+from typing import TYPE_CHECKING
 
 from raft import bootstrap
 from raft.core.acks.types import (
@@ -33,6 +34,7 @@ from raft.core.errors import (
     ProposalTooLarge,
     RaftError,
     Refused,
+    ResultNotKept,
     StateDiverged,
     Stopping,
     StorageError,
@@ -44,7 +46,9 @@ from raft.core.placement import PRIORITY_LABEL
 from raft.core.ready import Role
 from raft.core.types import NO_NODE, LogIndex, Membership, NodeId, Term
 from raft.json_machine.machine import JsonMachine
+from raft.row_machine.rows import Rows
 from raft.runtime.applier import StateMachineError
+from raft.runtime.committed import CommittedCommand
 from raft.runtime.config import NodeConfig
 from raft.runtime.log_entries import LogEntry
 from raft.runtime.log_stalls import LogStalled
@@ -86,6 +90,19 @@ from raft.transport.memory_network import MemoryNetwork, MemoryTransport
 from raft.transport.options import PeerTls, TransportOptions
 from raft.transport.outsiders import OutsiderKind
 
+if TYPE_CHECKING:
+    from raft.row_machine.machine import RowMachine
+else:
+
+    def __getattr__(name: str) -> object:
+        """Import RowMachine on first use: nothing else needs sqlite3, which some builds of Python lack."""
+        if name != "RowMachine":
+            raise AttributeError(f"module 'raft' has no attribute {name!r}")
+        from raft.row_machine.machine import RowMachine
+
+        return RowMachine
+
+
 __all__ = [
     "NO_NODE",
     "PRIORITY_LABEL",
@@ -105,6 +122,7 @@ __all__ = [
     "ChangeRefused",
     "ClusterDescription",
     "Command",
+    "CommittedCommand",
     "Compacted",
     "ConfigError",
     "CopyOfMember",
@@ -152,7 +170,10 @@ __all__ = [
     "RaftError",
     "Refused",
     "ReplayedLog",
+    "ResultNotKept",
     "Role",
+    "RowMachine",
+    "Rows",
     "SecondCluster",
     "SnapshotChunk",
     "SnapshotMachine",

@@ -1,7 +1,7 @@
 """Readers for on-disk formats that are no longer written.
 
 Formats that need only a branch in the current reader are handled there: version 1 high-water slots
-(storage/high_water.py), and a failures.json without `last_index` (json_machine/vote_files.py). All segment
+(storage/high_water.py), and a failures.json without `last_index` (replicas/vote_files.py). All segment
 versions share one reader (storage/record.py).
 """
 

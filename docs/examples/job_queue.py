@@ -11,13 +11,16 @@ import sys
 import raft
 
 
-def apply(jobs: list[str], command: list[str]) -> str:
+def apply(jobs: raft.Rows, command: list[str]) -> str:
     match command:
         case ["add", job]:
-            jobs.append(job)
-            return f"{len(jobs)} waiting"
+            jobs["added"] = number = jobs.get("added", 0) + 1
+            jobs[f"waiting/{number:012}"] = job
+            return f"added job {number}"
         case ["take"]:
-            return jobs.pop(0) if jobs else "nothing to do"
+            for key, _ in jobs.scan("waiting/"):  # the oldest comes first
+                return jobs.pop(key)
+            return "nothing to do"
         case _:
             raise raft.Refused("type `add JOB` or `take`")
 
@@ -25,7 +28,7 @@ def apply(jobs: list[str], command: list[str]) -> str:
 async def main(directory: str, node_id: str = "0", *addresses: str) -> None:
     members = raft.members_at(*addresses)
     config = raft.NodeConfig(data_dir=directory, node_id=int(node_id), members=members)
-    node = await raft.Node.start(config, raft.JsonMachine(apply, state=[]))
+    node = await raft.Node.start(config, raft.RowMachine(apply))
     while line := await asyncio.to_thread(sys.stdin.readline):
         try:
             print(await node.propose(line.strip().split(" ", 1)), flush=True)

@@ -17,13 +17,13 @@ ORIGIN: Final = struct.Struct("<QQ")
 ORIGIN_BYTES: Final = ORIGIN.size
 
 VERSION_SHIFT: Final = 48
-"""Sequence bits at and above this position hold the command's version (JsonMachine), or 0."""
+"""Sequence bits at and above this position hold the command's version (raft/replicas), or 0."""
 SEQUENCE_MAX: Final = (1 << VERSION_SHIFT) - 1
 VERSION_MAX: Final = (1 << 64 - VERSION_SHIFT) - 1
 
 SWITCH: Final = ORIGIN.pack(0, VERSION_MAX << VERSION_SHIFT)
 """The data of a marker entry. From this entry on, a JsonMachine rolls back refused commands
-(json_machine/switch.py). Release 0.12.0 reads the marker as a command whose version is too high, and
+(replicas/switch.py). Release 0.12.0 reads the marker as a command whose version is too high, and
 stops. The marker is never passed to a state machine.
 """
 

@@ -223,8 +223,15 @@ class UpgradeRequired(Stopping):
 
 
 class Refused(RaftError):
-    """Raise this in the `apply` function of a JsonMachine to refuse a command. Whatever the command has
-    changed is rolled back, and the caller of `propose` gets this error."""
+    """Raise this in the `apply` function of a ready-made state machine to refuse a command. Whatever the
+    command has changed is rolled back, and the caller of `propose` gets this error."""
+
+
+class ResultNotKept(RaftError):
+    """A repeated proposal was applied at an earlier attempt, but its result was too large to remember, or
+    not plain data."""
+
+    applied = "yes"
 
 
 class JoinTimeout(RaftError):

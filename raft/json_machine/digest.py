@@ -3,7 +3,7 @@ Members also compare digests during upgrades, so the formula must not change:
 
 * A state that JSON can represent is hashed as its JSON.
 * In any other state, each container is replaced by `[type, hash of its members]`, and a reference to an
-  enclosing container by `["ancestor", levels]`. Other values are tagged as in encoding.py.
+  enclosing container by `["ancestor", levels]`. Other values are tagged as in replicas/encoding.py.
 
 Aliasing between containers is ignored, since it can differ between correct members: a container that was a
 constant of the program becomes a copy after a restart.
@@ -13,13 +13,13 @@ from __future__ import annotations
 
 import heapq
 import json
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from hashlib import sha256
 from itertools import islice
 from typing import Any, Final
 
 from raft.json_machine.defaultdicts import Defaultdicts
-from raft.json_machine.encoding import (
+from raft.replicas.encoding import (
     CONTAINERS,
     MUTABLE,
     SCALARS,
@@ -30,8 +30,7 @@ from raft.json_machine.encoding import (
     set_order,
     tag_value,
 )
-
-type Steps[T] = Generator[None, None, T]
+from raft.replicas.replica import Steps
 
 CHUNK_ITEMS: Final = 256
 """How many members of a large container are handled together."""

@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
-from raft.common.origin import VERSION_MAX
 from raft.core.types import LogIndex
-from raft.json_machine.comparison import Comparison
-from raft.json_machine.encoding import UnsupportedState
-from raft.json_machine.files import ImageSink, ImageSource
-from raft.json_machine.replica import Replica
-from raft.runtime.applier import StateMachineError
-from raft.runtime.components import Components
-from raft.runtime.state_check import CheckedMachine, StateCheck
-from raft.runtime.state_machine import Command, SnapshotSink
+from raft.json_machine.images import ImageFiles, ImageSink, ImageSource
+from raft.json_machine.replica import JsonReplica
+from raft.replicas.encoding import UnsupportedState
+from raft.replicas.machine import ReadyMadeMachine, check_program
+from raft.runtime.state_machine import SnapshotSink
 
 
-class JsonMachine[S](CheckedMachine):
-    """A ready-made raft.SnapshotMachine: it calls `apply(state, command)` for each command, and handles
-    persistence and snapshots itself.
+class JsonMachine[S](ReadyMadeMachine[JsonReplica[S]]):
+    """A ready-made raft.SnapshotMachine for a state of up to about a megabyte: it calls
+    `apply(state, command)` for each command, and handles persistence and snapshots itself. For a larger
+    state, use raft.RowMachine.
 
     `apply` must be deterministic: it may depend only on its two arguments. It changes the state in place, and
     its return value is the result of `propose`. To refuse a command, it raises raft.Refused. Any exception
@@ -60,13 +56,8 @@ class JsonMachine[S](CheckedMachine):
     ) -> None:
         if type(state) not in (dict, list):
             raise TypeError("the state must be a dict or a list, so that apply can change it")
-        if inspect.iscoroutinefunction(apply):
-            raise TypeError("apply must not be async: a command must take effect atomically")
-        if version is not None and (type(version) is not int or not 1 <= version <= VERSION_MAX):
-            raise ValueError(f"version must be a whole number from 1 to {VERSION_MAX}, not {version!r}")
-        if command_version is not None and version is None:
-            raise ValueError("command_version needs a version")
-        self._replica = Replica(apply, state, version or 0, command_version)
+        check_program(apply, version, command_version)
+        self._replica = JsonReplica(apply, state, version or 0, command_version)
 
     @property
     def state(self) -> S:
@@ -75,15 +66,6 @@ class JsonMachine[S](CheckedMachine):
         self._replica.defaultdicts.before_read(self._replica.state)
         return self._replica.state
 
-    @property
-    def applied_index(self) -> LogIndex:
-        return self._replica.applied_index
-
-    @property
-    def is_lost(self) -> bool:
-        """Whether `state` is invalid and must be replaced by another member's state."""
-        return self._replica.rebuild is not None
-
     def digest(self) -> str:
         """Return a hash of the state. Members at the same `applied_index` have the same one. Raises
         StateMachineError if the state cannot be saved."""
@@ -91,23 +73,13 @@ class JsonMachine[S](CheckedMachine):
 
     def use_directory(self, path: str) -> None:
         """Load the state that an earlier process saved in this directory."""
-        self._replica.load(path)
-
-    def apply(self, commands: Sequence[Command], applied_index: LogIndex) -> Sequence[object]:
-        return self._replica.apply(commands, applied_index)
-
-    def flush_wanted(self) -> bool:
-        return self._replica.flush_wanted()
-
-    def flush(self) -> LogIndex:
-        return self._replica.flush()
+        self._replica.load(ImageFiles(path))
 
     def close(self) -> None:
         pass
 
     def open_snapshot(self) -> ImageSource:
-        if not self._replica.agrees_with_vote(self._replica.outcomes):
-            raise StateMachineError("the state may have diverged, so it is not sent to other members")
+        self._check_sendable()
         image = self._replica.take_image()
         if image.applied_index != self.applied_index:
             raise UnsupportedState(self._replica.save_error)
@@ -119,21 +91,3 @@ class JsonMachine[S](CheckedMachine):
     def restore(self, sink: SnapshotSink, index: LogIndex) -> None:
         assert isinstance(sink, ImageSink) and sink.image.applied_index == index
         self._replica.use_copy(sink.image)
-
-    def make_check(self, components: Components) -> StateCheck:
-        self.follow_log()
-        components.applier.on_switch = self.apply_switch
-        return Comparison(self._replica, components)
-
-    def follow_log(self) -> None:
-        self._replica.follows_log = True
-
-    def apply_switch(self) -> None:
-        self._replica.is_switched = True
-
-    def discard_initial_state(self, *, is_new: bool = True) -> None:
-        self._replica.discard_initial_state(is_new=is_new)
-
-    @property
-    def lost_reason(self) -> str:
-        return self._replica.files.image_error or ""

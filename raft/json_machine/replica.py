@@ -3,11 +3,6 @@
 The state is held in memory. Its *image* (a checkpoint) serves as the file on disk, as the snapshot for other
 members, and as the rollback point when a command fails halfway.
 
-Once a member has recorded whether a command succeeded (its *vote*, see votes.py), a replay must have the same
-outcome, even if the program has changed. A recorded failure can be enforced by a rollback, but a success
-cannot. If such a command now fails, the state is *suspect*, and is neither saved nor sent until comparison.py
-resolves the mismatch.
-
 A state that cannot be encoded does not stop the member, because all members would stop at once, and again
 after each restart. The last image and the log after it are kept until a command removes the bad value.
 """
@@ -21,19 +16,17 @@ from contextlib import suppress
 from threading import Lock
 from typing import Any, Final
 
-from raft.core.errors import Refused, StorageError, UpgradeRequired
+from raft.core.errors import Refused
 from raft.core.types import LogIndex
 from raft.json_machine.defaultdicts import Defaultdicts
-from raft.json_machine.digest import Steps, digest_steps
-from raft.json_machine.digest_history import DigestHistory
-from raft.json_machine.encoding import SCALARS, UnsupportedState, encode_state
-from raft.json_machine.files import Files, Image, Rebuild
-from raft.json_machine.outcomes import Outcomes
-from raft.json_machine.votes import Vote
-from raft.runtime.applier import StateMachineError
+from raft.json_machine.digest import digest_steps
+from raft.json_machine.images import Image, ImageFiles
+from raft.replicas.digest_history import DigestHistory
+from raft.replicas.encoding import SCALARS, UnsupportedState, encode_state
+from raft.replicas.outcomes import Outcomes
+from raft.replicas.replica import Replica, Steps
 from raft.runtime.json_commands import decode_command
-from raft.runtime.state_machine import Command, VersionedCommand
-from raft.storage.errors import os_reason
+from raft.runtime.state_machine import Command
 
 logger = logging.getLogger(__name__)
 
@@ -54,15 +47,9 @@ ROLLBACKS_PER_FLUSH_MAX: Final = 256
 """A restart repeats all rollbacks since the last flush, so their number is limited even for small
 commands."""
 
-NEW_MEMBER: Final = Rebuild("this member is new")
 
-
-class Replica[S]:
-    """One member's state, with its checkpoint and the commands applied since. The arguments are those of
-    JsonMachine, except that `version` is 0 if there is none."""
-
-    rebuild: Rebuild | None
-    """Set while the state must be replaced by another member's."""
+class JsonReplica[S](Replica[ImageFiles]):
+    """One member's state, with its checkpoint and the commands applied since."""
 
     def __init__(
         self,
@@ -71,64 +58,27 @@ class Replica[S]:
         version: int,
         command_version: Callable[[Any], int] | None,
     ) -> None:
+        super().__init__(version, command_version)
         self._function = apply
-        self.version = version
-        self._command_version = command_version
-        self.files = Files("")
+        self.files = ImageFiles("")
         self._lock = Lock()
         """Held while the state is changed, or written as JSON by the thread of `flush`."""
-        self._is_interrupted = False
-        """Whether `apply` was interrupted, for example by a MemoryError. The state then corresponds to no
-        index, and a `flush` that has waited for the lock must not write it."""
         self._initial_image = Image(Outcomes(), encode_state(state))
         self._flush_after_bytes = 1
         self._unflushed_rollbacks = 0
+        self._rolled_back_bytes = 0
+        """How much state the rollbacks of the current batch have decoded."""
         self.defaultdicts = Defaultdicts()
-        self.history = DigestHistory()
-        self.is_history_lost = False
-        """Whether the saved history was corrupt at startup."""
-        self.vote = Vote()
-        self.has_complete_vote = False
-        """False if failures.json is missing or has no `last_index`."""
-        self.unrecorded_index: LogIndex = 0
-        """If the vote is incomplete, commands up to this index may have been applied but not recorded."""
-        self.follows_log = False
-        """Whether commands come from a log. If so, refusals are rolled back only after SWITCH (switch.py)."""
         self.use(self._initial_image)
 
-    def load(self, path: str) -> None:
-        """Load the image, the vote and the markers from a directory. Raises StorageError, UpgradeRequired."""
-        self.files = files = Files(path)
-        try:
-            image = files.read_image() or self._initial_image
-            self.vote, self.has_complete_vote = files.read_vote(image.outcomes)
-            rebuild, history = files.read_rebuild(), files.read_history()
-            files.revoke_trust()
-        except OSError as error:
-            raise StorageError(f"the state cannot be read: {os_reason(error, path)}") from error
-        self._require_version(image.version)
-        self.use(image)
-        self.history, self.is_history_lost = history or DigestHistory(), history is None
-        if rebuild is not None:
-            files.mark_discarded(rebuild)  # rebuild.json may exist without the `discarded` marker
-        # If a new member has an image, it crashed just after receiving it.
-        self.rebuild = rebuild if rebuild and (rebuild.applied_index or not image.applied_index) else None
-        if not self.has_complete_vote:
-            # The failures in an incomplete vote may belong to a state that has diverged or was replaced.
-            self.vote = Vote() if self.rebuild else Vote(image.outcomes.continued_by(self.vote.outcomes))
+    def _load_state(self) -> None:
+        self.use(self.files.read_image() or self._initial_image)
 
     def use(self, image: Image) -> None:
         """Switch to an image that is already on disk."""
         self.state: S = image.state.decode()
-        self.outcomes = image.outcomes
-        self._failures: list[LogIndex] = []
-        """The failed commands of the batch that is being applied, not yet in `outcomes`."""
-        self.state_version = image.version
-        """The highest command version applied so far."""
+        self._start_from(image.outcomes, image.version)
         self.is_switched = image.is_switched
-        self.needed_version = 0
-        """The version of a snapshot that was too new for this member."""
-        self.rebuild = None
         self._digest: str | None = None
         self._set_image(image)
 
@@ -142,94 +92,32 @@ class Replica[S]:
         self._redo_log: list[bytes] = []
         """The commands since the image that were not rolled back."""
         self._redo_bytes = self._retry_after_bytes = self._replayed_bytes = 0
-        self.save_error: str | None = None
+        self.save_error = None
         self._search_defaultdicts()
 
     def _search_defaultdicts(self) -> None:
         self.defaultdicts.search(self.state if self._image.state.is_tagged else None)
 
     @property
-    def applied_index(self) -> LogIndex:
-        return self.outcomes.last_index
-
-    @property
-    def suspect_index(self) -> LogIndex:
-        """The first command whose outcome in this state contradicts the vote; 0 if there is none."""
-        return self.outcomes.compare(self.vote.outcomes).different_index
-
-    @property
     def image_bytes(self) -> int:
         return len(self._image.state.text)
 
-    @property
-    def batch_commands_max(self) -> int:
-        return max(1, ROLLBACK_BYTES_MAX // self.image_bytes)
-
-    def agrees_with_vote(self, outcomes: Outcomes) -> bool:
-        """Whether `outcomes` match the vote. False if the vote is too far ahead to list these commands."""
-        voted = self.vote.outcomes
-        return outcomes.last_index >= voted.listed_after and not outcomes.compare(voted).different_index
-
     # Commands
 
-    def version_of(self, data: bytes) -> int:
-        """Return the version that members need in order to apply a command proposed here."""
-        if self._command_version is None:
-            return self.version
-        version = self._command_version(decode_command(data))
-        if type(version) is not int or not 0 <= version <= self.version:
-            raise ValueError(
-                f"command_version must return a whole number from 1 to {self.version}, or 0 for a command "
-                "that the program had before it had a version"
-            )
-        return version
-
-    def _require_version(self, version: int) -> None:
-        if version > self.version:
-            raise UpgradeRequired(f"the state needs version {version} of the program. What to do: upgrade it")
-
-    def apply(self, commands: Sequence[Command], applied_index: LogIndex) -> Sequence[object]:
+    def apply_some(self, commands: Sequence[Command], applied_index: LogIndex) -> Sequence[object]:
         with self._lock, self.defaultdicts.applying():
-            self._is_interrupted = True
-            results = [self._apply_one(command) for command in commands]
-            self.outcomes, self._failures = self.outcomes.followed_by(self._failures, applied_index), []
+            self._rolled_back_bytes = 0
             if commands:
                 self._digest = None
-            self._is_interrupted = False
-        return results
+            return super().apply_some(commands, applied_index)
 
-    def _apply_one(self, command: Command) -> object:
-        version = command.version if type(command) is VersionedCommand else 0
-        if version > self.state_version:
-            self._require_version(version)
-            self.state_version = version
-        try:
-            decoded = decode_command(command.data)
-        except ValueError as error:
-            return error
-        voted = self.vote.outcomes
-        must_fail = voted.has_failed(command.index)
-        may_have_succeeded = not must_fail and command.index <= max(voted.last_index, self.unrecorded_index)
-        if 0 < version < self.version and not may_have_succeeded and self._is_newer(decoded, version):
-            self._failures.append(command.index)
-            return Refused(f"the command is unknown to version {version}, which proposed it")
-        try:
-            result = self._function(self.state, decoded)
-        except MemoryError:
-            raise  # the other members may have had more memory
-        except Refused as refusal:
-            result = refusal
-        except Exception as error:
-            self._roll_back(command.index)
-            return error
-        if isinstance(result, Exception):
-            if self.is_switched or not self.follows_log:
-                self._roll_back(command.index)
-                return result
-            self._failures.append(command.index)
-        elif must_fail:
-            self._roll_back(command.index)
-            return Refused("the command failed when it was first applied, by a different program")
+    def _must_pause(self) -> bool:
+        return self._rolled_back_bytes > max(0, ROLLBACK_BYTES_MAX - self.image_bytes)
+
+    def _run(self, command: object) -> object:
+        return self._function(self.state, command)
+
+    def _keep(self, command: Command, result: object) -> object:
         # Before SWITCH, a refused command keeps its changes, so it is logged for replay too. Otherwise a
         # later rollback would undo those changes, but only at members whose image predates the command.
         self._redo_log.append(command.data)
@@ -242,15 +130,8 @@ class Replica[S]:
             kind = type(result).__name__
             return TypeError(f"the command was applied, but its result, a {kind}, cannot be copied")
 
-    def _is_newer(self, command: object, version: int) -> bool:
-        try:
-            return self._command_version is not None and self._command_version(command) > version
-        except Exception:
-            return False  # a malformed command, which is left for `apply` to reject
-
     def _roll_back(self, index: LogIndex) -> None:
-        """Record that the command at `index` failed, and undo whatever it has changed."""
-        self._failures.append(index)
+        self._rolled_back_bytes += self.image_bytes
         self.state = self._image.state.decode()
         for data in self._redo_log:
             with suppress(Refused):
@@ -274,8 +155,6 @@ class Replica[S]:
             return str(done.value)
 
     def digest_steps(self) -> Steps[str]:
-        """Hash the state in steps, or return the cached digest. No command may be applied meanwhile. The
-        result is empty if the state cannot be hashed."""
         state = self.state
         try:
             digest = self._digest or (yield from digest_steps(state, self.defaultdicts))
@@ -290,9 +169,8 @@ class Replica[S]:
         return digest
 
     def adopt_outcomes(self, index: LogIndex) -> None:
-        """Adopt the vote's outcomes up to `index`, where the state has been confirmed as correct."""
         with self._lock:
-            self.outcomes = self.vote.outcomes.through(index).continued_by(self.outcomes)
+            super().adopt_outcomes(index)
 
     # Durability
 
@@ -318,8 +196,7 @@ class Replica[S]:
     def take_image(self) -> Image:
         """Return an image of the current state, or the last one if the state cannot be encoded."""
         with self._lock:
-            if self._is_interrupted:
-                raise StateMachineError("the state corresponds to no log index: a command was interrupted")
+            self._check_complete()
             if self._image.outcomes != self.outcomes:
                 self._refresh_image(self.outcomes)
             return self._image
@@ -340,37 +217,8 @@ class Replica[S]:
 
     # Replacing the state
 
-    def discard(self, rebuild: Rebuild) -> None:
-        """Durably record that the state must come from another member. Raises StorageError."""
-        self.rebuild = rebuild
-        self.files.write_rebuild(rebuild)
-
-    def discard_initial_state(self, *, is_new: bool) -> None:
-        """On a joined member without an image, wait for the cluster's state, since the cluster may have
-        started from a different initial state."""
-        if is_new and not self.applied_index:
-            self.discard(NEW_MEMBER)
-        elif self.files.image_error and self.rebuild is None:
-            self.rebuild = Rebuild(self.files.image_error)
-
-    def keep_initial_state(self) -> None:
-        """Undo `discard_initial_state`."""
+    def _save_initial_state(self) -> None:
         self.files.write_image(self._initial_image)
-        self.files.remove_rebuild()
-        self.rebuild = None
 
-    def check_snapshot(self, image: Image) -> None:
-        """Raise UpgradeRequired if this member cannot use a state that it has received."""
-        if image.version > self.version:
-            self.needed_version = image.version
-        self._require_version(image.version)
-
-    def back_up(self) -> None:
-        """Back up the state before it is replaced. Even a state that merely lags may be the last copy in
-        which a command had the correct effect. Blocks. Raises StorageError."""
-        if self.files.path and self.applied_index:
-            differs = self.rebuild is not None or self.suspect_index or self.history.disputers
-            try:
-                self.files.back_up(self.take_image(), "diverged" if differs else "replaced")
-            except OSError as error:
-                raise StorageError(f"state backup failed: {os_reason(error, self.files.path)}") from error
+    def _back_up(self) -> None:
+        self.files.back_up(self.take_image(), self.backup_kind)

@@ -310,7 +310,7 @@ class StateRequest(_message.Message):
     def __init__(self, index: _Optional[int] = ...) -> None: ...
 
 class StateReport(_message.Message):
-    __slots__ = ("applied_index", "digest_index", "digest", "next_digest_index", "vote", "has_state", "suspect_index", "version", "is_outdated", "is_copy", "matched", "knows_switch", "is_trusted")
+    __slots__ = ("applied_index", "digest_index", "digest", "next_digest_index", "vote", "has_state", "suspect_index", "version", "is_outdated", "is_copy", "matched", "knows_switch", "is_trusted", "is_idle")
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
     DIGEST_INDEX_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
@@ -324,6 +324,7 @@ class StateReport(_message.Message):
     MATCHED_FIELD_NUMBER: _ClassVar[int]
     KNOWS_SWITCH_FIELD_NUMBER: _ClassVar[int]
     IS_TRUSTED_FIELD_NUMBER: _ClassVar[int]
+    IS_IDLE_FIELD_NUMBER: _ClassVar[int]
     applied_index: int
     digest_index: int
     digest: str
@@ -337,7 +338,8 @@ class StateReport(_message.Message):
     matched: _containers.RepeatedScalarFieldContainer[int]
     knows_switch: bool
     is_trusted: bool
-    def __init__(self, applied_index: _Optional[int] = ..., digest_index: _Optional[int] = ..., digest: _Optional[str] = ..., next_digest_index: _Optional[int] = ..., vote: _Optional[_Iterable[int]] = ..., has_state: _Optional[bool] = ..., suspect_index: _Optional[int] = ..., version: _Optional[int] = ..., is_outdated: _Optional[bool] = ..., is_copy: _Optional[bool] = ..., matched: _Optional[_Iterable[int]] = ..., knows_switch: _Optional[bool] = ..., is_trusted: _Optional[bool] = ...) -> None: ...
+    is_idle: bool
+    def __init__(self, applied_index: _Optional[int] = ..., digest_index: _Optional[int] = ..., digest: _Optional[str] = ..., next_digest_index: _Optional[int] = ..., vote: _Optional[_Iterable[int]] = ..., has_state: _Optional[bool] = ..., suspect_index: _Optional[int] = ..., version: _Optional[int] = ..., is_outdated: _Optional[bool] = ..., is_copy: _Optional[bool] = ..., matched: _Optional[_Iterable[int]] = ..., knows_switch: _Optional[bool] = ..., is_trusted: _Optional[bool] = ..., is_idle: _Optional[bool] = ...) -> None: ...
 
 class TimeoutNow(_message.Message):
     __slots__ = ("reason",)

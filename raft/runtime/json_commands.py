@@ -14,6 +14,7 @@ COMMAND_DEPTH_MAX: Final = 100
 a command that another cannot decode."""
 
 _TOO_DEEP: Final = f"the command is nested deeper than {COMMAND_DEPTH_MAX} levels"
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
 _STRING_OR_BRACKET: Final = re.compile(rb'"(?:[^"\\]|\\.)*"|[][{}]', re.DOTALL)
 
 
@@ -25,7 +26,7 @@ def encode_command(command: object) -> bytes:
     if not isinstance(command, list | tuple | dict):
         raise TypeError(f"a command is bytes, a list or a dict, not {type(command).__name__}")
     try:
-        data = json.dumps(command, separators=(",", ":")).encode()
+        data = _ENCODER.encode(command).encode()
     except RecursionError:
         raise ValueError(_TOO_DEEP) from None
     if _is_too_deep(data):
@@ -46,7 +47,7 @@ def decode_command(data: bytes) -> Any:
 
 
 def _is_too_deep(data: bytes) -> bool:
-    if data.count(b"[") + data.count(b"{") <= COMMAND_DEPTH_MAX:
+    if len(data) <= COMMAND_DEPTH_MAX or data.count(b"[") + data.count(b"{") <= COMMAND_DEPTH_MAX:
         return False
     depth = 0
     for token in _STRING_OR_BRACKET.findall(data):

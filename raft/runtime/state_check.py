@@ -1,4 +1,4 @@
-"""The interface for state machines whose members compare their states, as those of raft.json_machine do.
+"""The interface for state machines whose members compare their states, as the ready-made ones do.
 
 Raft ensures that all members apply the same commands, but not that the commands have the same effect
 everywhere. A state machine that verifies this supplies a StateCheck, which can take a diverged member out of
@@ -59,6 +59,9 @@ class StateCheck(Plugin):
 class CheckedMachine(ABC):
     """A state machine that supplies its own StateCheck. Its callers wait until other members have applied
     their commands."""
+
+    remembers_proposals = False
+    """Whether it applies a command with a proposal id only once (raft/common/proposal_ids.py)."""
 
     @abstractmethod
     def make_check(self, components: Components) -> StateCheck:

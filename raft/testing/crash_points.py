@@ -14,7 +14,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Final
 
-from raft.json_machine.machine import JsonMachine
+from raft.replicas.machine import ReadyMadeMachine
 from raft.runtime.state_machine import StateMachine, finish_write
 from raft.testing.checkers.invariants import Violation
 from raft.testing.reference import Digest, Factory, apply_entry, make_machine, state_of
@@ -102,8 +102,8 @@ def _record(factory: Factory, log: Sequence[Applied], directory: Path) -> dict[_
     directory.mkdir()
     recorder = _Recorder(directory)
     with closing(make_machine(factory, directory)) as machine:
-        # A JsonMachine's files are not written by user code. An active profiler could not be restored.
-        if type(machine) is JsonMachine or sys.getprofile() is not None:
+        # No user code writes a ready-made machine's files. An active profiler could not be restored.
+        if ReadyMadeMachine in type(machine).__bases__ or sys.getprofile() is not None:
             return {}
         sys.setprofile(recorder)
         try:

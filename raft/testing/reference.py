@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.core.types import LogIndex, Term
-from raft.json_machine.machine import JsonMachine
+from raft.replicas.machine import ReadyMadeMachine
 from raft.runtime.state_machine import Command, StateMachine, use_directory
 from raft.testing.checkers.invariants import Violation
 
@@ -63,7 +63,7 @@ def state_of(machine: StateMachine, digest: Digest | None) -> object:
     """Return the digest of the machine's state, or None if there is no digest."""
     if digest is not None:
         return digest(machine)
-    return machine.digest() if isinstance(machine, JsonMachine) else None
+    return machine.digest() if isinstance(machine, ReadyMadeMachine) else None
 
 
 def deep_copy(value: object) -> object:

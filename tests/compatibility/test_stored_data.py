@@ -26,6 +26,7 @@ from tests.compatibility.scenarios import (
     LENDING,
     PACKED,
     REDELIVERIES,
+    ROWS,
     SCENARIOS,
     SCHEDULES,
     SESSIONS,
@@ -41,6 +42,7 @@ from tests.compatibility.scenarios import (
     grpc_steps,
     packed,
     redeliveries,
+    rows,
     sessions,
     store,
     transactions,
@@ -217,6 +219,14 @@ async def test_large_values_keep_their_history(release: Release, source: str, tm
 async def test_a_json_machine_has_the_same_state_and_digest(release: Release, tmp_path: Path) -> None:
     expected = LENDING.unpack(release, tmp_path)
     assert await embedded.run_program("finish", tmp_path) == expected
+
+
+@pytest.mark.parametrize("release", [*ROWS.releases, None], ids=str)
+async def test_a_row_machine_has_the_same_rows_and_outcomes(release: Release | None, tmp_path: Path) -> None:
+    """None stands for this checkout."""
+    expected = ROWS.unpack(release, tmp_path) if release else await rows.create(tmp_path)
+    assert rows.answers(tmp_path) == expected
+    assert expected[2:] == ["[False, True, True]", "(3, 'stored')"]
 
 
 @pytest.mark.slow

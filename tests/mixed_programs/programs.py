@@ -42,9 +42,24 @@ def command_version(command: list) -> int:
     return 2 if command[0] == "new" else 1
 
 
-def machine(program, *, has_version: bool) -> raft.JsonMachine:
-    if not has_version:
-        return raft.JsonMachine(program, [])
-    if program in (upgraded, lenient):
-        return raft.JsonMachine(program, [], version=2, command_version=command_version)
-    return raft.JsonMachine(program, [], version=1)
+class RowList:
+    """The list of numbers, with a row for each."""
+
+    def __init__(self, rows: raft.Rows) -> None:
+        self._rows = rows
+
+    def append(self, number: int) -> None:
+        self._rows[f"{len(self._rows):06}"] = number
+
+
+def machine(program, *, has_version: bool, has_rows: bool) -> raft.JsonMachine | raft.RowMachine:
+    options = {"version": 1} if has_version else {}
+    if has_version and program in (upgraded, lenient):
+        options = {"version": 2, "command_version": command_version}
+    if has_rows:
+        return raft.RowMachine(lambda rows, command: program(RowList(rows), command), **options)
+    return raft.JsonMachine(program, [], **options)
+
+
+def numbers_of(machine: raft.JsonMachine | raft.RowMachine) -> list:
+    return list(machine.state.values() if isinstance(machine, raft.RowMachine) else machine.state)

@@ -69,6 +69,7 @@ class Disk:
 class Simulation(Cluster):
     canary_share = 0.5
     fault_count = 12
+    has_rows = False
 
     def __init__(self, seed: int, path: Path) -> None:
         self.random = random = Random(seed)
@@ -120,7 +121,9 @@ class Simulation(Cluster):
         await self.start(LEARNER_ID)
 
     async def start(self, node_id: int) -> raft.Node:
-        machine = programs.machine(self.programs[node_id], has_version=self.has_version)
+        machine = programs.machine(
+            self.programs[node_id], has_version=self.has_version, has_rows=self.has_rows
+        )
         self._was_learner_idle |= self.programs[node_id] is programs.idle
         disk = self._disks[node_id] = Disk(self.random)
         node = await raft.Node.start(
@@ -155,8 +158,7 @@ class Simulation(Cluster):
     async def _write(self, node_id: int) -> None:
         number = next(self._numbers)
         try:
-            command = [self.random.choice(programs.KINDS), number]
-            await self.nodes[node_id].propose(command, timeout_s=CALL_TIMEOUT_S)
+            await self._propose(node_id, [self.random.choice(programs.KINDS), number])
         except (raft.RaftError, KeyError) as error:
             self._note_error(node_id, error)
             if getattr(error, "applied", "no") == "no":
@@ -164,6 +166,9 @@ class Simulation(Cluster):
         else:
             self.counts["acknowledged"] += 1
             self.ledger.acknowledged.add(number)
+
+    async def _propose(self, node_id: int, command: list) -> None:
+        await self.nodes[node_id].propose(command, timeout_s=CALL_TIMEOUT_S)
 
     async def _read(self, node_id: int, timeout_s: float = CALL_TIMEOUT_S) -> list | None:
         ledger, machine = self.ledger.copy(), self.machines[node_id]
@@ -174,8 +179,8 @@ class Simulation(Cluster):
             return None
         if node_id != LEARNER_ID or not self._was_learner_idle:  # only a digest shows that nothing was done
             self.counts["reads"] += 1
-            ledger.check(machine.state, node_id)
-        return list(machine.state)
+            ledger.check(programs.numbers_of(machine), node_id)
+        return programs.numbers_of(machine)
 
     def _note_error(self, node_id: int, error: Exception) -> None:
         self.counts[type(error).__name__] += 1
@@ -234,7 +239,10 @@ class Simulation(Cluster):
             if "so it is kept" in node.status().state_problem:
                 self.counts["operator_choices"] += 1
                 await self._end(node_id)
-                (self.directory / f"n{node_id}/state/state.json").unlink()
+                name = "rows" if self.has_rows else "state.json"
+                (self.directory / f"n{node_id}/state" / name).rename(
+                    self.directory / f"{next(self._numbers)}"
+                )
                 await self.start(node_id)
 
     def _voters(self) -> list[int]:

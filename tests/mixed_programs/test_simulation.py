@@ -7,11 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from raft.json_machine import comparison, votes
-from raft.json_machine.digest_history import DigestHistory
-from raft.json_machine.files import Files
-from raft.json_machine.votes import Vote
+from raft.replicas import comparison, votes
+from raft.replicas.digest_history import DigestHistory
+from raft.replicas.files import Files
+from raft.replicas.votes import Vote
 from tests.mixed_programs.ledger import Violation
+from tests.mixed_programs.rows import RowSimulation
 from tests.mixed_programs.silent_canary import SilentCanary
 from tests.mixed_programs.simulation import Simulation
 
@@ -28,6 +29,12 @@ def run(seeds: range, path: Path, simulation: type[Simulation] = Simulation) -> 
 def test_what_callers_were_told_stands(tmp_path: Path, seeds: range) -> None:
     counts = run(seeds, tmp_path)
     assert all(counts[name] for name in ("acknowledged", "Refused", "StateDiverged", "states_set_aside"))
+
+
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 32), marks=pytest.mark.slow)], ids=str)
+def test_it_also_stands_with_rows_and_repeated_proposals(tmp_path: Path, seeds: range) -> None:
+    counts = run(seeds, tmp_path, RowSimulation)
+    assert all(counts[name] for name in ("acknowledged", "Refused", "repeated", "snapshots"))
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ from quorumlog_cli.cluster.record import Settings
 from quorumlog_cli.ui import saga
 from quorumlog_cli.ui.sampler import Sampler
 from quorumlog_cli.ui.scenario import Scenario
-from tests.cli.ui.running import IS_BUSY, START_S_MAX, open_view, running_view, step, text_of
+from tests.cli.ui.running import IS_BUSY, START_S_MAX, open_view, running_view, step
 from tests.support.browser import Browser
 from tests.support.cluster.script import Script
 

@@ -16,6 +16,7 @@ from tests.compatibility.scenarios import (
     journals,
     packed,
     redeliveries,
+    rows,
     services,
     sessions,
     store,
@@ -55,6 +56,7 @@ FINGERPRINTS = Scenario("fingerprints", fingerprints.create, since("0.8.0"))
 CHECKED = Scenario("checked", checked.create, since("0.8.0"))
 REDELIVERIES = Scenario("redeliveries", redeliveries.create, since("0.9.0"))
 GRPC_STEPS = Scenario("grpc_steps", grpc_steps.create, since("0.10.0"))
+ROWS = Scenario("rows", rows.create, since("0.14.0"))
 JOURNALS = Scenario("journals", journals.create, since("0.4.0"))
 
 
@@ -92,6 +94,7 @@ SCENARIOS = (
     CHECKED,
     REDELIVERIES,
     GRPC_STEPS,
+    ROWS,
     JOURNALS,
     SCHEDULES,
     DOCUMENTS,

@@ -10,10 +10,11 @@ from zlib import crc32
 import pytest
 
 import raft
-from raft.json_machine.encoding import encode_state
-from raft.json_machine.files import Files, Image, Rebuild
-from raft.json_machine.outcomes import Outcomes
-from raft.json_machine.votes import Vote
+from raft.json_machine.images import Image, ImageFiles
+from raft.replicas.encoding import encode_state
+from raft.replicas.files import Rebuild
+from raft.replicas.outcomes import Outcomes
+from raft.replicas.votes import Vote
 from raft.storage.errors import FormatTooNew
 from tests.raft.runtime.job_cluster import Jobs, old
 from tests.raft.runtime.virtual_cluster import VirtualJobs
@@ -49,7 +50,7 @@ def test_no_wrong_bit_gives_another_image(state: list) -> None:
 
 @DAMAGES
 def test_lost_failures_are_taken_from_the_image_or_fail_the_start(tmp_path: Path, damage) -> None:
-    files, vote = Files(str(tmp_path)), Vote(Outcomes(9, failures=(5,)), 8)
+    files, vote = ImageFiles(str(tmp_path)), Vote(Outcomes(9, failures=(5,)), 8)
     files.write_vote(vote, syncs=False)
     damage(tmp_path / "failures.json")
     assert files.read_vote(vote.outcomes.through(5)) == (vote, True)
@@ -95,7 +96,7 @@ def test_a_member_that_has_joined_does_not_fall_back_on_its_own_initial_state(tm
 
 @pytest.mark.parametrize("rebuild", ["deleted by the operator", "pending", "finished"])
 def test_only_the_choice_of_a_diverged_state_forgets_the_vote(tmp_path: Path, rebuild: str) -> None:
-    files = Files(str(tmp_path))
+    files = ImageFiles(str(tmp_path))
     files.write_rebuild(Rebuild("it differs", 7))
     files.write_vote(Vote(Outcomes(9, failures=(5,)), 8), syncs=False)
     (tmp_path / "failures.json").unlink()

@@ -11,10 +11,10 @@ import pytest
 
 import raft
 from raft.core.messages import StateReport
-from raft.json_machine import comparison
-from raft.json_machine.digest_history import DigestHistory
-from raft.json_machine.outcomes import Outcomes
-from raft.json_machine.votes import Vote, copy_unanimous, reconcile
+from raft.replicas import comparison
+from raft.replicas.digest_history import DigestHistory
+from raft.replicas.outcomes import Outcomes
+from raft.replicas.votes import Vote, copy_unanimous, reconcile
 from raft.runtime.membership.joining import catch_up, membership_barrier
 from tests.raft.runtime.job_cluster import Jobs, new, old
 from tests.raft.runtime.virtual_cluster import VirtualJobs

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from raft import Command, JsonMachine, Membership
-from raft.json_machine.encoding import encode_state
-from raft.json_machine.files import BACKUPS_MAX, Files, Image
-from raft.json_machine.outcomes import FAILURES_PER_TRIM, LISTED_FAILURES_MAX, Match, Outcomes
-from raft.json_machine.votes import Electorate, Vote, count_votes, follow_decisions
+from raft.json_machine.images import BACKUPS_MAX, Image, ImageFiles
+from raft.replicas.encoding import encode_state
+from raft.replicas.outcomes import FAILURES_PER_TRIM, LISTED_FAILURES_MAX, Match, Outcomes
+from raft.replicas.votes import Electorate, Vote, count_votes, follow_decisions
 
 
 def record(last_index: int, *failures: int, origin: int = 0) -> Outcomes:
@@ -92,7 +92,7 @@ def test_new_voters_do_not_decide_again_what_the_former_ones_may_have_decided() 
 
 def test_a_replay_is_not_saved_before_it_can_be_compared_with_the_vote(tmp_path: Path) -> None:
     many = range(2, 2 + LISTED_FAILURES_MAX + FAILURES_PER_TRIM)
-    Files(str(tmp_path)).write_vote(Vote(record(many[-1], *many)), syncs=False)
+    ImageFiles(str(tmp_path)).write_vote(Vote(record(many[-1], *many)), syncs=False)
     machine = JsonMachine(lambda state, command: state[0], [])
     machine.use_directory(str(tmp_path))
     machine.apply([Command(1, 1, b"[]")], 1)
@@ -100,7 +100,7 @@ def test_a_replay_is_not_saved_before_it_can_be_compared_with_the_vote(tmp_path:
 
 
 def test_a_vote_is_saved_and_a_stale_index_is_not_believed(tmp_path: Path) -> None:
-    files, voted = Files(str(tmp_path)), tmp_path / "voted"
+    files, voted = ImageFiles(str(tmp_path)), tmp_path / "voted"
     assert files.read_vote(Outcomes()) == (Vote(), False)
     for vote in (Vote(record(4, 2), 1), Vote(record(9, 2), 4)):
         files.write_vote(vote, syncs=False)
@@ -113,7 +113,7 @@ def test_a_vote_is_saved_and_a_stale_index_is_not_believed(tmp_path: Path) -> No
 
 
 def test_the_number_of_states_that_are_set_aside_is_limited(tmp_path: Path) -> None:
-    files = Files(str(tmp_path))
+    files = ImageFiles(str(tmp_path))
     for index in range(1, BACKUPS_MAX + 3):
         files.back_up(Image(record(index), encode_state([index])))
     assert len(list(tmp_path.iterdir())) == BACKUPS_MAX

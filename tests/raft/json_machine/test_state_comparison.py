@@ -10,9 +10,9 @@ import pytest
 
 import raft
 from raft.core.messages import StateReport
-from raft.json_machine.encoding import encode_state
-from raft.json_machine.files import Image
-from raft.json_machine.outcomes import Outcomes
+from raft.json_machine.images import Image
+from raft.replicas.encoding import encode_state
+from raft.replicas.outcomes import Outcomes
 from tests.raft.runtime.job_cluster import Jobs, new, old
 from tests.raft.runtime.virtual_cluster import VirtualJobs
 from tests.support.raft.cluster import until

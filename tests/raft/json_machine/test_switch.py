@@ -10,8 +10,8 @@ import pytest
 
 import raft
 from raft.core.messages import RequestVote, StateReport
-from raft.json_machine.comparison import Comparison
-from raft.json_machine.switch import Switch
+from raft.replicas.comparison import Comparison
+from raft.replicas.switch import Switch
 from raft.runtime.proposals.order import CallOrder
 from tests.raft.runtime.virtual_cluster import VirtualJobs
 from tests.support.raft.cluster import until

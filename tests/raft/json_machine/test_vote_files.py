@@ -6,9 +6,9 @@ from contextlib import closing
 
 import pytest
 
-from raft.json_machine.outcomes import LISTED_FAILURES_MAX, Outcomes
-from raft.json_machine.vote_files import SECTOR_BYTES, VoteFiles
-from raft.json_machine.votes import Vote
+from raft.replicas.outcomes import LISTED_FAILURES_MAX, Outcomes
+from raft.replicas.vote_files import SECTOR_BYTES, VoteFiles
+from raft.replicas.votes import Vote
 from raft.storage.disk import OsDisk
 from raft.storage.json_file import read_json
 

@@ -81,8 +81,8 @@ async def test_the_job_queue_survives(tmp_path: Path) -> None:
     one, two, three = (Terminal(str(tmp_path / f"{i}"), str(i), *addresses) for i in (1, 2, 3))
     async with one, three:
         async with two:
-            assert await one.type("add mow the lawn") == "1 waiting"
-            assert await two.type("add wash up") == "2 waiting"
+            assert await one.type("add mow the lawn") == "added job 1"
+            assert await two.type("add wash up") == "added job 2"
         assert await three.type("take") == "mow the lawn"
         async with Terminal(str(tmp_path / "2")) as again:
             assert await again.type("take") == "wash up"
@@ -103,7 +103,7 @@ def test_the_page_names_only_what_exists() -> None:
     for name in set(re.findall(r"\bnode\.([a-z_]+)\(", PAGE + REFERENCE)):
         assert hasattr(raft.Node, name), name
     errors = re.findall(r"^\| `(\w+)` \| (yes|no|unknown) \| (yes|no) \|", REFERENCE, re.M)
-    assert len(errors) == 14
+    assert len(errors) == 15
     for name, applied, retryable in errors:
         error = getattr(raft, name)
         assert (error.applied, error.retryable) == (applied, retryable == "yes"), name

@@ -123,6 +123,7 @@ MESSAGES = st.one_of(
         matched=st.tuples(IDS),
         knows_switch=st.booleans(),
         is_trusted=st.booleans(),
+        is_idle=st.booleans(),
     ),
     st.builds(m.TimeoutNow, **ENVELOPE),
     st.builds(

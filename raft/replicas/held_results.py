@@ -7,9 +7,16 @@ from typing import Any, NamedTuple
 
 from raft.core.errors import OutcomeUnknown, Refused
 from raft.core.types import LogIndex, Term
-from raft.json_machine.replica import Replica
+from raft.replicas.replica import Replica
 from raft.runtime.proposals.table import Proposals
 from raft.runtime.state_machine import Command
+
+
+class Repetition(NamedTuple):
+    """The result of a repeated proposal: that of its first application. The repetition itself counts as
+    failed, since it has no effect. Its result comes from the state, so it holds only if that is confirmed."""
+
+    result: object
 
 
 class _HeldResult(NamedTuple):
@@ -42,10 +49,13 @@ class HeldResults:
         while self._held:
             sequence, result, command, failed_here = self._held[0]
             has_failed = outcomes.has_failed(command.index) if outcomes.covers(command.index) else failed_here
-            if command.index > (decided_index if has_failed else confirmed_index):
+            needs_state = not has_failed or type(result) is Repetition
+            if command.index > (confirmed_index if needs_state else decided_index):
                 break
             self._held.popleft()
-            if has_failed and not failed_here:
+            if type(result) is Repetition:
+                result = result.result
+            elif has_failed and not failed_here:
                 result = Refused("the command failed at other voters, which run a different program")
             elif failed_here and not has_failed:
                 result = OutcomeUnknown(

@@ -11,8 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raft.core.types import LogIndex
-from raft.json_machine.digest import Steps
-from raft.json_machine.replica import Replica
+from raft.replicas.replica import Replica, Steps
 from raft.runtime.applier import Applier
 
 INTERVAL_PERIODS_MIN: Final = 3

@@ -19,7 +19,7 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from raft.core.types import LogIndex, Membership, NodeId
-from raft.json_machine.outcomes import Outcomes
+from raft.replicas.outcomes import Outcomes
 
 
 class Vote(NamedTuple):

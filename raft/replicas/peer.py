@@ -9,9 +9,9 @@ from raft.common.origin import VERSION_MAX
 from raft.core.errors import ProposalDropped
 from raft.core.messages import StateReport
 from raft.core.types import Membership, NodeId
-from raft.json_machine.digest_history import DigestHistory
-from raft.json_machine.outcomes import Outcomes
-from raft.json_machine.votes import Vote
+from raft.replicas.digest_history import DigestHistory
+from raft.replicas.outcomes import Outcomes
+from raft.replicas.votes import Vote
 
 
 class Peer(NamedTuple):
@@ -23,7 +23,7 @@ class Peer(NamedTuple):
 
     @property
     def votes(self) -> bool:
-        """False for a member whose state machine is not a JsonMachine."""
+        """False for a member whose state machine is not a ready-made one."""
         return bool(self.report.vote)
 
     @property
@@ -75,5 +75,5 @@ def version_error() -> ProposalDropped:
     """Return the error for a learner's command that no majority of the voters can apply."""
     return ProposalDropped(
         "this member is a learner, and the command is too new for the voters, so it was not proposed. "
-        "What to do: upgrade the voters, or pass command_version to the JsonMachine if they know the command"
+        "What to do: upgrade the voters, or pass command_version to the machine if they know the command"
     )

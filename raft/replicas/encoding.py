@@ -1,4 +1,4 @@
-"""Encodes the state of a JsonMachine, preserving its types and shared references across restarts.
+"""Encodes a state or a row, preserving its types and shared references across restarts.
 
 A state that survives a round trip through JSON is stored as plain JSON, which is fast. Any other state
 is *tagged*: each value except JSON's scalars becomes `[type, *contents]`.
@@ -16,10 +16,9 @@ from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from fractions import Fraction
 from itertools import chain
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 from uuid import UUID
 
-from raft.json_machine.defaultdicts import Defaultdicts
 from raft.runtime.applier import StateMachineError
 
 TAGGED_DEPTH_MAX: Final = 200
@@ -54,13 +53,19 @@ class UnsupportedState(StateMachineError):
     """The state contains something that cannot be saved."""
 
 
+class Defaultdicts(Protocol):
+    """Tells the items of a defaultdict from those that readers have added (json_machine/defaultdicts.py)."""
+
+    def items_of(self, mapping: defaultdict[Any, Any]) -> Iterator[tuple[Any, Any]]: ...
+
+
 class Encoded(NamedTuple):
     text: bytes
     is_tagged: bool
 
     def decode(self) -> Any:
         content = json.loads(self.text)
-        return _untag(content, []) if self.is_tagged else content
+        return untag(content, []) if self.is_tagged else content
 
 
 def encode_state(state: object, defaultdicts: Defaultdicts | None = None) -> Encoded:
@@ -69,8 +74,8 @@ def encode_state(state: object, defaultdicts: Defaultdicts | None = None) -> Enc
         try:
             return Encoded(dump(state), is_tagged=False)
         except ValueError, RecursionError:
-            pass  # `_tag` can encode a huge integer, and reports excessive nesting
-    return Encoded(dump(_tag(state, {}, 0, defaultdicts)), is_tagged=True)
+            pass  # `tag` can encode a huge integer, and reports excessive nesting
+    return Encoded(dump(tag(state, {}, 0, defaultdicts)), is_tagged=True)
 
 
 def dump(content: object) -> bytes:
@@ -98,7 +103,8 @@ def _is_plain(state: object) -> bool:
     return True
 
 
-def _tag(value: Any, numbers: dict[int, int], depth: int, defaultdicts: Defaultdicts | None) -> object:
+def tag(value: Any, numbers: dict[int, int], depth: int, defaultdicts: Defaultdicts | None) -> object:
+    """Return the tagged form of a value, and number its mutable containers by id. Raises UnsupportedState."""
     kind = type(value)
     if kind not in CONTAINERS:
         return tag_value(value)
@@ -108,7 +114,7 @@ def _tag(value: Any, numbers: dict[int, int], depth: int, defaultdicts: Defaultd
             return ["ref", numbers[id(value)]]
         numbers[id(value)] = len(numbers)
     contents = [
-        member if type(member) is str else _tag(member, numbers, depth + 1, defaultdicts)
+        member if type(member) is str else tag(member, numbers, depth + 1, defaultdicts)
         for member in members_of(value, defaultdicts)
     ]
     if kind in SETS:
@@ -145,7 +151,7 @@ def members_of(container: Any, defaultdicts: Defaultdicts | None) -> Iterator[An
 
 def set_order(member: object) -> str:
     """The sort key for set members. Raises UnsupportedState."""
-    return ascii(member if type(member) is str else _tag(member, {}, 0, None))
+    return ascii(member if type(member) is str else tag(member, {}, 0, None))
 
 
 def check_depth(depth: int) -> None:
@@ -153,7 +159,8 @@ def check_depth(depth: int) -> None:
         raise UnsupportedState(f"the state is nested deeper than {TAGGED_DEPTH_MAX} levels")
 
 
-def _untag(tagged: Any, containers: list[Any]) -> Any:
+def untag(tagged: Any, containers: list[Any]) -> Any:
+    """Invert `tag`."""
     if type(tagged) is not list:
         return tagged
     name, *contents = tagged
@@ -163,12 +170,12 @@ def _untag(tagged: Any, containers: list[Any]) -> Any:
     if kind in _VALUES:
         return _VALUES[kind][1](contents[0])
     if kind in _FROZEN:
-        return kind([_untag(item, containers) for item in contents])
+        return kind([untag(item, containers) for item in contents])
     value = deque(maxlen=contents.pop()) if kind is deque else kind()
     if isinstance(value, defaultdict):
         value.default_factory = _TYPES.get(contents.pop())
     containers.append(value)  # register it first, since its members may refer to it
-    members = [_untag(item, containers) for item in contents]
+    members = [untag(item, containers) for item in contents]
     if kind in _MAPPINGS:
         for key, member in zip(members[::2], members[1::2], strict=True):
             value[key] = member

@@ -1,4 +1,5 @@
 """Proposes the SWITCH entry, a feature gate after which refused commands are rolled back (ADR 0041).
+It concerns only a JsonMachine: a RowMachine always rolls them back.
 
 Before the SWITCH entry, changes made by a refused command are kept. This lets stored logs replay as before,
 and keeps the cluster consistent with members of 0.12.0, which never rolled back a refusal. The

@@ -30,8 +30,8 @@ from zlib import crc32
 
 from raft.core.errors import StorageError
 from raft.core.types import LogIndex
-from raft.json_machine.outcomes import Outcomes
-from raft.json_machine.votes import Vote
+from raft.replicas.outcomes import Outcomes
+from raft.replicas.votes import Vote
 from raft.storage.disk import File, OsDisk, replace_file
 from raft.storage.errors import CorruptIdentity, os_reason
 from raft.storage.json_file import JSON_FORMAT_VERSION, parse_json, read_json
@@ -135,6 +135,13 @@ class VoteFiles:
                 if data == _pack_voted(last_index, decided_index, crc32(json.dumps(failures).encode())):
                     return Vote(Outcomes.decode(failures, last_index), decided_index)
         return None
+
+    def is_quick(self, vote: Vote) -> bool:
+        """Whether `write` only overwrites a few bytes of an open file, since the vote has no new failure."""
+        if self._text is None:
+            return False
+        saved = self._text.outcomes
+        return len(vote.outcomes.failures) == len(saved.failures) and vote.outcomes.extends(saved)
 
     def write(self, vote: Vote, *, syncs: bool) -> None:
         """Save a vote. Failures are always synced. Unless `syncs`, later successes survive a process crash

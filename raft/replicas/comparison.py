@@ -1,9 +1,10 @@
-"""Compares the states of JsonMachine members, and takes a diverged member out of service (ADR 0041).
+"""Compares the members' states, and takes a diverged member out of service (ADR 0041).
 
 Members exchange *votes*, their records of which commands failed (votes.py), and digests of their states. Each
 StateReport is self-contained, so losing one is harmless. Members send their votes to the leader immediately,
-and the leader broadcasts its vote and the decisions. Each member also broadcasts its report on every tick in
-which it changes, and once per election timeout. A member judges only its own state:
+and the leader sends its vote and the decisions to the members at which somebody waits. Each member also
+broadcasts its report on every tick in which it changes, and once per election timeout. A member judges only
+its own state:
 
     serving --an outcome contradicts a decision--> suspect ---its digest is a sound voter's--> serving
        |                                              '--it is not, and is overruled--> diverged
@@ -38,17 +39,19 @@ from raft.core.messages import Message, StateReport, StateRequest
 from raft.core.placement import LeaderReason
 from raft.core.ready import Role
 from raft.core.types import LogIndex, NodeId
-from raft.json_machine.digest_history import DigestHistory, overrules
-from raft.json_machine.digest_rounds import DigestRounds
-from raft.json_machine.files import Rebuild
-from raft.json_machine.held_results import HeldResults
-from raft.json_machine.outcomes import Outcomes
-from raft.json_machine.peer import Peer, VoterVersions, decode_vote, version_error
-from raft.json_machine.replica import NEW_MEMBER, Replica
-from raft.json_machine.switch import Switch
-from raft.json_machine.votes import Electorate, Vote, copy_unanimous, follow_decisions, reconcile
+from raft.replicas.digest_history import DigestHistory, overrules
+from raft.replicas.digest_rounds import DigestRounds
+from raft.replicas.files import Rebuild
+from raft.replicas.held_results import HeldResults
+from raft.replicas.outcomes import Outcomes
+from raft.replicas.peer import Peer, VoterVersions, decode_vote, version_error
+from raft.replicas.replica import NEW_MEMBER, Replica
+from raft.replicas.switch import Switch
+from raft.replicas.votes import Electorate, Vote, copy_unanimous, follow_decisions, reconcile
+from raft.runtime.committed import CommittedCommand
 from raft.runtime.components import Components
 from raft.runtime.state_check import StateCheck
+from raft.runtime.state_machine import Command
 from raft.runtime.worker import run_in
 
 logger = logging.getLogger(__name__)
@@ -62,6 +65,9 @@ HANDOVER_PERIODS: Final = 10
 CHANGE_PERIODS_MAX: Final = 10
 """How long the former voters may still be needed for a decision after a membership change."""
 
+UNDECIDED_PERIODS_MAX: Final = 3
+"""How long readers of the log wait for the voters' decision on a command."""
+
 SUSPECT_PERIODS_MAX: Final = 60
 """A state that could not be compared for this long counts as diverged."""
 
@@ -71,7 +77,7 @@ backoff resets once a rebuilt state has lasted this long."""
 
 CONFLICT_ADVICE: Final = (
     "What to do: start the voters that are down. If that does not settle it, decide which state is right. "
-    "Stop each member that is wrong, move its state/state.json away, and start it with the right program; "
+    "Stop each member that is wrong, move its state/{} away, and start it with the right program; "
     "or remove it"
 )
 
@@ -93,6 +99,7 @@ class Comparison(StateCheck):
         super().__init__(parts, snapshots)
         parts.closing.add(replica.files.close)  # `_save_vote` keeps its files open
         self._replica = replica
+        self._advice = CONFLICT_ADVICE.format(replica.files.state_name)
         self._core = parts.core.view
         self._applier = applier = components.applier
         self._snapshots = snapshots
@@ -128,7 +135,10 @@ class Comparison(StateCheck):
         if not (replica.applied_index or snapshots.is_lost):
             replica.history = replica.history._replace(is_copy=False)
         self._last_reported: object = None
-        self._progress: object = None
+        self._progress: tuple[object, LogIndex] = (None, 0)
+        """What was last sent between ticks: the saved vote with the suspect index, and the decided index."""
+        self._idle_ticks = 0
+        """The tick from which this member is idle, unless somebody waits for a decision again."""
         self._has_input = True
         self._counted_index: LogIndex = 0
         self._saved_vote = self._synced_vote = (
@@ -146,6 +156,12 @@ class Comparison(StateCheck):
         if not replica.has_complete_vote:
             replica.unrecorded_index = parts.log.last_index
         applier.version = replica.version
+        applier.apply_some, applier.is_flush_behind = replica.apply_some, replica.is_flush_behind
+        self._committed = components.committed
+        self._committed.describe = self._describe
+        self._committed.limit_to(0)
+        self._undecided_ticks = 0
+        """How long applied commands have been waiting without any being confirmed."""
         self._reads.limit_to(0)
         snapshots.donors = self._donors
         proposals.command_version = self.version_of
@@ -162,14 +178,16 @@ class Comparison(StateCheck):
             return str(self.refusal())
         if self._replica.rebuild is not None:
             return f"waiting for another member's state: {self._replica.rebuild.reason}"
-        if self._snapshots.is_lost and self._replica.files.image_error:
-            return f"waiting for another member's state: {self._replica.files.image_error}"
+        if self._snapshots.is_lost and self._replica.files.state_error:
+            return f"waiting for another member's state: {self._replica.files.state_error}"
         # While the digests of a round are arriving, a dispute may be about to end.
         dispute = self._dispute if self._dispute_ticks > self._period_ticks else None
         return self._deadlock or dispute or self._replica.save_error
 
     def on_tick(self) -> None:
+        self._replica.check_storage()
         self._ticks += 1
+        self._undecided_ticks += 1
         self._tick_event.set()
         replica, is_lost = self._replica, self._snapshots.is_lost
         is_periodic = self._ticks % self._period_ticks == 0
@@ -196,7 +214,7 @@ class Comparison(StateCheck):
         self._update_refusal()
         connected = self._parts.transport.connected()
         state = (is_lost, self._needed_version, self._digests.last, replica.history)
-        current = (self._saved_vote, self.confirmed_index, self._progress, state, connected)
+        current = (self.confirmed_index, self._progress, state, connected)
         if current != self._last_reported or is_periodic or self._is_new:
             self._last_reported = current
             self._send(connected)
@@ -223,6 +241,8 @@ class Comparison(StateCheck):
             # Compare soon: a state from a snapshot is no evidence until its digest has been compared.
             self._digests.is_urgent = True
         self._has_input = True
+        if self._core.role is Role.LEADER and before and before.report.is_idle and not report.is_idle:
+            self._send([report.sender])
         if report.next_digest_index and not self._snapshots.is_lost:
             self._digests.request(report.next_digest_index)
 
@@ -230,6 +250,8 @@ class Comparison(StateCheck):
         """Act on the reports that were received and the commands that were applied in this turn."""
         if self._has_input or self._counted_index != self._replica.applied_index:
             self._count_votes()
+        if len(self._proposals) or len(self._reads) or self._committed.is_awaited:
+            self._await_decisions()
         if self._digests.has_work:
             self._digests.work()
             self._wake()
@@ -301,6 +323,7 @@ class Comparison(StateCheck):
             matched=tuple(sorted(replica.history.matched)),
             knows_switch=True,
             is_trusted=self._is_trusted,
+            is_idle=self._ticks >= self._idle_ticks,
         )
 
     def _expire_peers(self) -> None:
@@ -361,25 +384,47 @@ class Comparison(StateCheck):
         )
         if cannot_apply and self._is_voter:
             vote = self._copy_votes(vote, votes)
-        saved = {node_id: other.outcomes for node_id, other in votes.items()} | {
-            core.node_id: self._saved_vote
-        }
-        replica.vote = vote = electorate.count(vote, saved, assenting)
+            self._await_decisions()
+        replica.vote = vote
         self._save_vote()
+        saved = {node_id: other.outcomes for node_id, other in votes.items()}
+        saved[core.node_id] = self._saved_vote
+        replica.vote = vote = electorate.count(vote, saved, assenting)
         same_index, suspect_index = replica.outcomes.compare(vote.outcomes)
-        self.confirmed_index = 0 if is_lost else min(same_index, vote.decided_index)
+        confirmed_index = 0 if is_lost else min(same_index, vote.decided_index)
+        if confirmed_index != self.confirmed_index or confirmed_index == replica.applied_index or is_lost:
+            self._undecided_ticks = 0
+        self.confirmed_index = confirmed_index
         self._gate_proposals()
         self._results.release(self.confirmed_index)
         self._gate_reads()
-        self._applier.slice_entries_max = replica.batch_commands_max
+        self._gate_readers()
         if self._proposals.fresh and not self._proposals.is_paused:
             # Queued proposals may have been waiting for the state, or for earlier proposals' results.
             self._wake()
-        is_leader = core.role is Role.LEADER
-        progress = (self._saved_vote, suspect_index, is_leader and vote.decided_index)
-        if progress != self._progress:
-            self._progress = progress
-            self._send(i for i, peer in self._peers.items() if peer.votes and (is_leader or i == core.leader))
+        self._send_progress(suspect_index)
+
+    def _await_decisions(self) -> None:
+        """Have the leader send its reports at once for a while."""
+        was_idle, self._idle_ticks = self._ticks >= self._idle_ticks, self._ticks + self._period_ticks
+        if was_idle and self._core.leader in self._peers:
+            self._send([self._core.leader])
+
+    def _send_progress(self, suspect_index: LogIndex) -> None:
+        """Send a new vote or decision to the members that should not wait for the next tick."""
+        core, (sent_vote, sent_index) = self._core, self._progress
+        self._progress = vote, index = (self._saved_vote, suspect_index), self._replica.vote.decided_index
+        if core.role is not Role.LEADER:
+            receivers = [core.leader] if vote != sent_vote and core.leader in self._peers else []
+        else:
+            receivers = [node_id for node_id, peer in self._peers.items() if not peer.report.is_idle]
+            if receivers and vote == sent_vote:
+                # A voter that forms a majority with the leader has reached the decision itself.
+                has_quorum = self._electorate.membership.has_quorum
+                undecided = [i for i in receivers if not has_quorum((core.node_id, i))]
+                receivers = undecided if index != sent_index else []
+        if receivers:
+            self._send(i for i in receivers if self._peers[i].votes)
 
     def _copy_votes(self, own: Vote, votes: dict[NodeId, Vote]) -> Vote:
         if not self._is_past_startup and len(votes) + 1 < len(self._voter_ids):
@@ -438,6 +483,11 @@ class Comparison(StateCheck):
         vote, syncs = self._replica.vote, self._is_sync_due
         if self._is_saving or (vote.outcomes == self._saved_vote and not syncs):
             return
+        if not syncs and self._replica.files.is_vote_quick(vote):
+            # Handing this to a thread would cost far more than the write, which only reaches the page cache.
+            self._replica.files.write_vote(vote, syncs=False)
+            self._saved_vote = vote.outcomes
+            return
 
         def on_saved(_: object, error: BaseException | None) -> None:
             if error is not None:
@@ -452,6 +502,19 @@ class Comparison(StateCheck):
         self._parts.snapshot_worker.submit(
             partial(self._replica.files.write_vote, vote, syncs=syncs), on_saved
         )
+
+    # Readers of the log
+
+    def _gate_readers(self) -> None:
+        """Let readers wait for a command's outcome, but not forever: reading the log needs no majority."""
+        is_overdue = self._undecided_ticks > UNDECIDED_PERIODS_MAX * self._period_ticks
+        self._committed.limit_to(self._replica.applied_index if is_overdue else self.confirmed_index)
+
+    def _describe(self, logged: Command) -> CommittedCommand:
+        command = logged._replace(data=self._replica.body_of(logged.data))
+        if command.index > self.confirmed_index:
+            return CommittedCommand.of(command, None, "the voters have not decided yet. Read it again later")
+        return CommittedCommand.of(command, self._replica.is_refused(command), "it is no longer recorded")
 
     # Digests
 
@@ -521,6 +584,7 @@ class Comparison(StateCheck):
         self._dispute_ticks = self._dispute_ticks + 1 if self._dispute else 0
         if self._dispute_ticks == self._period_ticks:
             logger.error("%s", self._dispute)
+            self._digests.is_urgent = True  # a voter may have missed the round, and reads are waiting
 
     def _save_history(self, *, retries: bool) -> None:
         history = self._replica.history
@@ -569,7 +633,7 @@ class Comparison(StateCheck):
             "other members, and serves reads only if a majority shares it. If all members have always run "
             "the same program, its `apply` is not deterministic: it may depend on a clock, random numbers "
             f"or set ordering. {NONDETERMINISM_ADVICE}. "
-            f"If they have run different programs, one of those may be faulty. {CONFLICT_ADVICE}"
+            f"If they have run different programs, one of those may be faulty. {self._advice}"
         )
 
     def _record_mismatch(self, node_id: NodeId, reason: str) -> None:
@@ -642,7 +706,7 @@ class Comparison(StateCheck):
                 "applied the command"
             )
         elif self._suspect_ticks > self._lifetime_ticks and not self._is_overruled_by(sound):
-            reason = f"no majority of independent states overrules it, so it is kept. {CONFLICT_ADVICE}"
+            reason = f"no majority of independent states overrules it, so it is kept. {self._advice}"
         else:
             return None
         return partial(StateDiverged, f"this member's state has diverged: {self._suspicion}, and {reason}")

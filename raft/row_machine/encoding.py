@@ -1,0 +1,66 @@
+"""The text of a row's value. Digests are computed from it, so it must never change between releases.
+
+JSON                for dicts, lists, strings, integers, booleans and None
+a space and JSON    the same with floats or huge integers, written by Python's own encoder, since orjson
+                    has no NaN, and has changed its format of floats before
+# and tagged JSON   for any other value, and one that holds a container twice (replicas/encoding.py)
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Set
+from typing import Any, Final
+
+import orjson
+
+from raft.replicas.encoding import TAGGED_DEPTH_MAX, dump, tag, untag
+
+_EXACT: Final = " "
+_TAGGED: Final = "#"
+_SIMPLE: Final = frozenset({str, int, bool, type(None)})
+
+
+def encode_row(value: object) -> tuple[str, Set[int]]:
+    """Return the text of a value, and the ids of its mutable containers. Raises UnsupportedState."""
+    ids: set[int] = set()
+    form = _form_of(value, ids, TAGGED_DEPTH_MAX)
+    if not form:
+        try:
+            return orjson.dumps(value).decode(), ids
+        except TypeError:
+            form = _EXACT  # an integer of over 64 bits, or a lone surrogate
+    if form == _EXACT:
+        try:
+            return _EXACT + dump(value).decode(), ids
+        except ValueError:
+            pass  # an integer of thousands of digits
+    numbers: dict[int, int] = {}
+    return _TAGGED + dump(tag(value, numbers, 0, None)).decode(), numbers.keys()
+
+
+def _form_of(value: Any, ids: set[int], depth_max: int) -> str:
+    """Return the first character that a value's text needs. Adds the ids of its dicts and lists to `ids`."""
+    kind = type(value)
+    if kind is dict:
+        for key in value:
+            if type(key) is not str:
+                return _TAGGED
+    elif kind is not list:
+        return "" if kind in _SIMPLE else _EXACT if kind is float else _TAGGED
+    if id(value) in ids or not depth_max:
+        return _TAGGED
+    ids.add(id(value))
+    form = ""
+    for member in value.values() if kind is dict else value:
+        if type(member) not in _SIMPLE:
+            form = _form_of(member, ids, depth_max - 1) or form
+            if form == _TAGGED:
+                break
+    return form
+
+
+def decode_row(text: str) -> Any:
+    if text[0] == _TAGGED:
+        return untag(json.loads(text[1:]), [])
+    return json.loads(text) if text[0] == _EXACT else orjson.loads(text)

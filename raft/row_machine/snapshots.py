@@ -1,0 +1,109 @@
+"""The snapshots of a RowMachine, which are streamed: a chunk has the header, or some rows of one table."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
+
+import orjson
+
+from raft.core.errors import StorageError
+from raft.core.types import LogIndex
+from raft.row_machine.database import Database, Header
+from raft.row_machine.files import RowFiles
+from raft.runtime.state_machine import SNAPSHOT_CHUNK_BYTES, SnapshotChunk
+from raft.storage.disk import OsDisk
+
+_HEADER = "header"
+
+
+class RowSource:
+    """An outgoing snapshot: a read transaction on what `live` has committed. A position is the number of a
+    table, and that of its last row that was sent."""
+
+    def __init__(self, live: Database) -> None:
+        self._live = live
+        self._database = Database(live.directory)
+        try:
+            self._database.begin()
+        except StorageError:
+            self.close()
+            raise
+        self.index = self._database.committed_index
+
+    def chunks(self, after: bytes | None) -> Iterator[SnapshotChunk]:
+        try:
+            yield from self._chunks(after)
+        except StorageError as error:
+            if self._database.is_damaged:
+                self._live.fault = self._live.fault or error  # the member stops, and another one sends
+            raise
+
+    def _chunks(self, after: bytes | None) -> Iterator[SnapshotChunk]:
+        if after is None:
+            after = b"0 0"
+            yield SnapshotChunk(orjson.dumps([_HEADER, self._database.header_text()]), after)
+        first, number = map(int, after.split())
+        for position, table in enumerate(self._database.tables[first:], first):
+            while True:
+                number, pairs = table.stored_after(number, SNAPSHOT_CHUNK_BYTES)
+                if not pairs:
+                    break
+                yield SnapshotChunk(orjson.dumps([table.name, pairs]), b"%d %d" % (position, number))
+            number = 0
+
+    def close(self) -> None:
+        self._database.close()
+
+
+class RowSink:
+    """An incoming snapshot, which is written to a database of its own. `check` raises if this member cannot
+    use its version. `install` puts the complete database in the place of the current one."""
+
+    def __init__(self, files: RowFiles, check: Callable[[int], None], install: Callable[[], None]) -> None:
+        self._files = files
+        self._check = check
+        self.commit = install
+        self._header: Header | None = None
+        files.prepare_incoming()
+        self._database = Database(files.incoming_path)
+        self._database.query("PRAGMA journal_mode = OFF")  # an incomplete snapshot is never opened
+        self._database.create_tables()
+        self._tables = {table.name: table for table in self._database.tables}
+
+    def write(self, data: bytes) -> None:
+        match orjson.loads(data):
+            case [str(name), list(pairs)] if name in self._tables and self._header is not None:
+                table = self._tables[name]
+                for key, text in pairs:
+                    table.replace(key, None, text)
+            case [name, str(text)] if name == _HEADER and self._header is None:
+                self._header = self._database.use_header(text)
+                self._check(self._header.version)
+                self._expected = self._totals()
+                for table in self._tables.values():
+                    table.count = table.hash_sum = 0
+            case _:
+                raise ValueError("it is not the snapshot of a RowMachine")
+
+    def _totals(self) -> list[tuple[int, int]]:
+        return [(table.count, table.hash_sum) for table in self._tables.values()]
+
+    def finish(self) -> None:
+        if self._header is None or self._totals() != self._expected:
+            raise ValueError("its rows do not match their digest, so the sender's state is damaged")
+        self._database.commit(self._header)
+        self._database.query("COMMIT")
+        self._database.query("PRAGMA journal_mode = WAL")
+        self._database.close()
+        with closing(OsDisk().open(self._database.path)) as file:
+            file.sync_data()
+
+    @property
+    def index(self) -> LogIndex:
+        return self._database.committed_index
+
+    def discard(self) -> None:
+        self._database.close()
+        with suppress(OSError):
+            self._files.remove_incoming()

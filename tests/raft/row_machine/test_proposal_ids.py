@@ -1,0 +1,127 @@
+"""A proposal with an id is applied once, and each repetition gets its first outcome."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import raft
+from raft.common.proposal_ids import attach_id, new_id
+from raft.core.messages import StateReport
+from raft.row_machine import proposals
+from tests.raft.row_machine.machines import copy_state, ledger, opened, run
+from tests.raft.runtime.virtual_cluster import VirtualJobs
+from tests.support.raft.cluster import until
+
+MOVE = ["move", 0, 1, 60]
+
+
+def in_cluster(tmp_path, scenario, make_machine=lambda _: raft.RowMachine(ledger)):
+    cluster = VirtualJobs(tmp_path)
+    cluster.make_machine = make_machine
+    cluster.run(scenario)
+
+
+def test_a_repetition_at_any_member_gets_the_first_outcome(tmp_path):
+    async def scenario(cluster):
+        nodes = cluster.nodes
+        await cluster.write(1, "open", 0, 2)
+        paid, refused = await nodes[2].new_proposal_id(), await nodes[3].new_proposal_id()
+        assert await asyncio.gather(*(n.propose(MOVE, proposal_id=paid) for n in nodes.values())) == [40] * 3
+        for node_id in (1, 2, 3):
+            with pytest.raises(raft.Refused, match="not enough money"):
+                await nodes[node_id].propose(MOVE, proposal_id=refused)
+            await cluster.write(1, "open", 0, 2)  # now it would succeed
+        await cluster.stop(3)
+        await cluster.start(3)
+        assert await nodes[3].propose(MOVE, proposal_id=paid, timeout_s=20) == 40
+        with pytest.raises(raft.Refused, match="another command"):
+            await nodes[1].propose(["close", 0], proposal_id=paid)
+        assert (await cluster.read(2))["account/0000000"]["balance"] == 100
+        log = [c async for c in nodes[2].committed(through=cluster.machines[2].applied_index)]
+        assert [c.is_refused for c in log if c.data == b'["move",0,1,60]'] == [False] + [True] * 6
+
+    in_cluster(tmp_path, scenario)
+
+
+def test_a_canary_does_not_repeat_a_result_that_the_voters_reject(tmp_path):
+    async def scenario(cluster):
+        canary, proposal_id = cluster.nodes[2], await cluster.nodes[2].new_proposal_id()
+        cluster.drops = lambda message: isinstance(message, StateReport) and message.to == 2
+        first = asyncio.create_task(cluster.nodes[1].propose(["steal"], proposal_id=proposal_id))
+        await until(lambda: cluster.machines[2].state, "the canary has applied it")
+        repeated = asyncio.create_task(canary.propose(["steal"], proposal_id=proposal_id))
+        await asyncio.sleep(0.3)
+        cluster.drops = lambda _: False
+        with pytest.raises(raft.Refused):
+            await first
+        with pytest.raises(raft.OutcomeUnknown):
+            await repeated
+
+    def faulty(rows, _):
+        rows["stolen"] = True
+
+    in_cluster(tmp_path, scenario, lambda node_id: raft.RowMachine(faulty if node_id == 2 else ledger))
+
+
+def test_an_id_needs_a_row_machine_and_must_come_from_a_node(tmp_path):
+    async def scenario(cluster):
+        for call in (cluster.nodes[1].new_proposal_id(), cluster.nodes[1].propose([], proposal_id=new_id(0))):
+            with pytest.raises(TypeError, match="use a RowMachine"):
+                await call
+        with pytest.raises(ValueError, match="new_proposal_id"):
+            await cluster.nodes[2].propose([], proposal_id="order-7")
+
+    in_cluster(
+        tmp_path, scenario, lambda i: raft.RowMachine(ledger) if i > 1 else raft.JsonMachine(ledger, {})
+    )
+
+
+def count_up(rows, _):
+    rows["count"] = rows.get("count", 0) + 1
+    return rows["count"]
+
+
+def test_a_late_repetition_never_runs_also_after_a_snapshot(tmp_path, monkeypatch):
+    monkeypatch.setattr(proposals, "IDS_MAX", 3)
+    sender, receiver = opened(tmp_path / "sender", count_up), opened(tmp_path / "receiver", count_up)
+    commands = [attach_id(new_id(index), b"[]") for index in (0, 1, 2, 3, 4)]
+    assert run(sender, *commands) == [1, 2, 3, 4, 5]
+    copy_state(sender, receiver)
+    *late, third, fourth, fifth = (each.result for each in run(receiver, *commands))
+    assert [type(error) for error in late] == [raft.OutcomeUnknown] * 2 and (third, fourth, fifth) == (
+        3,
+        4,
+        5,
+    )
+    [foreign] = run(receiver, attach_id(new_id(1000), b"[]"))
+    assert "not issued by this cluster" in str(foreign.result)
+    assert receiver.state == {"count": 5} and receiver._replica.database.results.count == 3
+
+
+class Declined(raft.Refused):
+    def __init__(self, *, code):
+        super().__init__(f"declined with {code}")
+        self.code = code
+
+
+@pytest.mark.parametrize(
+    "outcome", [None, (1, {"a": b"x"}), KeyError("a"), OSError(2, "no"), Declined(code=51)]
+)
+def test_an_outcome_is_repeated_as_it_was(outcome):
+    command = attach_id(new_id(0), b"[]")
+    _, (repeated,) = run(raft.RowMachine(lambda *_: outcome), command, command)
+    assert (repr(repeated), str(repeated)) == (repr(outcome), str(outcome))
+    assert getattr(repeated, "__dict__", None) == getattr(outcome, "__dict__", None)
+
+
+@pytest.mark.parametrize(
+    ("outcome", "applied"),
+    [(object(), "yes"), ("x" * 20_000, "yes"), (KeyError(object()), "no")],
+    ids=range(3),
+)
+def test_an_outcome_that_cannot_be_kept_still_says_whether_it_was_applied(outcome, applied):
+    command = attach_id(new_id(0), b"[]")
+    _, (repeated,) = run(raft.RowMachine(lambda *_: outcome), command, command)
+    assert repeated.applied == applied and "at an earlier attempt" in str(repeated)
