@@ -43,15 +43,14 @@ from raft.replicas.digest_history import DigestHistory, overrules
 from raft.replicas.digest_rounds import DigestRounds
 from raft.replicas.files import Rebuild
 from raft.replicas.held_results import HeldResults
+from raft.replicas.log_readers import LogReaders
 from raft.replicas.outcomes import Outcomes
 from raft.replicas.peer import Peer, VoterVersions, decode_vote, version_error
 from raft.replicas.replica import NEW_MEMBER, Replica
 from raft.replicas.switch import Switch
 from raft.replicas.votes import Electorate, Vote, copy_unanimous, follow_decisions, reconcile
-from raft.runtime.committed import CommittedCommand
 from raft.runtime.components import Components
 from raft.runtime.state_check import StateCheck
-from raft.runtime.state_machine import Command
 from raft.runtime.worker import run_in
 
 logger = logging.getLogger(__name__)
@@ -64,9 +63,6 @@ HANDOVER_PERIODS: Final = 10
 
 CHANGE_PERIODS_MAX: Final = 10
 """How long the former voters may still be needed for a decision after a membership change."""
-
-UNDECIDED_PERIODS_MAX: Final = 3
-"""How long readers of the log wait for the voters' decision on a command."""
 
 SUSPECT_PERIODS_MAX: Final = 60
 """A state that could not be compared for this long counts as diverged."""
@@ -99,7 +95,6 @@ class Comparison(StateCheck):
         super().__init__(parts, snapshots)
         parts.closing.add(replica.files.close)  # `_save_vote` keeps its files open
         self._replica = replica
-        self._advice = CONFLICT_ADVICE.format(replica.files.state_name)
         self._core = parts.core.view
         self._applier = applier = components.applier
         self._snapshots = snapshots
@@ -114,9 +109,8 @@ class Comparison(StateCheck):
         self._results = applier.callers = HeldResults(replica, proposals)
         period_s = self._period_ticks * config.tick_interval_s
         self._digests = DigestRounds(replica, applier, asyncio.get_running_loop().time, period_s)
-        self._electorate = Electorate(
-            self._core.membership.committed, CHANGE_PERIODS_MAX * self._period_ticks
-        )
+        change_ticks = CHANGE_PERIODS_MAX * self._period_ticks
+        self._electorate = Electorate(self._core.membership.committed, change_ticks)
         self._peers: dict[NodeId, Peer] = {}
         self._ticks = self._leader_ticks = self._suspect_ticks = self._next_handover_ticks = 0
         self._deadlock_ticks = self._dispute_ticks = self._restored_ticks = 0
@@ -155,18 +149,19 @@ class Comparison(StateCheck):
         self.mismatched: set[NodeId] = set()
         if not replica.has_complete_vote:
             replica.unrecorded_index = parts.log.last_index
+        self._readers = LogReaders(replica, components.committed, self._lifetime_ticks)
+        self._switch = Switch(components, is_founder=not (parts.log.last_index or snapshots.is_lost))
+        self._attach(components)
+
+    def _attach(self, components: Components) -> None:
+        """Put this check in charge of the node's other components."""
+        replica, applier, proposals = self._replica, self._applier, self._proposals
         applier.version = replica.version
         applier.apply_some, applier.is_flush_behind = replica.apply_some, replica.is_flush_behind
-        self._committed = components.committed
-        self._committed.describe = self._describe
-        self._committed.limit_to(0)
-        self._undecided_ticks = 0
-        """How long applied commands have been waiting without any being confirmed."""
         self._reads.limit_to(0)
-        snapshots.donors = self._donors
+        self._snapshots.donors = self._donors
         proposals.command_version = self.version_of
-        snapshots.sender.veto = self._reason_not_to_send
-        self._switch = Switch(components, is_founder=not (parts.log.last_index or snapshots.is_lost))
+        self._snapshots.sender.veto = self._reason_not_to_send
         proposals.before_feed = self._propose_switch
         if components.leader_acks is not None:
             components.leader_acks.before_feed = self._propose_switch
@@ -187,7 +182,6 @@ class Comparison(StateCheck):
     def on_tick(self) -> None:
         self._replica.check_storage()
         self._ticks += 1
-        self._undecided_ticks += 1
         self._tick_event.set()
         replica, is_lost = self._replica, self._snapshots.is_lost
         is_periodic = self._ticks % self._period_ticks == 0
@@ -250,7 +244,7 @@ class Comparison(StateCheck):
         """Act on the reports that were received and the commands that were applied in this turn."""
         if self._has_input or self._counted_index != self._replica.applied_index:
             self._count_votes()
-        if len(self._proposals) or len(self._reads) or self._committed.is_awaited:
+        if len(self._proposals) or len(self._reads) or self._readers.are_waiting:
             self._await_decisions()
         if self._digests.has_work:
             self._digests.work()
@@ -391,14 +385,11 @@ class Comparison(StateCheck):
         saved[core.node_id] = self._saved_vote
         replica.vote = vote = electorate.count(vote, saved, assenting)
         same_index, suspect_index = replica.outcomes.compare(vote.outcomes)
-        confirmed_index = 0 if is_lost else min(same_index, vote.decided_index)
-        if confirmed_index != self.confirmed_index or confirmed_index == replica.applied_index or is_lost:
-            self._undecided_ticks = 0
-        self.confirmed_index = confirmed_index
+        self.confirmed_index = 0 if is_lost else min(same_index, vote.decided_index)
         self._gate_proposals()
         self._results.release(self.confirmed_index)
         self._gate_reads()
-        self._gate_readers()
+        self._readers.release(self.confirmed_index, self._ticks)
         if self._proposals.fresh and not self._proposals.is_paused:
             # Queued proposals may have been waiting for the state, or for earlier proposals' results.
             self._wake()
@@ -502,19 +493,6 @@ class Comparison(StateCheck):
         self._parts.snapshot_worker.submit(
             partial(self._replica.files.write_vote, vote, syncs=syncs), on_saved
         )
-
-    # Readers of the log
-
-    def _gate_readers(self) -> None:
-        """Let readers wait for a command's outcome, but not forever: reading the log needs no majority."""
-        is_overdue = self._undecided_ticks > UNDECIDED_PERIODS_MAX * self._period_ticks
-        self._committed.limit_to(self._replica.applied_index if is_overdue else self.confirmed_index)
-
-    def _describe(self, logged: Command) -> CommittedCommand:
-        command = logged._replace(data=self._replica.body_of(logged.data))
-        if command.index > self.confirmed_index:
-            return CommittedCommand.of(command, None, "the voters have not decided yet. Read it again later")
-        return CommittedCommand.of(command, self._replica.is_refused(command), "it is no longer recorded")
 
     # Digests
 
@@ -635,6 +613,10 @@ class Comparison(StateCheck):
             f"or set ordering. {NONDETERMINISM_ADVICE}. "
             f"If they have run different programs, one of those may be faulty. {self._advice}"
         )
+
+    @property
+    def _advice(self) -> str:
+        return CONFLICT_ADVICE.format(self._replica.files.state_name)
 
     def _record_mismatch(self, node_id: NodeId, reason: str) -> None:
         if node_id not in self.mismatched:

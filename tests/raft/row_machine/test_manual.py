@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import re
+import runpy
 import subprocess
 import sys
 import textwrap
@@ -24,14 +25,15 @@ def snippet(page, words):
     return block
 
 
-def defined(code):
-    names = {"raft": raft, "asyncio": asyncio, "itertools": itertools}
-    exec(code, names)  # noqa: S102
-    return names
+def defined(code, directory):
+    (directory / "snippet.py").write_text(code)
+    return runpy.run_path(
+        directory / "snippet.py", {"raft": raft, "asyncio": asyncio, "itertools": itertools}
+    )
 
 
 def test_a_proposal_whose_answer_is_late_is_applied_once(tmp_path):
-    propose_once = defined(snippet("raft/embedding.md", "def propose_once"))["propose_once"]
+    propose_once = defined(snippet("raft/embedding.md", "def propose_once"), tmp_path)["propose_once"]
 
     async def scenario(cluster):
         await cluster.write(1, "open", 0, 2)
@@ -53,7 +55,8 @@ def test_a_small_state_moves_into_rows(tmp_path):
     case, copy = (snippet("reference/raft-library.md", words) for words in ('case ["load"', "old_node"))
     names = defined(
         f"def apply(rows, command):\n    match command:\n{textwrap.indent(case, ' ' * 8)}"
-        f"async def move(old_node, old_machine, new_node):\n{textwrap.indent(copy, ' ' * 4)}"
+        f"async def move(old_node, old_machine, new_node):\n{textwrap.indent(copy, ' ' * 4)}",
+        tmp_path,
     )
     old, new = VirtualJobs(tmp_path / "old"), VirtualJobs(tmp_path / "new")
     old.make_machine = lambda _: raft.JsonMachine(ledger, {})

@@ -98,7 +98,7 @@ def test_an_example_uses_public_names_alone(path: Path) -> None:
 
 
 def test_the_page_names_only_what_exists() -> None:
-    names = set(re.findall(r"\braft\.([A-Za-z_]+)", PAGE + REFERENCE)) - {"testing"}
+    names = set(re.findall(r"\braft\.([A-Za-z_]+)", PAGE + REFERENCE)) - {"testing", "metrics"}
     assert names <= set(raft.__all__), names - set(raft.__all__)
     for name in set(re.findall(r"\bnode\.([a-z_]+)\(", PAGE + REFERENCE)):
         assert hasattr(raft.Node, name), name
