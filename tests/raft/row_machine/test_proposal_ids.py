@@ -125,3 +125,21 @@ def test_an_outcome_that_cannot_be_kept_still_says_whether_it_was_applied(outcom
     command = attach_id(new_id(0), b"[]")
     _, (repeated,) = run(raft.RowMachine(lambda *_: outcome), command, command)
     assert repeated.applied == applied and "at an earlier attempt" in str(repeated)
+
+
+def test_a_repetition_waits_for_the_ack_policy_like_the_first_attempt(tmp_path):
+    async def scenario(cluster):
+        nodes = cluster.nodes
+        await cluster.write(1, "open", 0, 2)
+        await nodes[1].set_ack_policy(raft.AckPolicy(raft.AckRequirement(2), wait_timeout_ms=500))
+        proposal_id = await nodes[1].new_proposal_id()
+        cluster.network.isolate(3, [1, 2])
+        for node_id in (1, 2):
+            with pytest.raises(raft.PolicyUnmet) as caught:
+                await nodes[node_id].propose(MOVE, proposal_id=proposal_id)
+            assert caught.value.result == 40
+        cluster.network.heal()
+        await cluster.read(3)
+        assert await nodes[3].propose(MOVE, proposal_id=proposal_id) == 40
+
+    in_cluster(tmp_path, scenario)
