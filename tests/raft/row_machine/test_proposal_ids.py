@@ -131,7 +131,9 @@ def test_a_repetition_waits_for_the_ack_policy_like_the_first_attempt(tmp_path):
     async def scenario(cluster):
         nodes = cluster.nodes
         await cluster.write(1, "open", 0, 2)
-        await nodes[1].set_ack_policy(raft.AckPolicy(raft.AckRequirement(2), wait_timeout_ms=500))
+        await nodes[1].set_ack_policy(
+            raft.AckPolicy(raft.AckRequirement(2), wait_timeout_ms=500), timeout_s=5
+        )
         proposal_id = await nodes[1].new_proposal_id()
         cluster.network.isolate(3, [1, 2])
         for node_id in (1, 2):
