@@ -19,7 +19,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from decimal import Decimal
 from functools import partial
-from itertools import chain, repeat
+from itertools import chain, product, repeat
 from types import FunctionType
 from typing import Any, Final, Literal, NamedTuple, get_origin
 
@@ -158,7 +158,7 @@ def decode_arguments(function: Callable[..., Any], text: str) -> tuple[list[Any]
 
 
 def _read_arguments(
-    function: Callable[..., Any], text: str, read: Callable[[Any, Callable[[Any], Any]], Any]
+    function: Callable[..., Any], text: str, read: Callable[[Any, Callable[..., Any]], Any]
 ) -> tuple[list[Any], dict[str, Any]]:
     """Call `read(parsed JSON, function that decodes it)` for each stored argument."""
     args, kwargs, *rest = json.loads(text)
@@ -167,8 +167,9 @@ def _read_arguments(
     def convert(written: Any, key: str, name: str, annotation: Any) -> Any:
         fixes = corrections.get(key, ())
 
-        def decode(form: Any) -> Any:
-            return from_stored(activate(join_stored(json.dumps(form), fixes)), annotation, is_own=False)
+        def decode(form: Any, *, uses_shape: bool = True) -> Any:
+            stored = join_stored(json.dumps(form), fixes)
+            return from_stored(activate(stored) if uses_shape else stored, annotation, is_own=False)
 
         return read(written, decode)
 
@@ -255,16 +256,19 @@ class Argument(NamedTuple):
     form: Any
 
     @classmethod
-    def of(cls, written: Any, decode: Callable[[Any], Any]) -> Argument:
-        """Return the argument for parsed JSON, which `decode` converts by the parameter's annotation."""
+    def of(cls, written: Any, decode: Callable[..., Any]) -> Argument:
+        """Return the argument for parsed JSON, which `decode` converts by the parameter's annotation.
+
+        The shape describes the JSON as written, so it may not fit the canonical form, whose times are in UTC.
+        """
         value = decode(written)
-        for keeps_tags in (False, True):
+        for keeps_tags, uses_shape in product((False, True), repeat=2):
             with suppress(Exception):  # a validator, a serializer or a comparison may raise anything
                 form = _Encoder(keeps_tags).write(value)
-                if (
-                    form == written
-                    or decode(_Encoder(keeps_tags, keeps_generated=True).write(value)) == value
-                ):
+                if form == written:
+                    return cls(value, form)
+                complete = _Encoder(keeps_tags, keeps_generated=True).write(value)
+                if decode(complete, uses_shape=uses_shape) == value:
                     return cls(value, form)
         return cls(value, written)
 
