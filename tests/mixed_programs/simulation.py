@@ -27,9 +27,10 @@ from tests.support.virtual_loop import run_virtually
 
 CALL_TIMEOUT_S = 3.0
 RECOVERY_S = 120.0
+SETTLE_S = 5.0
 FAULTY = (programs.lenient, programs.crashing, programs.upgraded)
 LEARNER_ID = 9
-HAS_NO_STATE = "waiting for another member's|fetches a voter's state"
+HAS_NO_STATE = "waiting for another member's|fetch(es)? a voter's state"
 
 
 class Killed(raft.RaftError):
@@ -265,6 +266,8 @@ class Simulation(Cluster):
     async def _recover(self) -> None:
         self.network.heal()
         may_tie = not self.canary  # one faulty voter must never cause a tie
+        if self.canary:
+            await asyncio.sleep(SETTLE_S)  # or two correct voters could judge one command with two programs
         self.canary = 0  # the majority changes its program too
         for node_id in self.programs:
             await self._end(node_id)
