@@ -10,11 +10,12 @@ import json
 import logging
 import os
 import random
-import resource
+import re
 import sys
 import threading
 import time
 from collections.abc import Iterator, MutableMapping
+from pathlib import Path
 from typing import Any
 
 BALANCE = 1000
@@ -160,13 +161,18 @@ class PySyncObj:
         return sum(account["balance"] for account in self._accounts.values())
 
 
+def peak_mib() -> float:
+    """Return the peak resident memory. That of `getrusage` would include the parent's."""
+    return int(re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text("utf-8"))[0]) / 1024
+
+
 async def serve(system: str, directory: str, number: str, *addresses: str) -> None:
     member = PySyncObj() if system == "pysyncobj" else Embedded()
     await member.start(system, directory, int(number), list(addresses))
     while line := await asyncio.to_thread(sys.stdin.readline):
         name, *arguments = json.loads(line)
         if name == "usage":
-            answer = time.process_time(), resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
+            answer = time.process_time(), peak_mib()
         else:
             answer = await getattr(member, name)(*arguments)
         print(json.dumps(answer), flush=True)

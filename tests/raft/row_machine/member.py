@@ -3,8 +3,9 @@
 import asyncio
 import json
 import random
-import resource
 import sys
+
+import psutil
 
 import raft
 from tests.raft.row_machine.machines import ledger
@@ -47,10 +48,8 @@ async def main(directory, address, seed=None):
             case ["sum"]:
                 counts["sum"] = sum(row["balance"] for row in machine.state.values())
         await node.read_barrier(timeout_s=TIMEOUT_S)
-        peak_mib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss >> (
-            20 if sys.platform == "darwin" else 10
-        )
-        state = {"id": node.node_id, "digest": machine.digest(), "rows": len(machine.state), "mib": peak_mib}
+        mib = psutil.Process().memory_info().rss >> 20
+        state = {"id": node.node_id, "digest": machine.digest(), "rows": len(machine.state), "mib": mib}
         print(json.dumps(state | counts), flush=True)
 
 
