@@ -54,7 +54,7 @@ class Header(NamedTuple):
 
 
 class Database:
-    """A connection to the database in `directory`, or to a temporary one if that is empty.
+    """A connection to the database in `directory`, or to a temporary one if `directory` is "".
 
     All methods raise StorageError. The first one is kept in `fault`, and every later call raises it too:
     SQLite may have rolled back the transaction, and a user's `apply` may have caught the error.
@@ -66,7 +66,7 @@ class Database:
         self.fault: StorageError | None = None
         self.is_damaged = False
         self.uncommitted_bytes = 0
-        """The cost of the writes since the last commit."""
+        """The size of the writes since the last commit, plus WRITE_OVERHEAD_BYTES for each."""
         self.committed_index: LogIndex = 0
         self._overlapping: list[tuple[str, tuple[object, ...]]] | None = None
         """The uncommitted writes, if a checkpoint has begun since the transaction did."""

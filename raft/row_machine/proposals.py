@@ -18,6 +18,7 @@ from raft.common.proposal_ids import issued_index
 from raft.core.errors import OutcomeUnknown, Refused, ResultNotKept
 from raft.core.types import LogIndex
 from raft.replicas.encoding import UnsupportedState
+from raft.replicas.held_results import Repetition
 from raft.row_machine.database import Database
 from raft.row_machine.encoding import decode_row, encode_row
 
@@ -28,25 +29,25 @@ _SUCCEEDED: Final = "+"
 _FAILED: Final = "-"
 
 
-def earlier_outcome(
+def find_repetition(
     database: Database, proposal_id: str, command: bytes, index: LogIndex
-) -> tuple[object] | None:
+) -> Repetition | None:
     """Return what to tell the caller of the proposal at `index` instead of applying it. None if it is new."""
     proposals = database.proposals
     if (row := proposals.get(proposal_id)) is not None:
         if row.text[1:] != _hash(command):
-            return (Refused("this proposal_id was used for another command. Get a new one for each command"),)
+            return Repetition(Refused("this proposal_id was used for another command. Get a new one"))
         result = database.results.get(proposal_id)
         decode = _decode_error if row.text[0] == _FAILED else _decode_result
-        return (decode(None if result is None else result.text),)
+        return Repetition(decode(None if result is None else result.text))
     if issued_index(proposal_id) >= index:
-        return (Refused("this proposal_id was not issued by this cluster"),)
+        return Repetition(Refused("this proposal_id was not issued by this cluster"))
     if proposals.count >= IDS_MAX and proposal_id < next(proposals.keys()):
         message = (
             f"this proposal_id has expired, since {IDS_MAX:,} newer ones were used. The command was not "
             "applied now, and it is unknown whether it was applied before"
         )
-        return (OutcomeUnknown(message),)
+        return Repetition(OutcomeUnknown(message))
     return None
 
 

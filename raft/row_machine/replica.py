@@ -13,7 +13,6 @@ from typing import Any, Final
 from raft.common.proposal_ids import detach_id
 from raft.core.types import LogIndex
 from raft.replicas.digest_history import DigestHistory
-from raft.replicas.held_results import Repetition
 from raft.replicas.outcomes import Outcomes
 from raft.replicas.replica import Replica, Steps
 from raft.row_machine import proposals, refusals
@@ -23,12 +22,13 @@ from raft.row_machine.rows import Change, Rows, run_command
 from raft.runtime.state_machine import Command
 
 UNSAVED_BYTES_MAX: Final = 16 * 1024 * 1024
-"""A flush is due after writes of this cost (about 14,000 small rows), or after this many entries. Both bound
-the replay at startup. More would write fewer pages, but a commit would block the event loop for longer."""
+"""A flush is due after this many bytes of writes, with the overhead of each: about 14,000 small rows. A
+higher limit would write fewer pages, but each commit would block the event loop for longer."""
 UNSAVED_ENTRIES_MAX: Final = 20_000
+"""A flush is also due after this many log entries, so that commands without writes replay quickly too."""
 
 BATCH_BYTES_MAX: Final = 1024 * 1024
-"""The cost of the writes (about 10 ms) after which a batch of commands yields to the event loop."""
+"""A batch of commands yields to the event loop after this many bytes of writes, with their overhead."""
 
 
 class RowReplica(Replica[RowFiles]):
@@ -95,9 +95,9 @@ class RowReplica(Replica[RowFiles]):
         proposal_id, data = detach_id(data)
         if proposal_id is None:
             return super()._apply_one(command, data, version)
-        if earlier := proposals.earlier_outcome(self.database, proposal_id, data, command.index):
+        if repetition := proposals.find_repetition(self.database, proposal_id, data, command.index):
             self._failures.append(command.index)
-            return Repetition(*earlier)
+            return repetition
         result = super()._apply_one(command, data, version)
         proposals.remember(self.database, proposal_id, data, result)
         return result
