@@ -48,8 +48,7 @@ def test_page(page: Page, tmp_path: Path, servers: Callable[[Any], Any]) -> None
         before = untracked_files(reader.clone)
         reader.follow(with_flags(page.steps(), bench="--timeout 60"))
         left = untracked_files(reader.clone) - before
-    databases = [path for path in left if path.endswith(".db") and not path.startswith("data/")]
-    assert not databases and not [path for path in left if path.startswith("examples/")]
+    assert not [path for path in left if path.endswith(".db") or path.startswith("examples/")]
 
 
 def test_the_shop_of_the_readme(tmp_path: Path) -> None:

@@ -5,9 +5,8 @@ import json
 import random
 import sys
 
-import psutil
-
 import raft
+from bench.embedded.member import peak_mib
 from tests.raft.row_machine.machines import ledger
 
 TIMEOUT_S = 300
@@ -48,8 +47,12 @@ async def main(directory, address, seed=None):
             case ["sum"]:
                 counts["sum"] = sum(row["balance"] for row in machine.state.values())
         await node.read_barrier(timeout_s=TIMEOUT_S)
-        mib = psutil.Process().memory_info().rss >> 20
-        state = {"id": node.node_id, "digest": machine.digest(), "rows": len(machine.state), "mib": mib}
+        state = {
+            "id": node.node_id,
+            "digest": machine.digest(),
+            "rows": len(machine.state),
+            "mib": peak_mib(),
+        }
         print(json.dumps(state | counts), flush=True)
 
 

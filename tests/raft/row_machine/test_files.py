@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import raft
+from raft.row_machine import refusals
 from raft.row_machine.files import BACKUPS_MAX
 from raft.storage.disk import OsDisk, OsFile
 from raft.testing import check
@@ -210,3 +211,12 @@ def test_neither_kind_of_machine_starts_on_the_state_of_the_other(tmp_path):
         small.use_directory(str(tmp_path / "other"))
     with pytest.raises(ValueError):
         copy_state(small, rows)
+
+
+def test_the_oldest_refusals_are_forgotten_and_then_unknown(tmp_path, monkeypatch):
+    monkeypatch.setattr(refusals, "RANGES_MAX", 2)
+    machine = opened(tmp_path)
+    for _ in range(35):  # three ranges of 128 leave the record of the latest 4,096
+        run(machine, ["open", 0, 0], *[["bad"]] * 128)
+    answers = [machine._replica.is_refused(raft.Command(index, 1, b"[]")) for index in (1, 2, 130, 131)]
+    assert answers == [None, None, False, True]
