@@ -6,7 +6,7 @@ The web page and `quorumlog tx` only display the result, which is the OpenAPI sc
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from copy import copy
 from dataclasses import replace
 from typing import Final, NamedTuple
@@ -101,7 +101,10 @@ def obstacle(state: State) -> str | None:
 
 def progress(situation: Situation, steps: Sequence[Step]) -> str:
     """Describe a transaction's progress. `steps` comes from `relevant_steps`."""
-    transaction, states = situation.transaction, Counter(step.state for step in steps)
+    transaction = situation.transaction
+    skipped = {step.key.branch_id for step in steps if step.state == SKIPPED and not step.is_rollback}
+    # The compensation of a skipped action was never due.
+    states = Counter(step.state for step in steps if not (step.is_rollback and step.key.branch_id in skipped))
     if transaction.is_stopped:
         return "an operator stopped it, and its completed steps were not compensated"
     omitted = [
@@ -134,13 +137,26 @@ def _progress_so_far(situation: Situation, steps: Sequence[Step]) -> str:
     return f"{done} of {len(counted_steps)} steps done"
 
 
-def committed(transaction: Transaction) -> str | None:
-    """Describe the work that remains after a rollback or stop; None if neither happened."""
+def committed(transaction: Transaction, steps: Sequence[Step] = ()) -> str | None:
+    """Describe the work that remains after a rollback or stop; None if neither happened. `steps` comes from
+    `all_steps`."""
     if transaction.status not in (Status.ABORTING, Status.FAILED):
         return None
     if transaction.may_be_committed:
-        return "some work may be committed: do not repeat it under a new id"
+        suspects = {step.key for step, _ in uncompensated_steps(transaction, steps)}
+        names = [
+            f"{step.key} ({step.state})"
+            for step in steps
+            if step.key in suspects or (step.state == SKIPPED and step.call.attempts and not step.is_rollback)
+        ]
+        which = f", by {_listed(names)}" if names else ""
+        return f"some work may be committed{which}: do not repeat it under a new id"
     return "nothing: it is safe to repeat the work under a new id"
+
+
+def _listed(calls: Sequence[str]) -> str:
+    more = f" and {len(calls) - _LISTED_CALLS_MAX} more" if len(calls) > _LISTED_CALLS_MAX else ""
+    return ", ".join(calls[:_LISTED_CALLS_MAX]) + more
 
 
 def failing_call(transaction: Transaction, calls: Sequence[CallKey]) -> CallKey | None:
@@ -210,8 +226,7 @@ def next_event(situation: Situation, awaited: Sequence[CallKey]) -> Next:
     if Refusal.parse(situation.attention).is_id_reused:
         return Next("waits for an operator")
     if running := [str(key) for key in transaction.running() if not transaction.call(key).is_write_ahead]:
-        more = f" and {len(running) - _LISTED_CALLS_MAX} more" if len(running) > _LISTED_CALLS_MAX else ""
-        return Next(f"waits for a response from {', '.join(running[:_LISTED_CALLS_MAX])}{more}")
+        return Next(f"waits for a response from {_listed(running)}")
     if not awaited:
         return _next_without_call(situation)
     attempts = next_attempts(situation, awaited)
@@ -352,12 +367,13 @@ class Step(NamedTuple):
         return self.key.op in COMPENSATIONS
 
 
-def all_steps(transaction: Transaction, timeline: Sequence[Attempt]) -> list[Step]:
-    """Return the forward calls, followed by the compensations in reverse order."""
+def all_steps(transaction: Transaction, timeline: Sequence[Attempt], due: Collection[CallKey]) -> list[Step]:
+    """Return the forward calls, followed by the compensations in reverse order. A check-back is listed only
+    if it was made or is `due`."""
     repairs = {entry.op for entry in timeline if not entry.branch_id}
     keys = [CallKey(branch.branch_id, op) for branch in transaction.branches for op in branch.urls]
     ordered = [
-        *(key for key in CHECK_BACKS if key in transaction.calls),
+        *(key for key in CHECK_BACKS if key in transaction.calls or key in due),
         *(key for key in keys if key.op not in COMPENSATIONS),
         *(key for key in reversed(keys) if key.op in COMPENSATIONS),
     ]

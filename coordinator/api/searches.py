@@ -38,8 +38,11 @@ STATUSES: Final[Mapping[str, Status | ShownStatus | None]] = {
     **{status.value: status for status in ShownStatus},
     **{status.value: status for status in Status},
     "succeeded": Status.SUCCEED,
+    "being rolled back": Status.ABORTING,  # even if it also needs attention
 }
 """The values of the status filter: the user-facing names and DTM's names."""
+_SPELT_STATUSES: Final = {**STATUSES, **{name.replace(" ", "-"): each for name, each in STATUSES.items()}}
+"""With the spelling of the command line."""
 _MODELS: Final = {model: model for model in ("", *MODELS)}
 _STATES: Final = {"": None, **{state.value: state for state in RunState}}
 _ORDERS: Final = {"": True, "newest": True, "oldest": False}
@@ -57,7 +60,7 @@ def read_query(params: Params, scope: Scope, *, limit: int, limit_max: int) -> Q
     return Query(
         gids=params.texts("id"),
         tag=params.text("tag"),
-        status=params.choice("status", STATUSES),
+        status=params.choice("status", _SPELT_STATUSES),
         model=params.choice("type", _MODELS),
         service=params.text("service"),
         function=params.text("function"),

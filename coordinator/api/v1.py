@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import asdict, replace
 from typing import Final
 
-from coordinator.api import views
+from coordinator.api import offers, views
 from coordinator.api.access import Role
 from coordinator.api.answers import answer
 from coordinator.api.bodies import CheckUrl
@@ -93,18 +93,19 @@ class V1:
         return answer(await self._details(gid, request.scope, with_payloads=with_payloads))
 
     async def retry(self, request: Request) -> Response:
-        gid = request.path_params["gid"]
-        await self._coordinator.retry(gid, request.caller, _reason(request))
-        return await self._show_after_action(gid, request.scope)
+        gid, (reason, stage) = request.path_params["gid"], _reason_and_stage(request)
+        was_stuck = await self._coordinator.retry(gid, request.caller, reason, if_stage=stage)
+        details = await self._details_after_action(gid, request.scope)
+        return answer(details | {"is_retried": was_stuck or views.has_failing_step(details)})
 
     async def roll_back(self, request: Request) -> Response:
-        gid = request.path_params["gid"]
-        await self._coordinator.roll_back(gid, request.caller, _reason(request))
+        gid, (reason, stage) = request.path_params["gid"], _reason_and_stage(request)
+        await self._coordinator.roll_back(gid, request.caller, reason, if_stage=stage)
         return await self._show_after_action(gid, request.scope)
 
     async def stop(self, request: Request) -> Response:
-        gid = request.path_params["gid"]
-        await self._coordinator.stop(gid, request.caller, _reason(request))
+        gid, (reason, stage) = request.path_params["gid"], _reason_and_stage(request)
+        await self._coordinator.stop(gid, request.caller, reason, if_stage=stage)
         return await self._show_after_action(gid, request.scope)
 
     def _repair_handler(self, how: str) -> Handler:
@@ -120,7 +121,7 @@ class V1:
                     request.body.strip() not in (b"", b"{}") or Params(request).flag("dry_run")
                 ):
                     raise BadRequest("only the steps of unfinished workflows accept a result or a dry run")
-            params = Params(request, ("step", "reason", "url") if how == "redirect" else ("step", "reason"))
+            params = Params(request, ("step", "reason", "if_stage", *(("url",) if how == "redirect" else ())))
             branch_id, _, op = params.text("step").rpartition("/")
             reason, url = params.text("reason")[:REASON_CHARACTERS_MAX], params.text("url")
             if not branch_id or not reason:
@@ -131,7 +132,8 @@ class V1:
                     check_query(url, {"gid": gid, "branch_id": branch_id, "op": op})
                 except ValueError as error:
                     raise BadRequest(f"url: {error}") from None
-            await self._coordinator.repair(gid, CallKey(branch_id, op), how, request.caller, reason, url)
+            key, stage = CallKey(branch_id, op), params.text("if_stage")
+            await self._coordinator.repair(gid, key, how, request.caller, reason, url, if_stage=stage)
             return await self._show_after_action(gid, request.scope)
 
         return repair
@@ -201,8 +203,11 @@ class V1:
         return ServiceView(self._coordinator) if scope.service else self._coordinator
 
     async def _show_after_action(self, gid: str, scope: Scope) -> Response:
+        return answer(await self._details_after_action(gid, scope))
+
+    async def _details_after_action(self, gid: str, scope: Scope) -> views.Json:
         try:
-            return answer(await self._details(gid, scope))
+            return await self._details(gid, scope)
         except Unreadable as error:  # the action succeeded, but e.g. a timeline entry is corrupt
             error.applied = "yes"
             raise
@@ -228,12 +233,19 @@ class V1:
         waits = (step for step in open_steps(inspection.history.steps) if step.type in ("event", "message"))
         expected = next((f"{step.type} {step.name}".rstrip() for step in waits), "")
         return views.details(
-            shown, timeline, context, with_payloads=with_payloads, with_calls=with_calls, expected=expected
+            shown,
+            timeline,
+            context,
+            with_payloads=with_payloads,
+            with_calls=with_calls,
+            expected=expected,
+            more_actions=offers.for_workflow(inspection),
         )
 
 
-def _reason(request: Request) -> str:
-    return Params(request, ("reason",)).text("reason")[:REASON_CHARACTERS_MAX]
+def _reason_and_stage(request: Request) -> tuple[str, str]:
+    params = Params(request, ("reason", "if_stage"))
+    return params.text("reason")[:REASON_CHARACTERS_MAX], params.text("if_stage")
 
 
 def cluster_route(observe: Observer | None) -> Route:

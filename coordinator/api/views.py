@@ -13,19 +13,21 @@ from base64 import b64encode
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from coordinator.api import explanations
+from coordinator.api import explanations, offers
 from coordinator.api.explanations import Situation
 from coordinator.coordinator import Coordinator, why_irreversible
 from coordinator.models.message import CHECK_BACKS
 from coordinator.models.workflow import NEVER
+from coordinator.operations import repairs
 from coordinator.participants.reports import Participant
 from coordinator.runtime import State
 from coordinator.scope import Scope
 from coordinator.storage.topics import Topic
 from coordinator.storage.workflows import Step
 from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Options, Status, Transaction
+from quorumlog._protocol.holds import REASONS_AFTER_RESTORE, WENT_ON
 from quorumlog._protocol.payloads import Payload, as_bytes, as_text
 from quorumlog._protocol.redaction import MASK, redact, redact_url
 
@@ -171,7 +173,9 @@ def _summary(situation: Situation, context: Context) -> Json:
         "gid": transaction.gid,
         "type": transaction.model,
         "status": transaction.status.value,
+        "stage": str(context.stage(transaction)),
         "attention": situation.attention,
+        "is_held": situation.has_reason(*REASONS_AFTER_RESTORE, WENT_ON),
         "waits_for": None if participant is None else _participant(participant),
         "runs_in": None if location is None else location._asdict(),
         "tags": list(transaction.tags),
@@ -206,10 +210,12 @@ def _explanation(situation: Situation, awaited: Sequence[CallKey], expected: str
 
 
 def _explained_steps(
-    situation: Situation, with_calls: Transaction, timeline: Sequence[Attempt], waiting: Collection[CallKey]
+    situation: Situation,
+    with_calls: Transaction,
+    timeline: Sequence[Attempt],
+    repairable: Collection[CallKey],
 ) -> Json:
-    """Return the progress and the steps of a transaction. `waiting` are the calls that an operator can
-    repair."""
+    """Return the progress and the steps of a transaction."""
 
     def view(step: explanations.Step, state: str = "") -> Json:
         return {
@@ -217,14 +223,15 @@ def _explained_steps(
             "state": state or step.state,
             "attempts": step.call.attempts,
             "url": step.url,
-            "can_repair": step.key in waiting and step.call.was_made and not step.call.is_running,
+            "can_repair": step.key in repairable,
         }
 
-    steps = explanations.all_steps(with_calls, timeline)
+    steps = explanations.all_steps(with_calls, timeline, repairable)
     relevant = explanations.relevant_steps(with_calls, steps)
     uncompensated = explanations.uncompensated_steps(with_calls, steps)
     return {
         "progress": explanations.progress(situation, relevant),
+        "committed": explanations.committed(situation.transaction, steps) or "",
         "steps": [*map(view, relevant)],
         "compensations": [*map(view, explanations.pending_compensations(with_calls, steps))],
         "left_standing": [view(step, state) for step, state in uncompensated],
@@ -239,15 +246,18 @@ def details(
     with_payloads: bool,
     with_calls: Transaction | None = None,
     expected: str = "",
+    more_actions: Iterable[str] = (),
 ) -> Json:
     """Return the detailed view of a transaction: its summary, explanation, calls and timeline.
 
-    For a workflow, `with_calls` is a copy whose steps are represented as calls, and `expected` names the
-    event or message that the workflow is waiting for.
+    For a workflow, `with_calls` is a copy whose steps are represented as calls, `expected` names the
+    event or message that the workflow is waiting for, and `more_actions` are those that its journal allows.
     """
     situation = _situation(transaction, context)
     awaited = dict.fromkeys(explanations.awaited_calls(transaction, situation.now))
     attempts = explanations.next_attempts(situation, [*awaited])
+    repairable = dict.fromkeys(repairs.repairable(transaction, situation.now))
+    actions = [*offers.for_any_model(situation, [*repairable]), *more_actions]
     transaction = with_calls or transaction
     rows = list(_rows(transaction))
     for key in reversed(CHECK_BACKS):
@@ -274,11 +284,20 @@ def details(
     fields: Json = {
         **_summary(situation, context),
         "explanation": _explanation(situation, [*awaited], expected)
-        | _explained_steps(situation, transaction, timeline, awaited),
+        | _explained_steps(situation, transaction, timeline, repairable),
+        "actions": [] if context.state().is_paused else actions,
         "calls": calls,
         "timeline": [_attempt(attempt, secrets) for attempt in timeline],
     }
     return fields | (_request(transaction) if with_payloads else {})
+
+
+def has_failing_step(details: Mapping[str, Any]) -> bool:
+    """Return whether the result of `details` has a call that has failed, and will be made again."""
+    op = "compensate" if details["status"] == Status.ABORTING else "action"
+    calls = (call for call in details["calls"] if details["runs_in"] and call["op"] == op)
+    has_failed = any(call["failures"] and call["status"] == CallStatus.PREPARED for call in calls)
+    return has_failed or bool(details["explanation"]["failure"])
 
 
 def _request(transaction: Transaction) -> Json:
@@ -348,6 +367,7 @@ class ServiceView:
         self.now = coordinator.now
         self.state = coordinator.state
         self.location = coordinator.location
+        self.stage = coordinator.stage
 
     def waits_for(self, transaction: Transaction) -> Participant | None:
         participant = self._coordinator.waits_for(transaction)

@@ -45,6 +45,7 @@ from quorumlog._text.files import decoded
 
 _NO_WORKER: Final = "\n"
 """No worker can have this id, so a start that uses it claims nothing."""
+_ACTION_PARAMETERS: Final = ("reason", "dry_run", "if_stage")
 
 CENSUS_LIMIT: Final = 1_000
 CENSUS_LIMIT_MAX: Final = 10_000
@@ -192,7 +193,7 @@ class WorkflowActions:
         ]
 
     async def send(self, request: Request) -> Response:
-        params = Params(request, ("event", "message", "message_id", "reason", "dry_run"))
+        params = Params(request, ("event", "message", "message_id", *_ACTION_PARAMETERS))
         if bool(params.text("event")) == bool(params.text("message")):
             raise BadRequest("specify either an event or a message")
         data = _read_value(request)
@@ -206,7 +207,7 @@ class WorkflowActions:
         return await self._act(request, params, lambda actions: actions.send_message(name, data, message_id))
 
     async def complete(self, request: Request) -> Response:
-        params = Params(request, ("step", "reason", "dry_run"))
+        params = Params(request, ("step", *_ACTION_PARAMETERS))
         named = _read_name(params, "step")
         step, _, op = named.rpartition("/")
         if not step or op not in ("action", "compensate"):
@@ -217,21 +218,21 @@ class WorkflowActions:
         return await self._act(request, params, lambda actions: actions.complete(CallKey(step, op), result))
 
     async def rerun(self, request: Request) -> Response:
-        params = Params(request, ("step", "reason", "dry_run"))
+        params = Params(request, ("step", *_ACTION_PARAMETERS))
         step = _read_name(params, "step").removesuffix("/action")
         return await self._act(request, params, lambda actions: actions.rerun(step))
 
     async def release(self, request: Request) -> Response:
-        return await self._act(request, Params(request, ("reason", "dry_run")), Actions.release)
+        return await self._act(request, Params(request, _ACTION_PARAMETERS), Actions.release)
 
     async def accept(self, request: Request) -> Response:
-        return await self._act(request, Params(request, ("reason", "dry_run")), Actions.accept)
+        return await self._act(request, Params(request, _ACTION_PARAMETERS), Actions.accept)
 
     async def _act(
         self, request: Request, params: Params, act: Callable[[Actions], Awaitable[list[str]]]
     ) -> Response:
         gid, reason = request.path_params["gid"], params.text("reason")[:REASON_CHARACTERS_MAX]
-        operator = Operator(request.caller, reason, params.flag("dry_run"))
+        operator = Operator(request.caller, reason, params.flag("dry_run"), params.text("if_stage"))
         if not (reason or operator.is_dry_run):
             raise BadRequest("a reason is required: it is recorded in the timeline")
         transaction = await self._coordinator.get(gid)

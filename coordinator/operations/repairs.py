@@ -57,6 +57,12 @@ def is_applied(transaction: Transaction, key: CallKey, how: str, url: str) -> bo
     return transaction.redirects.get(key) == url if how == "redirect" else transaction.call(key).repair == how
 
 
+def repairable(transaction: Transaction, now: int) -> list[CallKey]:
+    """Return the calls for which `check` passes."""
+    waiting = () if transaction.status.is_final else MODELS[transaction.model].next_calls(transaction, now)
+    return [key for key in waiting if not transaction.call(key).is_running]
+
+
 def check(transaction: Transaction, key: CallKey, how: str, now: int) -> None:
     """Raise NotFound or Conflict unless the transaction waits for this call."""
     call = transaction.call(key)

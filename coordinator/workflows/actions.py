@@ -13,7 +13,7 @@ from coordinator.errors import Conflict, NotFound, duplicate_work
 from coordinator.storage import failures, journals, workflows
 from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import CallKey, Operator, Transaction
-from coordinator.workflows.history import Records, State, build_history, open_steps
+from coordinator.workflows.history import History, Records, State, build_history, open_steps
 from coordinator.workflows.requests import Workflows
 from coordinator.workflows.store import NotRunning, Workflow
 from quorumlog._protocol import holds, machine
@@ -79,7 +79,8 @@ class Actions:
         async def decide(workflow: Workflow) -> Decision:
             nonlocal name
             journal = without_void(await workflow.journal())
-            failing = await self._failing_steps(workflow, journal)
+            records = Records(entries=journal, failures=await failures.read(kv, self._gid))
+            failing = failing_steps(workflow.run, journal, build_history(records, {}, 0, has_ended=False))
             try:
                 entry = find_step((each for each in failing if each.type == step.op), step.branch_id)
             except NotFound:
@@ -104,25 +105,6 @@ class Actions:
             "If a running attempt succeeds or is refused, its outcome takes precedence. After a success,"
             " work that you have done by hand is a duplicate.",
         ]
-
-    async def _failing_steps(self, workflow: Workflow, journal: Sequence[Entry]) -> list[Entry]:
-        """Return a `complete` entry, without a result, for each failing step or compensation.
-
-        For a halted workflow, this includes the steps that it was about to execute.
-        """
-        run = workflow.run
-        is_halted = not run.process and (run.is_stopped or bool(run.tried))
-        states = (State.RETRYING, State.RUNNING) if is_halted else (State.RETRYING,)
-        records = Records(entries=journal, failures=await failures.read(self._flows.deps.kv, self._gid))
-        op = "compensate" if run.is_aborting or run.rewinds_to else "action"
-        found = {
-            step.key.branch_id: step.name
-            for step in build_history(records, {}, 0, has_ended=False).steps
-            if step.state in states and step.key.op == op and step.type != "order"
-        }
-        for entry in Rewind(journal, run.rewinds_to).to_undo() if is_halted and run.rewinds_to else ():
-            found[entry.id] = entry.undo
-        return [Entry("complete", step_id, op, name) for step_id, name in found.items()]
 
     async def rerun(self, step: str) -> list[str]:
         """Compensate a step and all later steps, then run them again. `step` is a step id or name."""
@@ -183,6 +165,24 @@ class Actions:
                 raise type(error)(f"workflow {self._gid} {error_prefix}: {error}") from None
 
         await self._flows.store.apply(self._service, self._gid, decide_with_context, self._operator)
+
+
+def failing_steps(run: Run, journal: Sequence[Entry], history: History) -> list[Entry]:
+    """Return a `complete` entry, without a result, for each failing step or compensation.
+
+    For a halted workflow, this includes the steps that it was about to execute.
+    """
+    is_halted = not run.process and (run.is_stopped or bool(run.tried))
+    states = (State.RETRYING, State.RUNNING) if is_halted else (State.RETRYING,)
+    op = "compensate" if run.is_aborting or run.rewinds_to else "action"
+    found = {
+        step.key.branch_id: step.name
+        for step in history.steps
+        if step.state in states and step.key.op == op and step.type != "order"
+    }
+    for entry in Rewind(journal, run.rewinds_to).to_undo() if is_halted and run.rewinds_to else ():
+        found[entry.id] = entry.undo
+    return [Entry("complete", step_id, op, name) for step_id, name in found.items()]
 
 
 def _find_completion(journal: Sequence[Entry], step: CallKey, result: str) -> Entry | None:

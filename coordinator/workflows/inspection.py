@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
@@ -14,6 +15,7 @@ from coordinator.store_errors import TRANSLATING_ERRORS
 from coordinator.transaction import Transaction
 from coordinator.workflows.history import History, Records, build_history
 from coordinator.workflows.requests import Workflows
+from quorumlog._protocol.entries import Entry
 from quorumlog._protocol.payloads import as_text
 from quorumlog._protocol.redaction import MASK
 from quorumlog._protocol.rewinds import without_void
@@ -34,6 +36,9 @@ class Inspection(NamedTuple):
     parent: str
     generation: int | None
     """How many times the workflow has continued as new; None once it has ended."""
+    run: Run | None
+    """None once it has ended, and for the workflows of DTM's clients."""
+    journal: Sequence[Entry]
 
 
 async def inspect(flows: Workflows, transaction: Transaction) -> Inspection:
@@ -69,6 +74,8 @@ async def _inspect(flows: Workflows, transaction: Transaction) -> Inspection:
         result=result,
         parent=run.parent or await _text(kv, journals.parent_key(gid)),
         generation=run.generation if state else None,
+        run=run if state else None,
+        journal=found.entries,
     )
 
 

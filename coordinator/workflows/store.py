@@ -16,6 +16,7 @@ from coordinator.dependencies import Dependencies
 from coordinator.errors import Conflict, CoordinatorError, NotFound
 from coordinator.migrations.journals import conversion
 from coordinator.models.workflow import NEVER
+from coordinator.stages import Stage, Trouble
 from coordinator.storage import encoding, failures, journals, keys, records, workflows
 from coordinator.storage.journals import parent_of
 from coordinator.storage.kv import KV, Item, Write, Writer, combined
@@ -260,6 +261,11 @@ class WorkflowStore:
             return workflow.write_for(decision), None
         stored = await workflow.stored()
         transaction = stored.transaction
+        if operator and operator.if_stage:
+            seen = Stage.parse(operator.if_stage)
+            trouble = Trouble.ATTENTION if transaction.attention() else Trouble(0)
+            seen.check(workflow.gid, Stage.of(transaction, trouble))
+            seen.check_journal(workflow.gid, workflow.run, await workflow.journal())
         update_transaction(transaction, decision)
         transaction.updated_unix_ms = self._deps.unix_ms()
         if transaction.status.is_final:

@@ -154,9 +154,10 @@ class CoordinatorClient:
     def status(self) -> Json:
         return self._request("GET", "/v1/status", expects="node")
 
-    def intervene(self, gid: str, name: str, reason: str = "") -> Json:
-        """Retry, roll back or stop a transaction, and return it."""
-        query = f"?{urlencode({'reason': reason})}" if reason else ""
+    def intervene(self, gid: str, name: str, reason: str = "", if_stage: str = "") -> Json:
+        """Retry, roll back or stop a transaction, and return it. `if_stage` is the stage it must be in."""
+        given = {key: value for key, value in (("reason", reason), ("if_stage", if_stage)) if value}
+        query = f"?{urlencode(given)}" if given else ""
         try:
             return self._request("POST", f"{_path(gid)}/{name}{query}", expects="gid")
         except _RetryRejected:

@@ -567,6 +567,21 @@ def test_a_filter_first_shows_how_many_it_concerns(
     assert changed(many) == []
 
 
+def test_a_filter_acts_on_the_listed_stages_and_names_all_that_have_moved_on(
+    run: Run, many: FakeCoordinator
+) -> None:
+    gids = ["s1", "s2", "s3", "s4"]
+    for gid in gids:
+        many.transactions[gid]["stage"] = f"of-{gid}"
+        error = {"error": f"transaction {gid} has moved on since you saw it", "applied": "no", "retry": False}
+        many.failures[f"/v1/transactions/{gid}/rollback"] = (409, error)
+    outcome = run("rollback", "--attention", "--yes", at=many)
+    assert outcome.status == 1
+    assert outcome.text.endswith("refused: it has moved on since you saw it:\n  s1\n  s2\n  s3\n  s4\n")
+    posted = {path for method, path in many.requests if method == "POST"}
+    assert posted == {f"/v1/transactions/{gid}/rollback?if_stage=of-{gid}" for gid in gids}
+
+
 def test_a_filter_continues_after_single_failures(run: Run, many: FakeCoordinator) -> None:
     error = {"error": "transaction s2 is finished: succeed", "applied": "no", "retry": False}
     many.failures["/v1/transactions/s2/rollback"] = (409, error)

@@ -61,6 +61,8 @@ class WorkflowInterventionRun(InterventionRun):
             raise UsageError("filters select only workflows here")
 
     def _request(self, gid: str, **extra: str) -> Json:
+        if stage := self._stages.get(gid):
+            extra["if_stage"] = stage
         return self._client.act(gid, self._intervention.name, self._parameters | extra, self._value)
 
     def _search(self, query: dict[str, str]) -> list[Json]:

@@ -1,6 +1,8 @@
 """tx retry, rollback and stop: list the affected transactions, ask for confirmation, act, and report.
 
-These commands act only on the transactions that they listed, even if others match by then.
+These commands act only on the transactions that they listed, even if others match by then. Each request
+names the stage in which its transaction was listed, so the coordinator refuses it for one that has recovered
+or moved on.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ UNAVAILABLE_MAX: Final = 2 * CONCURRENT_REQUESTS
 
 _PAGE_SIZE: Final = 1_000
 _IDS_MAX: Final = 50
-_FIELDS: Final = ("gid", "type", "status", "irreversible", "attention")
+_FIELDS: Final = ("gid", "type", "status", "stage", "irreversible", "attention", "is_held")
 """The fields to keep of each transaction. There may be 100,000 transactions."""
 _EXAMPLE_IDS_MAX: Final = 3
 
@@ -75,6 +77,7 @@ class InterventionRun:
         self._client = client
         self._output = output
         self._intervention = intervention
+        self._stages: dict[str, str] = {}
 
     def run(self) -> Exit:
         """Select the transactions, confirm, and act. Raises RequestError, UsageError."""
@@ -88,6 +91,8 @@ class InterventionRun:
             return self._act_on_ids(gids)
         selected = self._fetch_by_id(gids) if gids else self._search(dict(query))
         affected = [transaction for transaction in selected if not self._skip_reason(transaction)]
+        if not (gids and is_confirmed):  # otherwise the decision was made before this listing
+            self._stages = {each["gid"]: each.get("stage", "") for each in selected}
         if not affected:
             return self._report_nothing_to_do(selected)
         if args.dry_run or not (is_confirmed or can_prompt()):
@@ -176,7 +181,16 @@ class InterventionRun:
     # --- execution ------------------------------------------------------------------------------------------
 
     def _request(self, gid: str) -> Json:
-        return self._client.intervene(gid, self._intervention.name, getattr(self._args, "reason", ""))
+        reason = getattr(self._args, "reason", "")
+        return self._client.intervene(gid, self._intervention.name, reason, self._stages.get(gid, ""))
+
+    def _result(self, transaction: Json) -> str:
+        """Say what has happened to a transaction, in words that many share."""
+        if self._intervention is RETRY and not transaction.get("is_retried", True):
+            return "left alone: it has nothing to retry"
+        if self._intervention is ROLLBACK and rendering.has_ended(transaction):
+            return rendering.shown_status(transaction)
+        return self._intervention.result
 
     def _describe(self, transaction: Json) -> str:
         """Describe a transaction's state after the intervention."""
@@ -214,11 +228,11 @@ class InterventionRun:
                     if isinstance(result, RequestError):
                         status = max(status, result.exit_status)
                         unavailable = unavailable + 1 if result.exit_status is Exit.UNAVAILABLE else 0
-                        groups.add(gid, self._strip_id(result, gid))
+                        groups.add(gid, self._strip_id(result, gid), is_named=True)
                         result = {"gid": gid, "error": str(result)}
                     else:
                         unavailable = 0
-                        groups.add(gid, self._intervention.result)
+                        groups.add(gid, self._result(result))
                     if self._output.is_json:
                         self._output.json(result)
                     if unavailable >= UNAVAILABLE_MAX:
@@ -265,8 +279,12 @@ class _Groups:
         self._header = ("TRANSACTIONS", "IDS", title)
         self._counts: Counter[str] = Counter()
         self._examples: defaultdict[str, list[str]] = defaultdict(list)
+        self._named: defaultdict[str, list[str]] = defaultdict(list)
 
-    def add(self, gid: str, text: str) -> None:
+    def add(self, gid: str, text: str, *, is_named: bool = False) -> None:
+        """With `is_named`, the id is printed even if there is no room for it in the table."""
+        if is_named:
+            self._named[text].append(printable(gid))
         self._counts[text] += 1
         if self._counts[text] <= _EXAMPLE_IDS_MAX:
             self._examples[text].append(short(gid))
@@ -276,4 +294,7 @@ class _Groups:
     def lines(self) -> Iterator[str]:
         counts = self._counts.most_common()
         rows = [(str(count), ", ".join(self._examples[text]), text) for text, count in counts]
-        return columns([self._header, *rows])
+        yield from columns([self._header, *rows])
+        for text, gids in self._named.items():
+            if len(gids) > _EXAMPLE_IDS_MAX:
+                yield from ("", f"{text}:", *(f"  {gid}" for gid in gids))

@@ -33,8 +33,8 @@ _VALUE_BYTES_MAX: Final = 400_000
 
 _MANY_HELP: Final = """\
 Name workflows by id, or select them with the filters of `tx list`. With filters, the command says what will
-happen to how many, asks for confirmation, and acts on only those. Without a terminal it then needs --yes. The
-timeline of each workflow records who ran the command, with the reason."""
+happen to how many, asks for confirmation, and acts on only those that have not moved on meanwhile. Without a
+terminal it then needs --yes. The timeline of each workflow records who ran the command, with the reason."""
 
 SEND_HELP: Final = f"""\
 Send workflows an event (which they await with run.event) or a message (which they get from run.receive).

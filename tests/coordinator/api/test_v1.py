@@ -40,7 +40,9 @@ SUMMARY = {
     "gid": "s",
     "type": "saga",
     "status": "submitted",
+    "stage": ANY,
     "attention": "",
+    "is_held": False,
     "waits_for": None,
     "runs_in": None,
     "tags": ["order 17"],
@@ -78,6 +80,7 @@ async def test_one_transaction_with_calls_and_timeline(get, saga, coordinator) -
     action = {**call, "op": "action", "attempts": 1, "failures": 1, "last_result": "timeout"}
     assert await get("transactions/s") == {
         **SUMMARY,
+        "actions": ["retry", "done", "redirect", "skip", "rollback", "stop"],
         "calls": [call, {**action, "next_attempt": "2025-12-20T03:06:49.123Z"}],
         "timeline": [
             {
@@ -295,7 +298,7 @@ async def test_an_export_of_nothing(api) -> None:
     ],
 )
 async def test_errors_say_what_to_do(api, coordinator, monkeypatch, error, status, applied, retry) -> None:
-    async def fail(gid: str, by: str, reason: str) -> CoordinatorError:
+    async def fail(gid: str, by: str, reason: str, if_stage: str) -> CoordinatorError:
         raise error
 
     monkeypatch.setattr(coordinator, "retry", fail)

@@ -25,7 +25,7 @@ from tests.support.coordinator.idle import FAILING, idle_coordinator
 from tests.support.coordinator.openapi import API, OTHER_NAMES, mismatches_of_response, resolved
 from tests.support.coordinator.serving import SETTINGS
 
-ONLY_AFTER_ACTIONS = {"ack", "effects"}
+ONLY_AFTER_ACTIONS = {"ack", "effects", "is_retried"}
 OPERATIONS = [operation for methods in API["paths"].values() for operation in methods.values()]
 
 

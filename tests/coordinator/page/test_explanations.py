@@ -91,7 +91,7 @@ async def test_a_skipped_call_is_not_shown_as_done(browser: Browser, node: str, 
     await browser.click("#repair")
     await browser.choose("#question [name=how]", "skip")
     await confirm(browser, "not needed")
-    await browser.wait_for_text("rolled back 2 calls were skipped", "#summary")
+    await browser.wait_for_text("rolled back 1 call was skipped", "#summary")
     assert await rows(browser) == [
         ["01/action", "skipped"],
         ["02/action", "refused"],

@@ -142,7 +142,7 @@ class Attempts:
         self.stop()
 
     def retry_now(self) -> None:
-        """End the backoff. A step that needed attention is flagged again after one more failure."""
+        """End the backoff. A step that needs attention reports its next failure too."""
         self._failures = min(self._failures, self.execution.attempts_max - 1)
         if self._backoff is not None:
             self._backoff.set()

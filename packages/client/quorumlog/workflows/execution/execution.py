@@ -517,7 +517,7 @@ class Execution(ExecutionState):
             self.running[operation.id].stop(interrupt=interrupt)
 
     def retry_now(self) -> None:
-        self.health.reset()
+        self.health.reset(lasting=self.running)
         self.lost_steps.report()
         for attempts in self.running.values():
             attempts.retry_now()

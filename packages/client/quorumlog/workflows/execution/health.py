@@ -7,7 +7,7 @@ until it makes progress, and is then reported as healthy.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Final
 
 from ..._protocol.holds import WENT_ON
@@ -47,9 +47,9 @@ class Health:
             self._reported = current
             self._journal.flag(current)
 
-    def reset(self) -> None:
-        """Discard all reasons, because an operator cleared them."""
-        self._reasons.clear()
+    def reset(self, lasting: Container[str]) -> None:
+        """Discard the reasons that an operator has cleared, and report those with a `lasting` cause again."""
+        self._reasons = {cause: reason for cause, reason in self._reasons.items() if cause in lasting}
         self.flag("", "")
 
     def on_attention_cleared(self) -> None:
