@@ -18,6 +18,7 @@ from docs.reference.markup import WIDTH, blocks, code, items, link
 
 SECTIONS: Final = {
     "Clients": ("client", "sync"),
+    "Transactions on keys": ("transaction",),
     "Operations": ("operations", "key_ranges"),
     "Results": ("results", "watch"),
     "History and undo": ("history", "undo"),

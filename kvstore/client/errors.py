@@ -11,6 +11,7 @@ found this in jetcd in 2024). This client retries it only in a session, or if it
       PermissionDenied           no        likewise: the user needs another role
     Unavailable        cluster   no        retry later, or at another endpoint
       NothingWritten             no        likewise: a delete or txn changed nothing, with too few acks
+      TransactionConflict        no        likewise: the keys of a transaction kept changing
     OutcomeUnknown     cluster   unknown   read the current state, then decide
     AppliedWithFault   cluster   yes       do not retry: the write is applied; read the message
     PolicyUnmet        cluster   yes       likewise: the write has too few acknowledgements

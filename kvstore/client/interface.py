@@ -1,10 +1,11 @@
-"""The basic requests on which locks, services, history and undo are built."""
+"""The basic requests on which transactions, locks, services, history and undo are built."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Protocol
 
+from kvstore.client.acks import AckWish
 from kvstore.client.lease import Lease
 from kvstore.client.operations import SortOrder, SortTarget, Txn
 from kvstore.client.results import KeyValue, LeaseStatus, PutResult, RangeResult, TxnResult
@@ -18,7 +19,9 @@ class BasicClient(Protocol):
 
     async def get(self, key: bytes) -> KeyValue | None: ...
 
-    async def get_prefix(self, prefix: bytes, *, revision: int = ...) -> RangeResult: ...
+    async def get_prefix(
+        self, prefix: bytes, *, revision: int = ..., timeout_s: float | None = ...
+    ) -> RangeResult: ...
 
     async def range(
         self,
@@ -45,7 +48,9 @@ class BasicClient(Protocol):
         timeout_s: float,
     ) -> AsyncGenerator[RangeResult]: ...
 
-    async def txn(self, txn: Txn, *, repair: bool = ..., timeout_s: float | None = ...) -> TxnResult: ...
+    async def txn(
+        self, txn: Txn, *, ack: AckWish | None = ..., repair: bool = ..., timeout_s: float | None = ...
+    ) -> TxnResult: ...
 
     async def _idempotent_txn(self, txn: Txn) -> TxnResult: ...
 
