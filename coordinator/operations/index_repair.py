@@ -118,6 +118,7 @@ class IndexRepair:
         ]
         if (stored is None or stored.transaction.status.is_final) and (run := self._index.find(gid)):
             deletes.append(workflows.run_key(run[0], gid))
+            deletes += [] if stored else [keys.service_prefix(run[0]) + each for each in sorted(positions)]
         orphaned_ranges = [] if state else [(keys.group(gid), prefix_end(keys.group(gid)))]
         return Write(conditions, puts, deletes, orphaned_ranges)
 

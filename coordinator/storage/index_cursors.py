@@ -62,6 +62,12 @@ class UnionCursor:
         """The cursor ends at `until`: exclusive if `newest_first`, otherwise inclusive."""
         self._cursors = [_IndexCursor(kv, prefix, until, newest_first) for prefix in prefixes]
         self._pick_next = min if newest_first else max
+        self._until, self._newest_first = until, newest_first
+
+    def add_older(self, kv: RangeReader, prefixes: Iterable[str], before_unix_ms: int) -> None:
+        """Add from further indexes the transactions that were created before a time."""
+        first = keys.age(before_unix_ms - 1)
+        self._cursors += [_IndexCursor(kv, each, self._until, self._newest_first, first) for each in prefixes]
 
     async def next(self, position: str, *, or_equal: bool = False) -> str | None:
         """Return the first position after `position`, or at it if `or_equal`; None at the end. A cursor only
@@ -102,8 +108,10 @@ class IntersectionCursor:
 
 
 class _IndexCursor:
-    def __init__(self, kv: RangeReader, prefix: str, until: str, newest_first: bool) -> None:
+    def __init__(self, kv: RangeReader, prefix: str, until: str, newest_first: bool, first: str = "") -> None:
+        """The cursor ignores positions that sort before `first`."""
         self._kv = kv
+        self._first = first
         self._prefix = prefix
         self._until = until
         self._newest_first = newest_first
@@ -129,11 +137,9 @@ class _IndexCursor:
             start, end = position if or_equal else position + "\0", self._until
         else:
             start, end = self._until, position + "\0" if or_equal else position
-        prefix = self._prefix
-        items = await self._kv.range(
-            prefix + start, prefix + end, limit=PAGE_KEYS, backwards=not self._newest_first
-        )
-        self._buffer.extend(item.key[len(prefix) :] for item in items)
+        start, end = self._prefix + max(start, self._first), self._prefix + max(end, self._first)
+        items = await self._kv.range(start, end, limit=PAGE_KEYS, backwards=not self._newest_first)
+        self._buffer.extend(item.key[len(self._prefix) :] for item in items)
         self._is_exhausted = len(items) < PAGE_KEYS
 
 

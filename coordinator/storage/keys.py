@@ -21,6 +21,7 @@
     quorumlog/tx/model/MODEL/AGE/GID             index by model
     quorumlog/tx/models                          the epoch in which the index by model is complete
     quorumlog/tx/tag/TAG/AGE/GID                 index by tag
+    quorumlog/tx/by-service/SERVICE/AGE/GID      index by service (`coordinator.storage.service_index`)
     quorumlog/tx/attention/AGE/GID               index of transactions that need an operator
     quorumlog/tx/forget/TIME/GID                 index of tombstones under `state`, by when they expire
     quorumlog/tx/removed/TIME/NUMBER             the other tombstones (`coordinator.storage.tombstones`)
@@ -65,6 +66,7 @@ MODELS_COMPLETE: Final = b"0"
 """The value of `MODELS` once the model index is complete. Any other value is an epoch in which it was
 complete."""
 TAG: Final = PREFIX + "tag/"
+BY_SERVICE: Final = PREFIX + "by-service/"
 ATTENTION: Final = PREFIX + "attention/"
 LATE: Final = PREFIX + "late/"
 FORGET: Final = PREFIX + "forget/"
@@ -174,6 +176,10 @@ def tag_prefix(tag: str) -> str:
     return f"{TAG}{escape(tag)}/"
 
 
+def service_prefix(service: str) -> str:
+    return f"{BY_SERVICE}{escape(service)}/"
+
+
 @cache
 def status_prefix(status: Status) -> str:
     return f"{STATUS}{status}/"
@@ -191,7 +197,7 @@ def model_entry(transaction: Transaction) -> str:
 PENDING: Final = (*(status_prefix(status) for status in Status if not status.is_final), LATE)
 """The indexes of all pending work. Their values say when it is due, by the coordinator's clock."""
 _FINISHED: Final = tuple(status_prefix(status) for status in Status if status.is_final)
-SEARCH_INDEXES: Final = (*_FINISHED, MODEL, TAG, FORGET, REMOVED, IDS)
+SEARCH_INDEXES: Final = (*_FINISHED, MODEL, TAG, BY_SERVICE, FORGET, REMOVED, IDS)
 """The indexes that only serve searches and removal, and the tombstones. Nodes need not follow them."""
 
 
@@ -206,6 +212,8 @@ def indexes(transaction: Transaction) -> dict[str, bytes]:
     }
     for tag in transaction.tags:
         entries[tag_prefix(tag) + at] = b""
+    if transaction.service:
+        entries[service_prefix(transaction.service) + at] = b""
     if is_final and transaction.running():
         entries[LATE + at] = b"%d" % transaction.due
     if transaction.attention():

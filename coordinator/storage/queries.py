@@ -18,7 +18,7 @@ from typing import Final, Protocol
 from coordinator.errors import Unreadable
 from coordinator.models import MODELS
 from coordinator.scope import UNBOUND, Scope
-from coordinator.storage import keys, records
+from coordinator.storage import keys, records, service_index
 from coordinator.storage.index_cursors import UNFINISHED_INDEXES, IntersectionCursor, RangeReader, UnionCursor
 from coordinator.storage.kv import KV
 from coordinator.storage.workflows import RunState, call_of
@@ -39,7 +39,7 @@ class Query:
     status: Status | ShownStatus | None = None
     model: str = ""
     service: str = ""
-    """The service that the transaction belongs to. This filter has no index."""
+    """The service that the transaction belongs to."""
     function: str = ""
     """The workflow's function. Each workflow is tagged with its function, so this uses the tag index."""
     state: RunState | None = None
@@ -56,7 +56,7 @@ class Query:
     """The `next_cursor` of the previous page."""
     newest_first: bool = True
     scope: Scope = UNBOUND
-    """The caller's scope, which limits the services whose transactions match. This filter has no index."""
+    """The caller's scope, which limits the services whose transactions match."""
     finished_before_unix_ms: int = 0
     """The latest finish time, exclusive. Unfinished transactions do not match."""
     is_bounded: bool = False
@@ -108,11 +108,18 @@ async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unf
     else:
         position, end = min(query.cursor or oldest, oldest), newest
     has_models = await records.is_model_index_complete(kv)
+    conditions = [
+        UnionCursor(source(indexes), indexes, end, newest_first=query.newest_first)
+        for indexes in _indexes(query, has_models=has_models)
+    ]
+    everything = _all_indexes(has_models=has_models)
+    if (service := _sole_service(query)) and (since := await service_index.complete_since(kv)):
+        conditions.append(
+            UnionCursor(kv, [keys.service_prefix(service)], end, newest_first=query.newest_first)
+        )
+        conditions[-1].add_older(kv, everything, since)
     matches = IntersectionCursor(
-        [
-            UnionCursor(source(indexes), indexes, end, newest_first=query.newest_first)
-            for indexes in [*_indexes(query, has_models=has_models)] or [_all_indexes(has_models=has_models)]
-        ]
+        conditions or [UnionCursor(kv, everything, end, newest_first=query.newest_first)]
     )
     transactions: list[Transaction] = []
     skipped, last_age = 0, ""
@@ -167,6 +174,11 @@ def _indexes(query: Query, *, has_models: bool) -> Iterator[Sequence[str]]:
         yield (keys.status_prefix(query.status),)
     if query.state or (query.stuck_s and query.status is None):
         yield UNFINISHED_INDEXES
+
+
+def _sole_service(query: Query) -> str:
+    """Return the service to which all matching transactions belong, or "" if there is none."""
+    return query.service or ("" if query.scope.reaches_unowned else query.scope.service)
 
 
 def _all_indexes(*, has_models: bool) -> Sequence[str]:

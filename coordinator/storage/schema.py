@@ -202,7 +202,9 @@ _SCHEDULE: Final = _object(
 
 _EPOCH: Final = _up_to(9 * 10**13)
 """An epoch, which also serves as an executor's number. `encoding.owner_of` reads at most 14 digits of one."""
-_REGISTRY: Final = _object({"epoch": _EPOCH, "node": str}, executors=_list(_pair(int, str)), xa=bool)
+_REGISTRY: Final = _object(
+    {"epoch": _EPOCH, "node": str}, executors=_list(_pair(int, str)), xa=bool, services_since=int
+)
 _PARTICIPANT: Final = _object(
     {"address": str, "is_open": bool} | _fields(int, "running limit failures"),
     **_fields(_MS, "failing_since_unix_ms paused_until_unix_ms"),
@@ -259,7 +261,7 @@ _KINDS: Final = (
     _essential("g/NAME/request", _REQUEST),
     _essential("service/NAME/run/NAME", _RUN, b'{"process":"","is_stopped":true}'),  # no worker gets it
     Kind(f"status/(?:succeed|failed)/{_POSITION}", int, b"%d" % keys.NEWEST_MS),  # never removed
-    Kind(f"(?:model/NAME|tag/NAME|attention|forget)/{_POSITION}", None),
+    Kind(f"(?:model/NAME|tag/NAME|by-service/NAME|attention|forget)/{_POSITION}", None),
     Kind("ids/[01]{0,64}", None, None, True, tombstones.is_bucket),
     Kind(r"removed/\d{13}/(?:0|[1-9]\d{0,6})", None, packing.pack({}), True, _is_packed),  # it still expires
     Kind("g/NAME/packed", None, None, True, _is_packed),

@@ -1,0 +1,80 @@
+"""A search by service reads only what it shows, and still finds what a node without that index has stored."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from coordinator.scope import Scope
+from coordinator.storage import encoding, keys, service_index
+from coordinator.storage.index_cursors import UnfinishedIndex
+from coordinator.storage.kv import Write
+from coordinator.storage.queries import Query, find
+from coordinator.transaction import Status
+from tests.coordinator.storage.records import KV, NOW, one, stored
+from tests.support.coordinator.world import World, message, saga, virtually
+from tests.support.virtual_loop import run_virtually
+
+SHOP = (4, 29, 30, 31, 700, 2998)
+
+
+def store_with_index_since(since: int) -> KV:
+    """The transactions before number 30 have no entries."""
+    transactions = [
+        replace(one(n, "saga", Status.SUCCEED), service="shop" if n in SHOP else "" if n == 9 else "busy")
+        for n in range(3000)
+    ]
+    kv = stored(transactions)
+    lacking = [keys.service_prefix(each.service) + keys.position(each) for each in transactions[:30]]
+    registry = {"node": "n1", "epoch": 1, service_index.FIELD: since}
+    kv.disk.write(Write(puts={keys.REGISTRY: encoding.encode(registry)}, deletes=lacking))
+    return kv
+
+
+def search(kv: KV, query: Query) -> set[int]:
+    found = set()
+    while True:
+        page = run_virtually(find(kv, query, NOW + 10_000, None, UnfinishedIndex(kv)))
+        found |= {int(each.gid[1:]) for each in page.transactions}
+        if not page.next_cursor:
+            return found
+        query = replace(query, cursor=page.next_cursor)
+
+
+@pytest.mark.parametrize("newest_first", [True, False])
+@pytest.mark.parametrize(
+    "conditions", [{"service": "shop"}, {"scope": Scope("shop")}, {"service": "shop", "limit": 2}]
+)
+def test_only_older_transactions_are_scanned(conditions, newest_first):
+    kv = store_with_index_since(NOW + 10)
+    assert search(kv, Query(**conditions, newest_first=newest_first)) == {*SHOP}
+    assert kv.read < 300
+
+
+def test_without_the_time_or_with_unowned_transactions_all_are_scanned():
+    assert search(store_with_index_since(0), Query(service="shop")) == {*SHOP}
+    scope = Scope("shop", reaches_unowned=True)
+    assert search(store_with_index_since(NOW + 10), Query(scope=scope)) == {*SHOP, 9}
+
+
+@virtually
+async def test_the_index_is_not_trusted_while_an_earlier_release_is_registered():
+    async with World() as world:
+        await world.client.submit(saga("first"))
+        await world.finished("first")
+        assert await service_index.complete_since(world.leader)
+
+        registry = encoding.decode(world.disk.items[keys.REGISTRY].value)
+        old = registry["epoch"] + 1
+        joined = {"node": "old", "epoch": old, "executors": [[old, "old"]]}
+        heartbeat = {keys.heartbeat_key(old): encoding.encode({"participants": [], "release": 13})}
+        world.disk.write(Write(puts={keys.REGISTRY: encoding.encode(joined), **heartbeat}))
+        ahead = registry[service_index.FIELD] + 3_600_000
+        world.disk.write(Write(puts={f"{keys.model_prefix('saga')}{keys.age(ahead)}/ahead": b""}))
+        await world.client.prepare(message("second"))
+        await asyncio.sleep(0.2)
+        assert len(encoding.decode(world.disk.items[keys.REGISTRY].value)["executors"]) == 2
+        assert not await service_index.complete_since(world.leader)
+
+        await asyncio.sleep(10)  # it is fenced
+        assert await service_index.complete_since(world.leader) == ahead + 1
