@@ -6,6 +6,7 @@ These are the public names. Anything not listed here may change without notice.
 import logging
 from typing import TYPE_CHECKING
 
+from quorumlog._disk_sync import sync_file, sync_path
 from raft import bootstrap
 from raft.core.acks.types import (
     AckPolicy,
@@ -74,7 +75,6 @@ from raft.semisync.requests import AckedResult, AckRequest, PolicyUnmet
 from raft.storage.directory import DataDirectory, InitialMember, members_at
 from raft.storage.errors import DataDirectoryLocked, WrongIdentity
 from raft.storage.inspection import Inspection, Verdict, inspect_directory
-from raft.storage.sync import sync_file, sync_path
 from raft.transport.describe import describe_cluster
 from raft.transport.faulty_transport import Direction, FaultyTransport, Link, LinkRule
 from raft.transport.interface import (

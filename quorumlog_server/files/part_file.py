@@ -11,8 +11,8 @@ import fcntl
 import os
 from typing import BinaryIO
 
+from quorumlog._disk_sync import sync_file, sync_path
 from quorumlog_server.files.scratch import scratch_directory
-from raft import sync_file, sync_path
 
 SUFFIX = ".part"
 _SCRATCH_PREFIX = "quorumlog-scratch-"

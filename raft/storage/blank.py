@@ -7,13 +7,13 @@ import os
 import shutil
 from contextlib import closing, suppress
 
+from quorumlog._disk_sync import sync_path
 from raft.core.errors import StorageError
 from raft.storage.directory import IDENTITY_NAME, PEERS_NAME, REMOVED_NAME, DataDirectory
 from raft.storage.high_water import find_high_water
 from raft.storage.inspection import Verdict, inspect_directory
 from raft.storage.last_append import LAST_APPEND_NAME
 from raft.storage.starts import STARTS_NAME
-from raft.storage.sync import sync_path
 
 
 def is_blank(directory: DataDirectory) -> bool:

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Concatenate, Protocol
 
+from quorumlog._disk_sync import sync_file, sync_path
 from raft.storage.descriptors import refill_spares, with_descriptor
-from raft.storage.sync import sync_file, sync_path
 
 
 class File(Protocol):

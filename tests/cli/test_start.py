@@ -8,6 +8,7 @@ import sys
 import pytest
 
 import kvstore.client
+from tests.support.kvstore.replicas import LocalServer
 
 SCRIPT = """
 import gc, sys
@@ -54,6 +55,16 @@ def test_a_command_imports_little_and_collects_no_garbage(etcd, command, used):
     collections, *modules = done.stdout.splitlines()[-1].split()
     assert UNUSED.intersection(modules) <= used
     assert collections == "0"
+
+
+def test_a_backup_is_saved_without_importing_the_server(tmp_path):
+    server = LocalServer(str(tmp_path / "state"))
+    try:
+        words = "snapshot", "save", tmp_path / "backup", f"--endpoints=127.0.0.1:{server.port}"
+        printed = subprocess.check_output([sys.executable, "-c", SCRIPT, *words], text=True)
+    finally:
+        server.stop()
+    assert not {"raft", "kvstore.store", "plyvel"}.intersection(printed.splitlines()[-1].split())
 
 
 def test_the_client_finds_each_name_that_it_imports_late():

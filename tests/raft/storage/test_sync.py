@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raft.storage import sync
+from quorumlog import _disk_sync as sync
 from raft.storage.disk import OsDisk
 
 F_FULLFSYNC = 51

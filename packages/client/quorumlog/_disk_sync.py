@@ -3,6 +3,8 @@ of the log's compiled writer on Linux (raft/_file_writer.pyx).
 
 On macOS, fsync only passes the data to the drive, which may lose or reorder it in a power cut. F_FULLFSYNC
 also flushes the drive's cache. LevelDB uses it there, too.
+
+`raft` exports both functions. They are defined here so that a command can use them without importing it.
 """
 
 from __future__ import annotations
