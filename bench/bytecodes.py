@@ -15,10 +15,12 @@ import argparse
 import asyncio
 import os
 import socket
+import subprocess
 import sys
+import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Collection, Coroutine, Iterator
 from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from types import CodeType, FrameType
@@ -42,6 +44,18 @@ REQUESTS: Final = {
 }
 REPETITIONS: Final = 5
 """The lowest count is reported, since some requests open a connection or coincide with a tick."""
+
+OPTIONAL_MODULES: Final = (
+    *(f"raft.{name}" for name in ("_file_writer", "_frames", "_log_batch")),
+    *(f"kvstore.accelerated.{name}" for name in ("_apply", "_gather", "_known_keys")),
+)
+"""The compiled modules that a count can do without. Without ngrpc's, requests would run in other threads."""
+_RUN_WITHOUT: Final = """
+import sys
+sys.modules.update(dict.fromkeys(sys.argv[1].split()))
+from bench.bytecodes import main
+sys.exit(main(sys.argv[2:]))
+"""
 
 TICK_S: Final = 0.5
 SETTLE_S: Final = 4.0
@@ -157,7 +171,7 @@ class RawClient:
 
 @contextmanager
 def counting() -> Iterator[dict[CodeType, int]]:
-    """Count the bytecodes that this thread executes in the block, by function."""
+    """Count the bytecodes that all threads execute in the block, by function."""
     counts: dict[CodeType, int] = {}
 
     def on_opcode(frame: FrameType, event: str, _: object) -> Any:
@@ -172,10 +186,11 @@ def counting() -> Iterator[dict[CodeType, int]]:
         return on_opcode
 
     previous = sys.gettrace()
-    sys.settrace(on_call)
+    threading.settrace_all_threads(on_call)
     try:
         yield counts
     finally:
+        threading.settrace_all_threads(None)
         sys.settrace(previous)
 
 
@@ -237,10 +252,10 @@ def _short(filename: str) -> str:
     return Path(filename).name
 
 
-def count_requests(directory: Path) -> dict[str, Counter[str]]:
-    """Return the bytecodes of each of `REQUESTS` at the leader, by "file:function". Raises ValueError without
-    the compiled modules."""
-    if missing := missing_modules():
+def count_requests(directory: Path, without: Collection[str] = ()) -> dict[str, Counter[str]]:
+    """Return the bytecodes of each of `REQUESTS` at the leader, by "file:function". Raises ValueError if a
+    compiled module is missing, other than those in `without`."""
+    if missing := [name for name in missing_modules() if name not in without]:
         raise ValueError(f"compiled modules are missing: {', '.join(missing)}")
     stack, by_request = AsyncExitStack(), {}
     with closing(SteppedLoop()) as loop:
@@ -248,6 +263,7 @@ def count_requests(directory: Path) -> dict[str, Counter[str]]:
             contexts = loop.complete(_start_members(stack, directory), 0.0)  # so that their ticks coincide
             with closing(RawClient(loop.complete(_serve_at_leader(stack, contexts)))) as client:
                 for name, request in REQUESTS.items():
+                    _count_one(loop, client, *request)  # a warm-up: the first count can be too low
                     counts = [_count_one(loop, client, *request) for _ in range(REPETITIONS)]
                     by_request[name] = min(counts, key=Counter.total)
         finally:
@@ -257,7 +273,7 @@ def count_requests(directory: Path) -> dict[str, Counter[str]]:
 
 def measure(arguments: argparse.Namespace) -> runner.Result:
     with runner.temporary_directory(arguments.directory) as directory:
-        by_request = count_requests(directory)
+        by_request = count_requests(directory, arguments.without)
     lines = []
     for name, counts in by_request.items():
         lines.append(f"{counts.total():7}  {name}")
@@ -275,7 +291,19 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument(
         "--by", choices=("file", "function"), help="break the counts down by file or function"
     )
-    return runner.run(measure, parser.parse_args(argv))
+    parser.add_argument(
+        "--without",
+        action="append",
+        default=[],
+        choices=OPTIONAL_MODULES,
+        metavar="MODULE",
+        help="run without this compiled module, to see what it saves: %(choices)s",
+    )
+    argv = sys.argv[1:] if argv is None else argv
+    arguments = parser.parse_args(argv)
+    if any(map(sys.modules.get, arguments.without)):  # this process has already loaded it
+        return subprocess.call([sys.executable, "-c", _RUN_WITHOUT, " ".join(arguments.without), *argv])
+    return runner.run(measure, arguments)
 
 
 if __name__ == "__main__":

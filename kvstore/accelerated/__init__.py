@@ -3,7 +3,6 @@
     _apply.pyx        applies small commands, answers small reads, and encodes messages (`Routines`)
     _known_keys.pyx   the index of live keys (kvstore.mvcc.known_keys)
     _gather.pyx       reads large values in bulk (kvstore.snapshots.source)
-    _sweep.pyx        finds superseded versions (kvstore.mvcc.compaction, kvstore.mvcc.predecessors)
 
 Commands enter only through `apply`. A new kind of command needs no change here. A change to what a put,
 delete or txn does must be mirrored in _apply.pyx; tests/kvstore/mvcc/test_compiled_requests.py checks that.
@@ -24,7 +23,6 @@ type Records = dict[bytes, bytes | None]
 routines: Routines | None = load("kvstore.accelerated._apply", version=16)
 key_index = load("kvstore.accelerated._known_keys", version=5)
 bulk_reader = load("kvstore.accelerated._gather", version=2)
-sweep = load("kvstore.accelerated._sweep", version=1)
 
 _SINGLE_WRITES = frozenset({CommandKind.PUT, CommandKind.DELETE_RANGE, CommandKind.TXN})
 

@@ -24,11 +24,9 @@ history (`events_begin`), and kvstore.mvcc.kept_deletes keeps a copy of those re
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from functools import partial
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from kvstore import accelerated
 from kvstore.mvcc import kept_deletes
 from kvstore.mvcc.keys import (
     EVENT,
@@ -189,19 +187,35 @@ class _Superseded:
 
     def read(self, events: Iterator[tuple[bytes, bytes]]) -> bool:
         """Collect the records superseded by `events`. Return True if the slice fills up first."""
-        find = find_superseded if accelerated.sweep is None else accelerated.sweep.find_superseded
-        lookups = self._predecessors.get, partial(_seek_predecessor, self._seeker)
         for _ in range(LAST_SLICE_FACTOR):
-            limits = SLICE_EVENTS_MAX, len(self.records) + SLICE_RECORDS_MAX, SLICE_BYTES_MAX
-            count, put_bytes, last, is_full = find(events, self.records, *lookups, self._add_delete, *limits)
-            self.through = last[len(EVENT) :] or self.through
-            self.events += count
-            self.value_bytes += put_bytes
-            if not is_full:
+            if not self._read_to_limit(events):
                 return False
             if not self.is_intact or self.through < self._compact_start:
                 break
         return True
+
+    def _read_to_limit(self, events: Iterator[tuple[bytes, bytes]]) -> bool:
+        """Add the records of each event's predecessor. Return whether a limit of a slice was reached."""
+        events_max, records_max = self.events + SLICE_EVENTS_MAX, len(self.records) + SLICE_RECORDS_MAX
+        read_bytes = 0
+        for record, event in events:
+            self.through = revision = record[len(EVENT) :]
+            self.events += 1
+            read_bytes += len(event)
+            flags, key_bytes = unpack_event_head(event)
+            key_end = EVENT_HEAD_BYTES + key_bytes
+            # Version 1 supersedes nothing: if the key existed before, its delete superseded the old version.
+            if flags == EVENT_TOMBSTONE or unpack_header(event, key_end)[2] != 1:
+                prefix = index_prefix(event[EVENT_HEAD_BYTES:key_end])
+                older = self._predecessors.get(revision) or _seek_predecessor(self._seeker, prefix, revision)
+                self.records += prefix + older, EVENT + older
+                if flags == EVENT_TOMBSTONE:
+                    read_bytes += self._add_delete(prefix, revision, event, older)
+                else:
+                    self.value_bytes += len(event)
+            if self.events >= events_max or len(self.records) >= records_max or read_bytes >= SLICE_BYTES_MAX:
+                return True
+        return False
 
     def _add_delete(self, prefix: bytes, revision: bytes, tombstone: bytes, predecessor: bytes) -> int:
         """Add the tombstone's own records. Return the size of the version that it deleted."""
@@ -215,44 +229,6 @@ class _Superseded:
         deleted_bytes = len(self._seeker.value()) if self._seeker.valid() else 0
         self.value_bytes += deleted_bytes + len(tombstone)
         return deleted_bytes
-
-
-def find_superseded(
-    events: Iterator[tuple[bytes, bytes]],
-    records: list[bytes],
-    known: Callable[[bytes], bytes | None],
-    seek: Callable[[bytes, bytes], bytes],
-    add_delete: Callable[[bytes, bytes, bytes, bytes], int],
-    events_max: int,
-    records_max: int,
-    bytes_max: int,
-) -> tuple[int, int, bytes, bool]:
-    """Append the records of each event's predecessor to `records`, until a limit is reached.
-
-    The predecessor is looked up with `known`, falling back to `seek`. `add_delete` is called for tombstones.
-
-    Return how many events were read, the size of the puts that have replaced a version, the key of the last
-    event, and whether a limit was reached.
-    """
-    count = read_bytes = put_bytes = 0
-    record = b""
-    for record, event in events:
-        count += 1
-        read_bytes += len(event)
-        flags, key_bytes = unpack_event_head(event)
-        key_end = EVENT_HEAD_BYTES + key_bytes
-        # Version 1 supersedes nothing: if the key existed before, its delete superseded the old version.
-        if flags == EVENT_TOMBSTONE or unpack_header(event, key_end)[2] != 1:
-            prefix, revision = index_prefix(event[EVENT_HEAD_BYTES:key_end]), record[1:]
-            predecessor = known(revision) or seek(prefix, revision)
-            records += prefix + predecessor, EVENT + predecessor
-            if flags == EVENT_TOMBSTONE:
-                read_bytes += add_delete(prefix, revision, event, predecessor)
-            else:
-                put_bytes += len(event)
-        if count >= events_max or len(records) >= records_max or read_bytes >= bytes_max:
-            return count, put_bytes, record, True
-    return count, put_bytes, record, False
 
 
 def _seek_predecessor(index: Any, prefix: bytes, revision: bytes) -> bytes:

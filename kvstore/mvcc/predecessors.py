@@ -19,7 +19,6 @@ from collections.abc import Iterable
 from struct import Struct
 from typing import Any, Final
 
-from kvstore import accelerated
 from kvstore.mvcc.keys import EVENT, EVENT_END, INDEX, INDEX_END, REVISION_BYTES, SUB_MAX, pack_revision
 
 SCAN_SHARE_MIN = 1 / 8
@@ -76,7 +75,14 @@ class Predecessors:
 
     def scan_slice(self, db: Any, swept: bytes) -> None:
         """Continue the scan, for the events after `swept`."""
-        self._add_pairs(db, swept)
+        with db.raw.iterator(
+            start=self._scan_from,
+            stop=INDEX_END,
+            include_value=False,
+            verify_checksums=True,
+            fill_cache=False,
+        ) as records:
+            self._scan_from = self._add_pairs(records, swept)
         while self._size_bytes > PAIRS_BYTES_MAX and len(self._groups) > 1:
             self._drop_last_groups()
 
@@ -94,19 +100,22 @@ class Predecessors:
         self._unpacked = {}
         self._size_bytes = 0
 
-    def _add_pairs(self, db: Any, swept: bytes) -> None:
-        find = find_pairs if accelerated.sweep is None else accelerated.sweep.find_pairs
-        with db.raw.iterator(
-            start=self._scan_from,
-            stop=INDEX_END,
-            include_value=False,
-            verify_checksums=True,
-            fill_cache=False,
-        ) as records:
-            added_bytes, self._scan_from = find(
-                records, self._groups, swept, self._through, SCAN_SLICE_BYTES, GROUP_BYTES_MAX
-            )
-        self._size_bytes += added_bytes
+    def _add_pairs(self, records: Iterable[bytes], swept: bytes) -> bytes:
+        """Add the pairs of one slice of the index. Return the record to resume at; empty after the last."""
+        last = last_prefix = b""
+        left_bytes = SCAN_SLICE_BYTES
+        for record in records:
+            prefix = record[:-REVISION_BYTES]
+            if prefix == last_prefix and swept < (revision := record[-REVISION_BYTES:]) <= self._through:
+                group = self._groups[revision[:_GROUP_NAME_BYTES]]
+                if len(group) < GROUP_BYTES_MAX:
+                    group += revision + last[-REVISION_BYTES:]
+                    self._size_bytes += _PAIR.size
+            left_bytes -= len(record) + _RECORD_COST_BYTES
+            if left_bytes <= 0 and last:
+                return record  # re-read by the next slice, as the next record's predecessor
+            last, last_prefix = record, prefix
+        return b""
 
     def _drop_last_groups(self) -> None:
         names = sorted(self._groups)
@@ -114,29 +123,3 @@ class Predecessors:
         for name in names[kept:]:
             self._size_bytes -= len(self._groups.pop(name))
         self._through = names[kept - 1] + _LAST_OF_GROUP
-
-
-def find_pairs(
-    records: Iterable[bytes],
-    groups: defaultdict[bytes, bytearray],
-    swept: bytes,
-    through: bytes,
-    left_bytes: int,
-    group_bytes_max: int,
-) -> tuple[int, bytes]:
-    """Scan about `left_bytes` of the index, and add the pairs for revisions in (swept, through] to `groups`.
-    Return the number of bytes added, and the record to resume at (empty if the scan is complete)."""
-    last = last_prefix = b""
-    added_bytes = 0
-    for record in records:
-        prefix = record[:-REVISION_BYTES]
-        if prefix == last_prefix and swept < (revision := record[-REVISION_BYTES:]) <= through:
-            group = groups[revision[:_GROUP_NAME_BYTES]]
-            if len(group) < group_bytes_max:
-                group += revision + last[-REVISION_BYTES:]
-                added_bytes += _PAIR.size
-        left_bytes -= len(record) + _RECORD_COST_BYTES
-        if left_bytes <= 0 and last:
-            return added_bytes, record  # re-read by the next slice, as the next record's predecessor
-        last, last_prefix = record, prefix
-    return added_bytes, b""

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from pathlib import Path
 
 import pytest
 
-from bench.bytecodes import count_requests
+from bench.bytecodes import count_requests, main
 from quorumlog_server.compiled import missing_modules
 
 RECORDED = {"put": 18_700, "get": 5_265}
@@ -23,3 +24,12 @@ def test_no_request_has_grown_by_a_tenth(tmp_path: Path) -> None:
     for name, counts in count_requests(tmp_path).items():
         assert counts.total() > RECORDED[name] / 4, f"record the new count of a {name}, or repair the tool"
         assert counts.total() < RECORDED[name] * 1.1, "see `python -m bench.bytecodes --by function`"
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(bool(missing_modules()), reason="it needs the compiled modules")
+def test_it_counts_what_a_compiled_module_saves(tmp_path: Path) -> None:
+    report = tmp_path / "report.json"
+    assert main(["--without=raft._frames", f"--directory={tmp_path}", f"--json={report}"]) == 0
+    without = json.loads(report.read_text())["bytecodes"]["put"]
+    assert without > 1.1 * count_requests(tmp_path)["put"].total()

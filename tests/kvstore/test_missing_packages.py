@@ -47,7 +47,6 @@ def test_the_test_cluster_needs_no_compiled_module() -> None:
             "kvstore.accelerated._apply",
             "kvstore.accelerated._gather",
             "kvstore.accelerated._known_keys",
-            "kvstore.accelerated._sweep",
         ]
     )
     script = f"import sys; sys.modules.update({missing}); import quorumlog_cli.testing.search.pytest_runs"

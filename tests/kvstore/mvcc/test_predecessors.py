@@ -8,7 +8,6 @@ from random import Random
 
 import pytest
 
-from kvstore import accelerated
 from kvstore.mvcc import compaction, deletes, predecessors
 from kvstore.mvcc.keys import INDEX, INDEX_END
 from kvstore.mvcc.predecessors import Predecessors
@@ -94,27 +93,6 @@ def test_each_slice_leaves_the_same_records_as_with_seeks(store, tmp_path, monke
                     sought[share] += len(seeks)
                 assert records(store) == records(other)
     assert sought[ALWAYS] < sought[NEVER] / 4
-
-
-@pytest.mark.parametrize("seed", range(3))
-def test_the_compiled_code_sweeps_alike(store, tmp_path, monkeypatch, seeks, seed):
-    compiled, random = pytest.importorskip("kvstore.accelerated._sweep"), Random(seed)
-    monkeypatch.setattr(compaction, "SLICE_EVENTS_MAX", 7)
-    monkeypatch.setattr(compaction, "SLICE_RECORDS_MAX", 10)
-    monkeypatch.setattr(compaction, "SLICE_BYTES_MAX", 900)
-    monkeypatch.setattr(predecessors, "SCAN_SHARE_MIN", ALWAYS)
-    monkeypatch.setattr(predecessors, "SCAN_SLICE_BYTES", 500)
-    monkeypatch.setattr(predecessors, "GROUP_BYTES_MAX", 40 * 32)
-    with closing(with_value_files(Store(str(tmp_path / "other")))) as other:
-        stores = {compiled: with_value_files(store), None: other}
-        for _ in range(4):
-            writes, outcomes = [random_write(random) for _ in range(80)], []
-            for module, each in stores.items():
-                monkeypatch.setattr(accelerated, "sweep", module)
-                seeks.clear()
-                fill(each, *writes)
-                outcomes.append((compact(each), list(seeks), records(each)))
-            assert outcomes[0] == outcomes[1]
 
 
 def test_only_a_large_compaction_scans(store, seeks):
