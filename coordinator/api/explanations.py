@@ -11,7 +11,7 @@ from copy import copy
 from dataclasses import replace
 from typing import Final, NamedTuple
 
-from coordinator.attention.alerts import failing_step
+from coordinator.attention.causes import failing_step
 from coordinator.coordinator import why_irreversible
 from coordinator.models import MODELS
 from coordinator.models.message import CHECK_BACKS

@@ -12,7 +12,7 @@ from coordinator.api.answers import answer
 from coordinator.api.messages import Request, Response
 from coordinator.api.params import Params
 from coordinator.api.routes import Route, Rule
-from coordinator.api.views import Json, rfc3339
+from coordinator.api.views import VALUE_CHARACTERS_MAX, Json, rfc3339
 from coordinator.coordinator import Coordinator
 from coordinator.errors import NotFound
 from coordinator.scope import Scope
@@ -29,8 +29,6 @@ STEPS_DEFAULT: Final = 100
 STEPS_MAX: Final = 1_000
 LISTED_MAX: Final = 100
 """The limit on each list in a response: waits, children, and unreceived events and messages."""
-VALUE_CHARACTERS_MAX: Final = 2_000
-"""Values in a step list are truncated to this length. 1,000 full results could take 400 MB."""
 _TIME_MS_MAX: Final = 253_402_300_799_000
 """The end of the year 9999."""
 _FRAME: Final = re.compile(r'^[ |]*File "[^"\n]*", line [0-9]+, in \S+$', re.MULTILINE)
@@ -151,7 +149,9 @@ class _View:
             "name": redact(step.name),
             "state": step.state.value,
             "started": _time(step.began),
+            "last_started": _time(step.last_began),
             "ended": _time(step.ended),
+            "by_hand": step.is_done_by_hand,
             "until": _time(step.until),
             "worker": step.worker or None,
             "attempts": step.attempt_count,

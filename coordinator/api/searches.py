@@ -18,6 +18,7 @@ from coordinator.transaction import ShownStatus, Status, Transaction
 
 FILTERS: Final = (
     "id",
+    "id_prefix",
     "tag",
     "status",
     "type",
@@ -28,6 +29,7 @@ FILTERS: Final = (
     "until",
     "stuck",
     "attention",
+    "cause",
     "limit",
     "cursor",
     "order",
@@ -59,6 +61,7 @@ def read_query(params: Params, scope: Scope, *, limit: int, limit_max: int) -> Q
     """Parse the filters. `limit` is the default for a request that sets none."""
     return Query(
         gids=params.texts("id"),
+        id_prefix=params.text("id_prefix"),
         tag=params.text("tag"),
         status=params.choice("status", _SPELT_STATUSES),
         model=params.choice("type", _MODELS),
@@ -68,7 +71,8 @@ def read_query(params: Params, scope: Scope, *, limit: int, limit_max: int) -> Q
         since_unix_ms=params.time_unix_ms("since"),
         until_unix_ms=params.time_unix_ms("until"),
         stuck_s=params.duration_s("stuck"),
-        needs_attention=params.flag("attention"),
+        needs_attention=params.flag("attention") or bool(params.text("cause")),
+        cause=params.text("cause"),
         limit=params.limit(limit, limit_max),
         cursor=params.text("cursor"),
         newest_first=params.choice("order", _ORDERS),

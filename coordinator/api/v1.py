@@ -29,7 +29,7 @@ from coordinator.storage import workflows
 from coordinator.storage.queries import Query
 from coordinator.transaction import CallKey, Transaction
 from coordinator.workflows.history import open_steps, with_steps
-from coordinator.workflows.inspection import for_operators, inspect, without_values
+from coordinator.workflows.inspection import for_operators, hides_payloads, inspect, without_values
 from quorumlog._protocol.limits import REASON_CHARACTERS_MAX
 
 PAGE_MAX: Final = 1_000
@@ -90,7 +90,12 @@ class V1:
     async def show(self, request: Request) -> Response:
         with_payloads = Params(request, ("payloads",)).flag("payloads")
         gid = request.path_params["gid"]
-        return answer(await self._details(gid, request.scope, with_payloads=with_payloads))
+        transaction = await self._existing(gid)
+        details = await self._render_details(transaction, request.scope, with_payloads=with_payloads)
+        if transaction.model != "workflow":  # whose values are in its history
+            is_hidden = await hides_payloads(self._coordinator.workflows, transaction.service)
+            details |= views.shown_payloads(transaction, is_hidden=is_hidden)
+        return answer(details)
 
     async def retry(self, request: Request) -> Response:
         gid, (reason, stage) = request.path_params["gid"], _reason_and_stage(request)
@@ -207,16 +212,16 @@ class V1:
 
     async def _details_after_action(self, gid: str, scope: Scope) -> views.Json:
         try:
-            return await self._details(gid, scope)
+            return await self._render_details(await self._existing(gid), scope)
         except Unreadable as error:  # the action succeeded, but e.g. a timeline entry is corrupt
             error.applied = "yes"
             raise
 
-    async def _details(self, gid: str, scope: Scope, *, with_payloads: bool = False) -> views.Json:
+    async def _existing(self, gid: str) -> Transaction:
         transaction = await self._coordinator.get(gid)
         if transaction is None:
             raise NotFound(f"there is no transaction {gid}")
-        return await self._render_details(transaction, scope, with_payloads=with_payloads)
+        return transaction
 
     async def _render_details(
         self, transaction: Transaction, scope: Scope, *, with_payloads: bool = False

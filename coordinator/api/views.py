@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from coordinator.api import explanations, offers
 from coordinator.api.explanations import Situation
+from coordinator.attention.causes import is_held
 from coordinator.coordinator import Coordinator, why_irreversible
 from coordinator.models.message import CHECK_BACKS
 from coordinator.models.workflow import NEVER
@@ -26,13 +27,14 @@ from coordinator.runtime import State
 from coordinator.scope import Scope
 from coordinator.storage.topics import Topic
 from coordinator.storage.workflows import Step
-from coordinator.transaction import Attempt, Call, CallKey, CallStatus, Options, Status, Transaction
-from quorumlog._protocol.holds import REASONS_AFTER_RESTORE, WENT_ON
+from coordinator.transaction import Attempt, Branch, Call, CallKey, CallStatus, Options, Status, Transaction
 from quorumlog._protocol.payloads import Payload, as_bytes, as_text
-from quorumlog._protocol.redaction import MASK, redact, redact_url
+from quorumlog._protocol.redaction import MASK, redact, redact_json, redact_url
 
 type Json = dict[str, object]
 
+VALUE_CHARACTERS_MAX: Final = 2_000
+"""Values in a list of steps are truncated to this length. 1,000 full results could take 400 MB."""
 HIDDEN_REASON: Final = "its last calls have failed"
 """Replaces a participant's last error, which may contain its response to another service."""
 
@@ -175,7 +177,7 @@ def _summary(situation: Situation, context: Context) -> Json:
         "status": transaction.status.value,
         "stage": str(context.stage(transaction)),
         "attention": situation.attention,
-        "is_held": situation.has_reason(*REASONS_AFTER_RESTORE, WENT_ON),
+        "is_held": is_held(transaction),
         "waits_for": None if participant is None else _participant(participant),
         "runs_in": None if location is None else location._asdict(),
         "tags": list(transaction.tags),
@@ -290,6 +292,22 @@ def details(
         "timeline": [_attempt(attempt, secrets) for attempt in timeline],
     }
     return fields | (_request(transaction) if with_payloads else {})
+
+
+def shown_payloads(transaction: Transaction, *, is_hidden: bool) -> Json:
+    """Return the payloads for people to read: masked and shortened, as the values of a workflow are."""
+    secrets = transaction.secrets()
+
+    def view(branch: Branch) -> Json:
+        payload = branch.payload
+        text = (
+            f"{len(payload)} bytes" if isinstance(payload, bytes) else redact(redact_json(payload), secrets)
+        )
+        is_truncated = len(text) > VALUE_CHARACTERS_MAX
+        return {"branch": branch.branch_id, "value": text[:VALUE_CHARACTERS_MAX], "truncated": is_truncated}
+
+    listed = [view(branch) for branch in transaction.branches if branch.payload and not is_hidden]
+    return {"payloads": listed, "values_hidden": is_hidden}
 
 
 def has_failing_step(details: Mapping[str, Any]) -> bool:

@@ -1,7 +1,7 @@
 """Notifies recipients of transactions that need attention: once per cause, escalating if the cause persists.
 
 Thousands of transactions may wait for the same participant, so they are grouped by cause
-(`failure_cause`). For each cause, the store records when it was first seen and who has been notified.
+(`causes.py`). For each cause, the store records when it was first seen and who has been notified.
 Delivery is at least once. If the primary executor dies before it sends a notice, the next primary sends it.
 If it dies after sending but before recording the delivery, the next primary resends it with the same id.
 
@@ -13,22 +13,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from math import inf
 from typing import Any, Final, NamedTuple, Protocol
 
-from coordinator.participants.reports import Participant
-from coordinator.participants.target import route_of
+from coordinator.attention.causes import Cause, workflow_failure
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KV, Write
 from coordinator.storage.queries import Page, Query
-from coordinator.storage.workflows import call_of
 from coordinator.transaction import Transaction
 from quorumlog._protocol.backoff import backoff_s
-from quorumlog._protocol.redaction import redact
 
 logger = logging.getLogger(__name__)
 
@@ -44,14 +40,6 @@ BACKOFF_S_MAX: Final = 900.0
 EXAMPLES: Final = 5
 RESOLVED_AFTER_MS: Final = 120_000
 """A cause that has been absent for this long is resolved. If it comes back, it is notified again."""
-
-SUMMARY_CHARACTERS_MAX: Final = 200
-
-_FAILING_STEP: Final = re.compile(r"\S+, (?P<step>.+?): \d+ failures in a row, the last one: (?P<error>\w+)")
-"""How workers report a step that keeps failing."""
-_FIRST_CLAUSE: Final = re.compile(r"""(?:(?![.,]\s)[^:('"\[{\n])*""")
-"""Matches an exception class name, or our own message up to its first quoted value."""
-_NUMBER: Final = re.compile(r"\b\d[\d.]*")
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +91,7 @@ class TransactionSource(Protocol):
 
     def attention(self, transaction: Transaction) -> str: ...
 
-    def waits_for(self, transaction: Transaction) -> Participant | None: ...
+    def cause(self, transaction: Transaction) -> Cause: ...
 
 
 Notify = Callable[[Recipient, Notice], Awaitable[Undelivered | None]]
@@ -212,7 +200,7 @@ class Alerts:
     def _group_by_cause(self, transactions: Iterable[Transaction]) -> Mapping[str, list[Transaction]]:
         by_cause: dict[str, list[Transaction]] = {}
         for transaction in transactions:
-            cause = failure_cause(transaction, self._coordinator.waits_for(transaction))
+            cause = self._coordinator.cause(transaction).name
             has_capacity = cause in by_cause or len(by_cause) < CAUSES_MAX
             by_cause.setdefault(cause if has_capacity else OTHER_CAUSES, []).append(transaction)
         return by_cause
@@ -227,51 +215,3 @@ class Alerts:
 def _recipient_id(recipient: Recipient) -> str:
     """Return a hash that identifies a recipient in the store. Its URL may contain a secret."""
     return sha256(f"{recipient.after_ms} {recipient.target}".encode()).hexdigest()[:16]
-
-
-def failure_cause(transaction: Transaction, participant: Participant | None) -> str:
-    """Return the cause of a transaction that needs attention. `participant` is the one that it waits for.
-
-    Failures share a cause if and only if the same repair fixes them:
-
-        a participant fails    its address or route               http://pay:80/orders/*/take
-        a workflow fails       its function, step and exception   workflow order of shop: KeyError in charge
-
-    Notices reach people who have no token, so they never include a workflow's exception message, which may
-    contain any value.
-    """
-    if failure := workflow_failure(transaction):
-        return failure
-    calls = transaction.calls
-    if participant is not None and participant.failing_since_unix_ms:
-        return participant.address
-    if not calls:
-        return _summary(transaction.last_error)
-    # A message's check-back can return inconclusive responses without ever failing.
-    key = max(calls, key=lambda key: (calls[key].failures, calls[key].attempts))
-    return route_of(transaction.url(key))
-
-
-def workflow_failure(transaction: Transaction) -> str | None:
-    """Summarize a workflow's failure without revealing its values; None if it is not a failing workflow."""
-    call = call_of(transaction)
-    if call is None or not transaction.last_error:
-        return None
-    return f"workflow {call.function} of {call.service}: {_summary(transaction.last_error)}"
-
-
-def failing_step(report: str) -> str | None:
-    """Return the name or the URL of the step that a worker reports as failing; None if it reports none."""
-    failing = _FAILING_STEP.match(report)
-    return redact(failing["step"]) if failing else None
-
-
-def _summary(report: str) -> str:
-    """Return the part of a report that is common to all workflows that fail the same way."""
-    if failing := _FAILING_STEP.match(report):
-        step = redact(failing["step"])
-        summary = f"{failing['error']} in {route_of(step.replace('***@', '')) or step}"
-    else:
-        clause = _FIRST_CLAUSE.match(report)
-        summary = _NUMBER.sub("N", clause[0].strip() if clause else "")
-    return summary[:SUMMARY_CHARACTERS_MAX] or "an error"

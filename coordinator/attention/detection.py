@@ -7,6 +7,8 @@ A transaction needs attention in two cases:
 * It is blocked by a participant that has been failing for a long time. An open circuit breaker lets few calls
   through, so most blocked transactions have no failures of their own. Each node computes this set in memory
   from the executors' reports, because thousands of extra writes would only add load during the outage.
+
+The same background check sorts both kinds into groups by cause.
 """
 
 from __future__ import annotations
@@ -17,11 +19,15 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from typing import Final
 
+from coordinator.attention.causes import Cause
+from coordinator.attention.groups import Group, Groups
 from coordinator.errors import Unreadable
 from coordinator.execution.timer_queue import TimerQueue
 from coordinator.models import MODELS
 from coordinator.participants.reports import Participant, matching
+from coordinator.scope import Scope
 from coordinator.storage import encoding, keys, records
+from coordinator.storage.index_cursors import FilteredReader
 from coordinator.storage.kv import KV, Change, Item, prefix_end
 from coordinator.transaction import Transaction
 
@@ -34,6 +40,8 @@ TIME_SLICE_S: Final = 0.002
 """The longest that a check runs without sleeping."""
 SLEEP_S: Final = 0.01
 """Sleep this long after each time slice, so that checking thousands of transactions delays no other task."""
+URGENT_CHECKS_MAX: Final = 200
+"""How many pending checks a request for the groups makes itself, so that a few are counted at once."""
 
 
 def waits_for(
@@ -69,13 +77,22 @@ class Attention:
     """Tracks the transactions that need attention: those in the index, and those blocked by an outage."""
 
     def __init__(
-        self, kv: KV, timers: TimerQueue, unix_ms: Callable[[], int], why: Callable[[Transaction], str]
+        self,
+        kv: KV,
+        timers: TimerQueue,
+        unix_ms: Callable[[], int],
+        why: Callable[[Transaction], str],
+        cause: Callable[[Transaction], Cause],
     ) -> None:
-        """`why` returns a transaction's reason for attention, as the API shows it."""
+        """`why` returns a transaction's reason for attention, as the API shows it, and `cause` its cause."""
         self._kv = kv
         self._timers = timers
         self._unix_ms = unix_ms
         self.why = why
+        self.cause = cause
+        self._groups = Groups()
+        self._ungrouped: set[str] = set()
+        """The ids that may need attention, and have not been checked yet."""
         self._indexed: set[str] = set()
         """The keys of the index in the store."""
         self._blocked: dict[str, str] = {}
@@ -83,50 +100,71 @@ class Attention:
         would have in the index."""
         self._blocked_keys: list[str] = []
         """The values of `_blocked`, sorted."""
+        self._only_blocked: set[str] = set()
+        """The values of `_blocked` that are not in the index."""
         self._failing_since: dict[str, int] = {}
         """The failing addresses and routes, with the Unix time of their first failure."""
         self._long_failing: set[str] = set()
         """The addresses and routes that have been failing for at least `FAILURE_THRESHOLD_MS`."""
+        self._grouped_while_failing: set[str] = set()
+        """The addresses and routes that were failing when the groups were last checked."""
         self._dirty: set[str] = set()
         """The transactions to check next."""
         self._wake = asyncio.Event()
 
     def __len__(self) -> int:
-        return len(self._indexed) + sum(key not in self._indexed for key in self._blocked_keys)
+        return len(self._indexed) + len(self._only_blocked)
 
     async def load(self) -> list[str]:
         """Reload the index from the store, and return its ids. `receive` keeps it up to date."""
         prefix = keys.ATTENTION
         self._indexed = {item.key for item in await self._kv.range(prefix, prefix_end(prefix))}
+        self._only_blocked = {*self._blocked_keys} - self._indexed
+        self._ungrouped = {*map(keys.gid_of, self._indexed)}
         self._check_all()
         self._wake.set()
         return [*map(keys.gid_of, self._indexed)]
 
     def receive(self, change: Change) -> None:
-        (self._indexed.discard if change.value is None else self._indexed.add)(change.key)
+        key, gid = change.key, keys.gid_of(change.key)
+        if change.value is not None:
+            self._indexed.add(key)
+            self._only_blocked.discard(key)
+            self._ungrouped.add(gid)
+            self._dirty.add(gid)
+            self._wake.set()
+            return
+        self._indexed.discard(key)
+        self._ungrouped.discard(gid)
+        if self._blocked.get(gid) == key:
+            self._only_blocked.add(key)
+        else:
+            self._groups.discard(gid)
 
     def receive_states(self, changes: Iterable[Change]) -> None:
         """Mark changed transactions for a check. The timer queue must have received the changes first."""
-        if not (self._long_failing or self._blocked):
+        if not (self._long_failing or self._groups):
             return
         for change in changes:
             gid = keys.gid_of_state(change.key)
-            if gid in self._timers:
+            if gid not in self._timers:
+                self._set_blocked(gid, None)
+                self._groups.discard(gid)
+            elif self._long_failing or gid in self._groups:
                 self._dirty.add(gid)
                 self._wake.set()
-            else:
-                self._set_blocked(gid, None)
 
     def receive_participants(self, participants: Iterable[Participant]) -> None:
         by_address = {participant.address: participant.failing_since_unix_ms for participant in participants}
         self._failing_since = {address: since for address, since in by_address.items() if since}
-        if self._failing_since or self._long_failing:
+        if self._failing_since or self._grouped_while_failing:
             self._wake.set()
 
     def _check_all(self) -> None:
-        self._dirty.update(self._blocked)
+        self._dirty.update(self._groups.gids(), self._ungrouped)
         if self._long_failing:
             self._dirty.update(self._timers)
+            self._ungrouped.update(gid for gid in self._timers if gid not in self._groups)
 
     async def run(self) -> None:
         """Check transactions again whenever they or their participants change, until cancelled."""
@@ -141,6 +179,9 @@ class Attention:
             if failing != self._long_failing:
                 self._long_failing = failing
                 self._check_all()
+            if self._failing_since.keys() != self._grouped_while_failing:  # which changes causes
+                self._grouped_while_failing = {*self._failing_since}
+                self._dirty.update(self._groups.gids())
             began_s = now_s()
             while self._dirty:
                 await self._check(self._dirty.pop())
@@ -157,22 +198,43 @@ class Attention:
         return (min(times) + FAILURE_THRESHOLD_MS - self._unix_ms()) / 1000 if times else None
 
     async def _check(self, gid: str) -> None:
-        key = None
-        if self._long_failing and gid in self._timers:
+        may_be_blocked, stored = bool(self._long_failing) and gid in self._timers, None
+        if may_be_blocked or gid in self._ungrouped or gid in self._groups:
             with suppress(encoding.UnknownVersion, Unreadable):  # reported by newer nodes or `doctor`
                 stored = await records.read(self._kv, gid)
-                if stored is not None and gid in self._timers and self.why(stored.transaction):
-                    key = keys.ATTENTION + keys.position(stored.transaction)
-        self._set_blocked(gid, key)
+        self._ungrouped.discard(gid)
+        key = keys.ATTENTION + keys.position(stored.transaction) if stored else ""
+        # The transaction may have finished during the read.
+        is_listed = key in self._indexed or (may_be_blocked and gid in self._timers)
+        if stored is not None and is_listed and self.why(stored.transaction):
+            self._set_blocked(gid, key if may_be_blocked else None)
+            self._groups.add(stored.transaction, self.cause(stored.transaction))
+        else:
+            self._set_blocked(gid, None)
+            self._groups.discard(gid)
+
+    async def groups(self, scope: Scope) -> tuple[list[Group], bool]:
+        """Return the groups that a token may see, and whether all that need attention have been counted."""
+        for _ in range(URGENT_CHECKS_MAX):
+            if not self._dirty:
+                break
+            await self._check(self._dirty.pop())
+        return self._groups.within(scope), not self._ungrouped
+
+    def with_cause(self, name: str) -> OneCause:
+        return OneCause(self, name, lambda gid: self._groups.may_have_cause(gid, name))
 
     def _set_blocked(self, gid: str, key: str | None) -> None:
         """Record the index key of a blocked transaction. None means that it is no longer blocked."""
         previous = self._blocked.pop(gid, None)
         if previous is not None:
             del self._blocked_keys[bisect_left(self._blocked_keys, previous)]
+            self._only_blocked.discard(previous)
         if key is not None:
             self._blocked[gid] = key
             insort(self._blocked_keys, key)
+            if key not in self._indexed:
+                self._only_blocked.add(key)
 
     async def range(self, start: str, end: str, *, limit: int = 0, backwards: bool = False) -> list[Item]:
         """Read a range of the stored index, merged with the blocked transactions that are only in memory."""
@@ -183,3 +245,16 @@ class Attention:
             first, last = (max(first, last - limit), last) if backwards else (first, min(last, first + limit))
         found = sorted({item.key for item in items}.union(blocked[first:last]), reverse=backwards)
         return [Item(key, b"", 0) for key in (found[:limit] if limit else found)]
+
+
+class OneCause(FilteredReader):
+    """The part of `Attention` that has one cause, for a search."""
+
+    def __init__(self, attention: Attention, name: str, may_have_cause: Callable[[str], bool]) -> None:
+        super().__init__(attention, may_have_cause)
+        self._attention = attention
+        self._name = name
+
+    def why(self, transaction: Transaction) -> str:
+        reason = self._attention.why(transaction)
+        return reason if reason and self._attention.cause(transaction).name == self._name else ""

@@ -6,19 +6,22 @@ starts after that position, regardless of later inserts.
 Some conditions have no index, and two large indexes may barely overlap, so a search may skip any number of
 transactions. A *bounded* search ends its page after skipping `SKIPPED_MAX`, even if the page is short. Its
 cursor is then only a timestamp, since an id could be one that the caller is not allowed to see.
+
+A search by nothing but the beginning of the id is in the order of ids instead, and its cursor is the last id.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
 from coordinator.errors import Unreadable
 from coordinator.models import MODELS
 from coordinator.scope import UNBOUND, Scope
 from coordinator.storage import keys, records, service_index
+from coordinator.storage.id_search import ids_with_prefix
 from coordinator.storage.index_cursors import UNFINISHED_INDEXES, IntersectionCursor, RangeReader, UnionCursor
 from coordinator.storage.kv import KV
 from coordinator.storage.workflows import RunState, call_of
@@ -35,6 +38,7 @@ class Query:
     """The conditions of a search. A transaction must meet all that are given."""
 
     gids: tuple[str, ...] = ()
+    id_prefix: str = ""
     tag: str = ""
     status: Status | ShownStatus | None = None
     model: str = ""
@@ -51,6 +55,8 @@ class Query:
     stuck_s: int = 0
     """The minimum age in seconds. Finished transactions do not match."""
     needs_attention: bool = False
+    cause: str = ""
+    """With `needs_attention`: the name of the cause (`coordinator.attention.causes`)."""
     limit: int = 100
     cursor: str = ""
     """The `next_cursor` of the previous page."""
@@ -95,9 +101,9 @@ async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unf
     until = query.until_unix_ms or keys.NEWEST_MS
     if query.stuck_s:
         until = min(until, now_unix_ms - query.stuck_s * 1000)
-    if query.gids:
-        known = [await records.read(kv, gid) for gid in query.gids]
-        requested = [stored.transaction for stored in known if stored is not None]
+    if query.id_prefix and _has_only_prefix(query):
+        return await _find_by_prefix(kv, query)
+    if (requested := await _read_candidates(kv, query)) is not None:
         requested = [each for each in requested if query.since_unix_ms <= each.created_unix_ms < until]
         if query.state:
             requested = [each for each in requested if await _is_in_index(each, unfinished)]
@@ -141,16 +147,53 @@ async def find(kv: KV, query: Query, now_unix_ms: int, attention: Attention, unf
     return Page(transactions, "")
 
 
+def _has_only_prefix(query: Query) -> bool:
+    paging = replace(query, id_prefix="", limit=0, cursor="", newest_first=True, is_bounded=False)
+    return paging == Query(limit=0)
+
+
+async def _find_by_prefix(kv: KV, query: Query) -> Page:
+    transactions: list[Transaction] = []
+    async for gid in ids_with_prefix(kv, query.id_prefix, query.cursor):
+        if len(transactions) == query.limit:
+            return Page(transactions, transactions[-1].gid)
+        if transaction := await _read_if_readable(kv, gid):
+            transactions.append(transaction)
+    return Page(transactions, "")
+
+
+async def _read_candidates(kv: KV, query: Query) -> list[Transaction] | None:
+    """Return the transactions that the query names, or those with its prefix if they fit into one page.
+    Return None if the indexes must be searched."""
+    if query.gids:
+        known = [await records.read(kv, gid) for gid in query.gids]
+        return [stored.transaction for stored in known if stored is not None]
+    if not query.id_prefix or query.cursor:
+        return None
+    gids: list[str] = []
+    async for gid in ids_with_prefix(kv, query.id_prefix):
+        if len(gids) == query.limit:
+            return None
+        gids.append(gid)
+    found = [transaction for gid in gids if (transaction := await _read_if_readable(kv, gid))]
+    return sorted(found, key=keys.position, reverse=not query.newest_first)
+
+
 async def _is_in_index(transaction: Transaction, unfinished: RangeReader) -> bool:
     key = keys.status_prefix(transaction.status) + keys.position(transaction)
     return not transaction.status.is_final and bool(await unfinished.range(key, key + "\0"))
 
 
 async def _read_if_matches(kv: KV, position: str, query: Query, attention: Attention) -> Transaction | None:
+    gid = keys.gid_of(position)
+    transaction = await _read_if_readable(kv, gid) if gid.startswith(query.id_prefix) else None
+    return transaction if transaction and _matches(transaction, query, attention) else None
+
+
+async def _read_if_readable(kv: KV, gid: str) -> Transaction | None:
     with suppress(Unreadable):
-        stored = await records.read(kv, keys.gid_of(position))
-        if stored is not None and _matches(stored.transaction, query, attention):
-            return stored.transaction
+        stored = await records.read(kv, gid)
+        return stored.transaction if stored else None
     return None
 
 
@@ -193,6 +236,7 @@ def _matches(transaction: Transaction, query: Query, attention: Attention) -> bo
         _has_status(transaction, query.status, attention)
         and query.scope.reaches(transaction.service)
         and (not cutoff or (transaction.status.is_final and transaction.finished_unix_ms < cutoff))
+        and transaction.gid.startswith(query.id_prefix)
         and query.model in ("", transaction.model)
         and query.service in ("", transaction.service)
         and (not query.function or _function_name(transaction) == query.function)

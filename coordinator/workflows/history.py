@@ -75,6 +75,7 @@ class Step:
     """The name of its compensation."""
     child: str = ""
     """The id of the child workflow that the step runs."""
+    is_done_by_hand: bool = False
     failures: list[Failure] = field(default_factory=list)
 
     @property
@@ -154,6 +155,8 @@ class _Reader:
         self._steps_by_branch: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
         """By branch prefix: the steps in its child branches, sorted by branch number."""
         self._closed: set[str] = set()
+        self._completed: set[CallKey] = set()
+        """The steps that an operator has asked to complete."""
         self._timeouts: dict[str, int] = {}
         """The deadlines of the timers that belong to waits."""
         self._fired: dict[str, tuple[int, int]] = {}
@@ -208,6 +211,8 @@ class _Reader:
             case "cancel" | "rollback":
                 self.is_aborting = True
                 self._waits.clear()
+            case "complete":
+                self._completed.add(CallKey(entry.id, entry.type))
             case "rewound":
                 self._rewound_at = entry.at
 
@@ -306,6 +311,7 @@ class _Reader:
         step.state = State.DONE if kind == "undone" else State(kind)
         step.last_began, step.attempts = entry.began, entry.attempts or 1
         step.ended = max(step.last_began, entry.ended)
+        step.is_done_by_hand = step.key in self._completed and not entry.attempts
         if kind == "done":
             step.result = data
         elif kind != "undone":

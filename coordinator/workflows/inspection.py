@@ -95,6 +95,12 @@ async def is_hidden(flows: Workflows, transaction: Transaction) -> bool:
         return is_tombstone and await workflows.is_hidden(flows.deps.kv, transaction.service, None)
 
 
+async def hides_payloads(flows: Workflows, service: str) -> bool:
+    """Return whether a service hides any values. Its sagas may then have been begun with them."""
+    with TRANSLATING_ERRORS:
+        return await workflows.is_hidden(flows.deps.kv, service, None)
+
+
 def without_values(workflow: Transaction) -> Transaction:
     """Return a workflow with its arguments removed and its rollback reason masked."""
     return replace(workflow, custom_data="", rollback_reason=workflow.rollback_reason and MASK)

@@ -151,6 +151,10 @@ class CoordinatorClient:
                 query = [*conditions, ("limit", str(limit - len(matches))), ("cursor", page["next_cursor"])]
                 progress.update(f"searching: {len(matches)} found")
 
+    def causes(self, limit: int) -> Json:
+        """Return {"causes": [...], "more": ..., "is_complete": ...}."""
+        return self._request("GET", f"/v1/causes?limit={limit}", expects="causes")
+
     def status(self) -> Json:
         return self._request("GET", "/v1/status", expects="node")
 

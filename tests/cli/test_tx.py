@@ -582,6 +582,20 @@ def test_a_filter_acts_on_the_listed_stages_and_names_all_that_have_moved_on(
     assert posted == {f"/v1/transactions/{gid}/rollback?if_stage=of-{gid}" for gid in gids}
 
 
+def test_causes_are_listed_with_the_command_that_opens_them(run: Run, many: FakeCoordinator) -> None:
+    lines = run("list", "--attention", "--by-cause", at=many).text.splitlines()
+    assert lines[0].startswith("1 saga is stuck, for 7 min")
+    assert lines[1].startswith("  such as s1: ") and lines[2] == "  quorumlog tx list --cause s1"
+    assert_one_line(run("list", "--by-cause", "--tag", "a", at=many), 2, "takes no ids or other filters")
+
+
+def test_a_cause_selects_no_workflow_that_a_restore_has_held(run: Run, many: FakeCoordinator) -> None:
+    for each in many.transactions.values():
+        each["is_held"] = each["gid"] != "s1"
+    assert run("stop", "--cause", "any", "--id-prefix", "s", "--yes", at=many).status == 0
+    assert changed(many) == ["s1"]
+
+
 def test_a_filter_continues_after_single_failures(run: Run, many: FakeCoordinator) -> None:
     error = {"error": "transaction s2 is finished: succeed", "applied": "no", "retry": False}
     many.failures["/v1/transactions/s2/rollback"] = (409, error)

@@ -9,7 +9,7 @@ import json
 import os
 import shutil
 from base64 import b64decode
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
 from pathlib import Path
 from typing import Any
 
@@ -102,7 +102,10 @@ class Browser:
 
     async def reload(self) -> None:
         """Reload the page, and wait until it has loaded. A script that ran meanwhile could be lost."""
-        await self.send("Page.reload")
+        await self.until_loaded(self.send("Page.reload"))
+
+    async def until_loaded(self, navigation: Awaitable[object]) -> None:
+        await navigation
         event: dict[str, Any] = {}
         while event.get("method") != "Page.loadEventFired":
             event = await self._receive()

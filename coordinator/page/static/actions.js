@@ -3,74 +3,80 @@
 import { dryRun, submit } from "./api.js";
 import { input, labelled, question, select } from "./dialog.js";
 import { $, make } from "./dom.js";
-import { isOver, nextEvent } from "./explain.js";
+import { isOver, nextEvent, outcomeOf } from "./explain.js";
 import { act, notify } from "./notice.js";
-import { completeForm, failingSteps, rerunForm, sendForm } from "./workflow-actions.js";
+import { acceptForm, completeForm, failingSteps, releaseForm, rerunForm, sendForm } from "./workflow-actions.js";
 
+/** Offer the actions that the API accepts. Each applies to the transaction as it is shown at the click. */
 export function showActions(transaction, story) {
-  $("actions").hidden = isOver(transaction);
-  $("retry").onclick = () => act(() => retry(transaction));
-  const isInWorker = Boolean(story && transaction.runs_in); // the workflows of DTM's clients are not
-  const goesForward = isInWorker && transaction.status !== "aborting";
-  const failing = isInWorker ? failingSteps(story, transaction.runs_in) : [];
-  $("complete").hidden = !failing.length;
-  $("complete").onclick = () => act(() => actOnWorkflow(story, completeForm(failing), "is completing the step"));
-  $("send").hidden = !goesForward;
-  $("send").onclick = () => act(() => actOnWorkflow(story, sendForm(story)));
-  $("rerun").hidden = !(goesForward && story.steps.length);
-  $("rerun").onclick = () => act(() => actOnWorkflow(story, rerunForm(story), "is going back to the step"));
-  $("repair").hidden = Boolean(story) || !waitingCalls(transaction).length;
-  $("repair").onclick = () => act(() => repair(transaction));
-  $("rollback").hidden = transaction.status === "aborting";
-  $("rollback").onclick = () => act(() => rollBack(transaction, story));
-  $("stop").onclick = () => act(() => stop(transaction, story));
+  const { actions, runs_in: runsIn } = transaction;
+  function offer(id, isOffered, action) {
+    $(id).hidden = !isOffered;
+    $(id).onclick = () => act(action);
+  }
+  const has = (name) => actions.includes(name);
+  $("actions").hidden = !actions.length;
+  offer("retry", has("retry"), () => retry(transaction));
+  offer("repair", has("redirect"), () => repair(transaction));
+  offer("complete", has("done") && runsIn, () => actOnWorkflow(transaction, completeForm(failingSteps(story, runsIn))));
+  offer("send", has("send"), () => actOnWorkflow(transaction, sendForm(story)));
+  offer("rerun", has("rerun"), () => actOnWorkflow(transaction, rerunForm(story)));
+  offer("release", has("release"), () => decide(transaction, releaseForm()));
+  offer("accept", has("accept"), () => decide(transaction, acceptForm()));
+  offer("rollback", has("rollback"), () => rollBack(transaction, story));
+  offer("stop", has("stop"), () => stop(transaction, story));
 }
 
 /** Submit an action. Without a majority, the answer takes several seconds. */
-function change(gid, request, reason) {
+function change(transaction, request, reason) {
   notify("Waiting for the node…");
-  return submit(gid, request, { reason });
+  return submit(transaction, request, { reason });
 }
 
 /** Ask for a confirmation and a reason, and then change the transaction. Return the response. */
-async function intervene({ gid }, name, { title, text, yes }) {
+async function intervene(transaction, name, { title, text, yes }) {
   const reason = input("reason");
   await question({ title, text: [...text, labelled("Reason", reason)], yes });
-  return change(gid, { name }, reason.value);
+  return change(transaction, { name }, reason.value);
 }
 
+const effectsOf = async (workflow, request) => (await dryRun(workflow, request)).effects.map((each) => make("p", {}, each));
+
 /** Ask for the fields of a form and a reason. Before a rerun, show what it undoes. */
-async function actOnWorkflow({ gid }, form, outcome = "") {
+async function actOnWorkflow(workflow, form) {
+  const { gid } = workflow;
   const reason = input("reason", { required: "" });
   const text = [...form.text, labelled("Reason", reason)];
   await question({ title: `${form.title}: ${gid}`, text, yes: form.yes, isDangerous: false });
   const request = form.request();
-  if (request.name === "rerun") {
-    const { effects } = await dryRun(gid, request);
-    await question({ title: `Run ${gid} again?`, text: effects.map((each) => make("p", {}, each)), yes: "Undo and run again" });
-  }
-  return [form.outcome?.() ?? `${gid} ${outcome}.`, await change(gid, request, reason.value)];
+  if (request.name === "rerun") await question({ title: `Run ${gid} again?`, text: await effectsOf(workflow, request), yes: "Undo and run again" });
+  const answer = await change(workflow, request, reason.value);
+  return [form.outcome?.() ?? `${gid}: ${outcomeOf(request.name, answer)}.`, answer];
+}
+
+/** Release a workflow or accept a difference. What that does depends on why it has halted. */
+async function decide(workflow, form) {
+  return actOnWorkflow(workflow, { ...form, text: [...form.text, ...(await effectsOf(workflow, form.request()))] });
 }
 
 async function retry(transaction) {
   const { gid } = transaction;
   const meaning = "Failed calls are retried now, without waiting for their backoff.";
   const answer = await intervene(transaction, "retry", { title: `Retry ${gid}?`, text: [make("p", {}, meaning)], yes: "Retry now" });
-  return [`${gid}: ${nextEvent(answer)}.`, answer];
+  return [`${gid}: ${outcomeOf("retry", answer)}.${isOver(answer) ? "" : ` Next: ${nextEvent(answer)}.`}`, answer];
 }
 
+// Each repair as a choice, and as what has happened.
 const REPAIRS = {
-  done: "mark it as done by hand; a rollback compensates it",
-  skip: "skip it as not needed; a rollback does not compensate it",
-  redirect: "send it to another URL",
+  done: ["mark it as done by hand; a rollback compensates it", "is marked as done by hand"],
+  skip: ["skip it as not needed; a rollback does not compensate it", "was skipped"],
+  redirect: ["send it to another URL", "now goes to the new URL"],
 };
 
-/** Return the calls that have failed, and are waiting for their next attempt. */
-const waitingCalls = ({ explanation }) => explanation.steps.filter((step) => step.can_repair);
-
 async function repair(transaction) {
-  const step = select("step", waitingCalls(transaction).map(({ name, url }) => [name, `${name}: ${url}`]));
-  const how = select("how", Object.entries(REPAIRS));
+  const waiting = transaction.explanation.steps.filter((step) => step.can_repair);
+  const step = select("step", waiting.map(({ name, url }) => [name, `${name}: ${url}`]));
+  const how = select("how", Object.keys(REPAIRS).filter((name) => transaction.actions.includes(name)).map((name) => [name, REPAIRS[name][0]]));
   const url = input("url", { spellcheck: "false" });
   const reason = input("reason", { required: "" });
   const text = [labelled("Step", step), labelled("Repair", how), labelled("New URL", url), labelled("Reason", reason)];
@@ -78,8 +84,8 @@ async function repair(transaction) {
   how.onchange = () => (text[2].hidden = how.value !== "redirect");
   await question({ title: `Repair a step of ${transaction.gid}`, text, yes: "Repair" });
   const query = { step: step.value, ...(how.value === "redirect" && { url: url.value }) };
-  const answer = await change(transaction.gid, { name: how.value, query }, reason.value);
-  return [`${step.value}: ${REPAIRS[how.value]}.`, answer];
+  const answer = await change(transaction, { name: how.value, query }, reason.value);
+  return [`${step.value} ${REPAIRS[how.value][1]}.`, answer];
 }
 
 function listOfSteps(lines, story) {
@@ -89,17 +95,16 @@ function listOfSteps(lines, story) {
 
 async function rollBack(transaction, story) {
   const { gid, explanation } = transaction;
-  if (explanation.no_rollback) throw new Error(`${gid}: ${explanation.no_rollback}`);
   const none = "none, this step has no compensation";
   const calls = story
     ? story.steps.filter((step) => step.undo && !step.undone && step.state !== "refused").map((step) => `${step.id}: ${step.undo}`)
     : explanation.compensations.map(({ name, url }) => `${name}: ${url || none}`);
-  let meaning = "It is rolled back now. ";
+  let meaning = "Its rollback begins now. ";
   if (story) meaning += "Its worker runs the compensations in reverse order, also that of a step that is under way.";
   else meaning += calls.length ? "These compensations are called:" : "There is nothing to compensate.";
   const text = [make("p", {}, meaning), ...listOfSteps(story ? calls.toReversed() : calls, story)];
   const answer = await intervene(transaction, "rollback", { title: `Roll back ${gid}?`, text, yes: "Roll back" });
-  return [`${gid} is ${isOver(answer) ? answer.explanation.status : "being rolled back"}.`, answer];
+  return [`${gid} is ${outcomeOf("rollback", answer)}.`, answer];
 }
 
 async function stop(transaction, story) {

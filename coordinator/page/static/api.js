@@ -1,7 +1,7 @@
 // Requests to the /v1/ API of the node that served the page.
 
 import { input, labelled, question } from "./dialog.js";
-import { make } from "./dom.js";
+import { $, make } from "./dom.js";
 import { setNow } from "./time.js";
 
 const ANSWER_MS_MAX = 15_000;
@@ -38,14 +38,15 @@ export function post(path, body) {
   return request(path, { method: "POST", body }, ANSWER_MS_MAX);
 }
 
-/** Send the action `name` for one transaction. `more` are further parameters. */
-export function submit(gid, { name, query, body }, more) {
-  return post(`${pathOf(gid)}/${name}?${new URLSearchParams({ ...query, ...more })}`, body);
+/** Send the action `name` for a transaction, if it is still in the stage in which it was read. `more` are
+ * further parameters. */
+export function submit({ gid, stage }, { name, query, body }, more) {
+  return post(`${pathOf(gid)}/${name}?${new URLSearchParams({ ...query, ...more, if_stage: stage })}`, body);
 }
 
 /** Ask what `submit` would do. The response says that in `effects`. */
-export function dryRun(gid, action) {
-  return submit(gid, action, { dry_run: true }).catch(asNotApplied);
+export function dryRun(transaction, action) {
+  return submit(transaction, action, { dry_run: true }).catch(asNotApplied);
 }
 
 /** A request that only reads has changed nothing, however it has failed. */
@@ -70,20 +71,34 @@ async function request(path, options, timeoutMs) {
     setNow(Date.parse(answer.headers.get("Date")) || Date.now());
     if (answer.ok) return body;
     const wantsToken = answer.status === 401 && body.reason !== "no_token_file";
-    if (!wantsToken) throw Object.assign(new Error(body.error), { applied: body.applied, status: answer.status });
+    const hint = answer.status === 403 && sent ? ". “Change token”, at the top, takes another one" : "";
+    if (!wantsToken) throw Object.assign(new Error(body.error + hint), { applied: body.applied, status: answer.status });
     if (sent !== token) continue;
-    // Several requests may want a token at once; one question is enough.
-    tokenAsked ??= askToken(sent ? "This token is invalid." : "This node requires a token.").finally(() => {
-      tokenAsked = null;
-    });
-    await tokenAsked;
+    await askToken(sent ? "This token is invalid." : "This node requires a token.");
   }
 }
 
-async function askToken(why) {
+/** Several requests may want a token at once, and one question is enough. Throws Declined. */
+export function askToken(why) {
+  tokenAsked ??= readToken(why).finally(() => {
+    tokenAsked = null;
+  });
+  return tokenAsked;
+}
+
+/** Forget the token, and all that it has shown. */
+export function signOut() {
+  sessionStorage.removeItem("token");
+  location.reload();
+}
+
+async function readToken(why) {
   const field = input("token", { id: "token", type: "password", pattern: "[ -~]*" }); // what a header can hold
   const text = [make("p", {}, why), labelled("Token", field)];
   await question({ title: "Token", text, yes: "Continue", isDangerous: false, focus: field });
   token = field.value.trim();
   sessionStorage.setItem("token", token);
+  $("session").hidden = !token;
 }
+
+$("session").hidden = !token;

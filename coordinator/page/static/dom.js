@@ -75,12 +75,12 @@ export function fillFacts(id, facts) {
   fill(id, ...known.flatMap(([name, value]) => [make("dt", {}, name), make("dd", {}, ...[value].flat())]));
 }
 
-/** A cell is a text, an element, or an array of them. The ARIA roles keep it a table for screen readers when
- * the style sheet changes its layout. */
+/** A name is a text or an element, and a cell may also be an array of them.
+ * The ARIA roles keep it a table for screen readers when the style sheet changes its layout. */
 export function fillTable(id, names, rows, otherwise = "") {
   if (!rows.length) return fill(id, make("caption", { class: "minor" }, otherwise));
   const header = names.map((name) => make("th", { role: "columnheader" }, name));
-  const cell = (content, i) => make("td", { role: "cell", "data-name": names[i] }, ...[content].flat());
+  const cell = (content, i) => make("td", { role: "cell", "data-name": names[i].textContent ?? names[i] }, ...[content].flat());
   return fill(
     id,
     make("thead", { role: "rowgroup" }, make("tr", { role: "row" }, ...header)),

@@ -23,6 +23,28 @@ export function statusBadge(status) {
   return badge(tone, make("span", { "aria-hidden": "true" }, sign), ` ${status}`);
 }
 
+/** A rollback that needs attention is still a rollback. */
+export function statusBadges({ status, attention, explanation }) {
+  return status === "aborting" && attention ? [statusBadge("being rolled back"), " ", statusBadge(explanation.status)] : [statusBadge(explanation.status)];
+}
+
+const OUTCOMES = {
+  rollback: "being rolled back",
+  send: "sent",
+  done: "being completed",
+  rerun: "going back to the step",
+  release: "released",
+  accept: "going on, with the difference accepted",
+};
+
+/** Say what has happened to a transaction, given the response to the action `name`. A worker or an executor may
+ * have yet to carry the action out. */
+export function outcomeOf(name, answer) {
+  if (isOver(answer)) return answer.explanation.status;
+  if (name === "retry") return answer.is_retried ? "being retried" : "left alone: it has nothing to retry";
+  return OUTCOMES[name];
+}
+
 /** Return the warning that goes with the status of a transaction that has ended without success; or "". */
 export const commitWarning = ({ status, may_be_committed: mayBe }) => (status === "failed" && mayBe ? "some work may be committed" : "");
 

@@ -1,7 +1,7 @@
 // Runs what a button does, and tells the operator how it went.
 
 import { Declined } from "./dialog.js";
-import { $, say } from "./dom.js";
+import { $, make } from "./dom.js";
 import { reload } from "./refresh.js";
 
 const APPLIED = {
@@ -10,22 +10,26 @@ const APPLIED = {
   unknown: "The change may have been made: check before you try again.",
 };
 
-export function notify(text, tone = "") {
-  say("notice", text);
+/** `details` is an element to show below the text. */
+export function notify(text, tone = "", details = "") {
+  const close = make("button", { type: "button", class: "close", "aria-label": "Close" });
+  close.onclick = () => notify("");
+  $("notice").replaceChildren(...(text ? [close, make("div", {}, text, details)] : []));
   $("notice").className = `notice ${tone}`;
 }
 
-/** Run an action. It returns its message and the API's response, which says if the ack policy was not met. */
+/** Run an action. It returns its message and the API's response, which says if the ack policy was not met.
+ * A tone and details may follow. */
 export async function act(action) {
   notify("");
   try {
-    const [message, { ack } = {}] = await action();
+    const [message, { ack } = {}, tone, details] = await action();
     await reload();
-    notify(message + ackWarning(ack), ack ? "warn" : "");
+    notify(message + ackWarning(ack), ack ? "warn" : tone, details);
   } catch (error) {
     if (error instanceof Declined) return notify("");
     reload(); // some of it may have been done
-    notify(`${error.message.replace(/\.$/, "")}. ${APPLIED[error.applied] ?? ""}`.trim() + ackWarning(error.ack), "bad");
+    notify(`${error.message.replace(/\.$/, "")}. ${APPLIED[error.applied] ?? ""}`.trim(), "bad");
   }
 }
 
@@ -41,7 +45,7 @@ export async function undisturbed(work) {
   addEventListener("beforeunload", askFirst);
   for (const view of views) view.inert = true;
   try {
-    await work;
+    return await work;
   } finally {
     removeEventListener("beforeunload", askFirst);
     for (const view of views) view.inert = false;

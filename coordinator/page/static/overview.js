@@ -2,62 +2,49 @@
 
 import { get, search } from "./api.js";
 import { actOnAll } from "./bulk.js";
-import { $, badge, code, counted, fill, fillList, link, make, minor, urgent } from "./dom.js";
-import { attentionReason, commitWarning, holdUp, isOver, nextEvent, statusBadge } from "./explain.js";
+import { CAUSES_SHOWN, showCauses } from "./causes.js";
+import { $, code, fill, make, say } from "./dom.js";
+import { isOver } from "./explain.js";
+import { filterOf, showFilters, submitFilters } from "./filters.js";
+import { clearTicks, showListing } from "./listing.js";
 import { act } from "./notice.js";
 import { showParticipants } from "./participants.js";
 import { reload } from "./refresh.js";
 import { showSchedules } from "./schedules.js";
-import { ago } from "./time.js";
 
 const PAGE = 25;
 const PAGE_MAX = 1000; // the limit of the API
-const URGENT_MAX = 5; // keeps the search in sight
 
 let limit = PAGE;
-
-const filterFields = () => [...$("filters").elements].filter((field) => field.name);
-
-/** Return the parameters of the view that are filters of the API. */
-function filterOf(parameters) {
-  const given = filterFields().filter(({ name }) => parameters.get(name));
-  return new URLSearchParams(given.map(({ name }) => [name, parameters.get(name)]));
-}
 
 export const overview = {
   id: "overview",
   title: () => "Transactions",
   load: (parameters) =>
-    Promise.all([
-      search({ attention: true, order: "oldest" }, URGENT_MAX),
-      search(filterOf(parameters), limit),
-      get("/v1/schedules"),
-      get("/v1/functions"),
-    ]),
-  show([stuck, found, schedules, { functions }], status, parameters) {
-    const items = stuck.transactions.map(transactionItem);
-    const others = status.attention - items.length;
-    if (stuck.next_cursor) items.push(make("li", {}, link({ attention: true }, `and ${others.toLocaleString()} more`)));
-    const unserved = functions.filter((load) => load.unserved).slice(0, URGENT_MAX).map(unservedItem);
-    fillList("attention", [...unserved, ...items], "Nothing needs attention.");
+    Promise.all([get(`/v1/causes?limit=${CAUSES_SHOWN}`), search(filterOf(parameters), limit), get("/v1/schedules"), get("/v1/functions")]),
+  show([causes, found, schedules, { functions }], status, parameters) {
+    showCauses(causes, functions);
     fill("function-names", ...[...new Set(functions.map((load) => load.function))].map((value) => make("option", { value })));
     const filter = filterOf(parameters);
-    fillList("found", found.transactions.map(transactionItem), filter.size ? noMatch(filter) : introduction());
+    const isHeld = causes.causes.some(({ cause, kind }) => kind === "hold" && cause === filter.get("cause"));
+    say("found-title", filter.size ? "Matching transactions" : "All transactions");
+    showListing(found.transactions, filter.size ? noMatch(filter) : introduction());
     $("more").hidden = !found.next_cursor || limit >= PAGE_MAX;
-    $("act-on-all").hidden = !filter.size || !found.transactions.length; // nobody means all transactions
-    $("act-on-all").onclick = () => act(() => actOnAll(filter));
+    // Nobody means all transactions.
+    $("act-on-all").hidden = !filter.size || isHeld || (found.transactions.every(isOver) && !found.next_cursor);
     showSchedules(schedules);
     showParticipants(status.participants);
   },
   enter(parameters) {
-    for (const field of filterFields()) field.value = parameters.get(field.name) ?? "";
+    showFilters(parameters);
+    clearTicks();
     if (filterOf(parameters).size) $("found-title").scrollIntoView();
   },
 };
 
 function noMatch(filter) {
-  const hasText = ["id", "tag", "service", "function"].some((name) => filter.has(name));
-  return `No transaction matches.${hasText ? " Ids, tags and names must match exactly." : ""}`;
+  const hasText = ["id_prefix", "tag", "service", "function"].some((name) => filter.has(name));
+  return `No transaction matches.${hasText ? " Tags and names must match exactly, and an id from its beginning." : ""}`;
 }
 
 /** Return what a cluster without transactions shows. Its user may have come here to look for keys. */
@@ -74,34 +61,18 @@ function introduction() {
   );
 }
 
-function unservedItem({ service, function: name, running, waiting, queued, halted }) {
-  const workflows = counted(running + waiting + queued + halted, "unfinished workflow");
-  const text = urgent(`no live worker of ${service} defines this function, which has ${workflows}`);
-  return make("li", {}, link({ view: "workers" }, name), badge("bad", "no worker"), make("span", {}, "function"), minor(), text);
-}
-
-function transactionItem(transaction) {
-  const { gid, type, created, finished, attention, rollback_reason: reason, explanation } = transaction;
-  const next = isOver(transaction) ? `ended ${ago(finished)}` : holdUp(transaction) || nextEvent(transaction);
-  const warning = explanation.failure || commitWarning(transaction);
-  const remark = minor(warning && urgent(`${warning}; `), reason ? `${next}${isOver(transaction) ? ":" : "; the reason of the rollback:"} ${reason}` : next);
-  return make(
-    "li",
-    {},
-    link({ tx: gid }, gid),
-    statusBadge(explanation.status),
-    make("span", {}, (type === "workflow" && transaction.tags[0]) || type), // a workflow's first tag is its function
-    minor(`begun ${ago(created)}`),
-    attention ? urgent(attentionReason(transaction)) : remark,
-  );
-}
-
 $("filters").addEventListener("submit", (event) => {
   event.preventDefault();
   limit = PAGE;
-  const given = [...new FormData(event.target)].map(([name, value]) => [name, name === "id" ? value.trim() : value]); // no id has blanks
-  location.hash = new URLSearchParams(given.filter(([, value]) => value));
+  submitFilters();
 });
+// The operator means what the form shows, even if it has not been submitted.
+$("act-on-all").onclick = () =>
+  act(() => {
+    const filter = filterOf(submitFilters());
+    if (!filter.size) throw new Error("Choose a filter first");
+    return actOnAll(filter);
+  });
 $("more").addEventListener("click", () => {
   limit = Math.min(2 * limit, PAGE_MAX);
   reload();

@@ -9,11 +9,11 @@
 //   enter(parameters)               optional: runs after the first `show` for a fragment
 
 import { showAlerts } from "./alerts.js";
-import { get, NoAnswer } from "./api.js";
+import { askToken, get, NoAnswer, signOut } from "./api.js";
 import { clusterView, showCluster } from "./cluster.js";
 import { Declined } from "./dialog.js";
 import { $, badge, fill, minor } from "./dom.js";
-import { notify } from "./notice.js";
+import { act, notify } from "./notice.js";
 import { overview } from "./overview.js";
 import { onReload, repeating } from "./refresh.js";
 import { now } from "./time.js";
@@ -108,5 +108,12 @@ function refresh() {
 history.scrollRestoration = "manual"; // the browser would scroll before the view is there
 document.addEventListener("visibilitychange", () => document.hidden || refresh());
 addEventListener("hashchange", refresh);
+$("sign-out").onclick = signOut;
+$("change-token").onclick = () =>
+  act(async () => {
+    await askToken("Enter a token with the role read to look, or operate to act.");
+    refreshCluster();
+    return [""];
+  });
 onReload(refreshView);
 refresh();

@@ -24,7 +24,7 @@ function participantItem(participant) {
   const path = address.slice(base.length); // of a single route
   const facts = [problem(participant) || "works", `${running} of ${most} concurrent calls`];
   if (since) facts[1] = `next probe ${until(pausedUntil)}`;
-  if (waiting) facts.push(`${waiting} transactions queued`);
+  if (waiting) facts.push(`${waiting.toLocaleString()} transactions queued`);
   const name = path ? [make("strong", {}, path), ` of ${base}`] : [base];
   const tone = since || participant.failures ? "urgent" : "minor";
   return make("li", {}, make("span", {}, ...name), make("span", { class: tone }, facts.join(", ")));

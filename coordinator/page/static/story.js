@@ -47,6 +47,12 @@ export function showStory(story, parameters) {
   fill("story-pages", ...joined(pageLinks(story, parameters), " · "));
 }
 
+/** Show the payloads of a transaction that is not a workflow, in the place of a workflow's arguments. */
+export function showPayloads({ gid, payloads, values_hidden: isHidden }) {
+  const facts = payloads.map(({ branch, value: text, truncated }) => [`Payload ${branch}`, value(`${gid} ${branch}`, text + (truncated ? "…" : ""))]);
+  fillFacts("values", [["Payloads", isHidden && minor("hidden by the service")], ...facts]);
+}
+
 /** Return a line for each thing that keeps the workflow from going on. */
 export function describeWaits({ waits, service }) {
   const lines = waits.map(({ type, name, step, op, until: deadline, behind }) => {
@@ -112,7 +118,7 @@ function stepCells(gid, step) {
   return [
     minor(id),
     [step.child ? link({ tx: step.child }, step.child) : stepLabel(step), name && type !== "step" && op === "action" ? minor(` ${type}`) : ""],
-    step.undone ? badge("idle", "undone") : badge(TONES[state], state),
+    step.undone ? badge("idle", "undone") : badge(TONES[state], step.by_hand ? "done by hand" : state),
     started ? clock(started) : "",
     started && ended ? duration(Date.parse(ended) - Date.parse(started)) : "",
     outcome(gid, step),

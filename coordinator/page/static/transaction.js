@@ -4,7 +4,7 @@ import { showActions } from "./actions.js";
 import { get, pathOf } from "./api.js";
 import { $, fillFacts, fillTable, joined, link, say, urgent } from "./dom.js";
 import * as explain from "./explain.js";
-import { describeWaits, loadStory, showStory } from "./story.js";
+import { describeWaits, loadStory, showPayloads, showStory } from "./story.js";
 import { ago, clock, duration } from "./time.js";
 import { showLanes } from "./timeline.js";
 
@@ -24,10 +24,12 @@ export const transactionView = {
     for (const part of document.querySelectorAll(".of-story")) part.hidden = !story;
     if (story) showStory(story, parameters);
     else showCalls(transaction);
+    showLanes(transaction, story);
     showInterventions(transaction);
   },
   enter() {
     $("lanes").scrollLeft = $("lanes").scrollWidth;
+    $("lanes").scrollTop = $("lanes").scrollHeight;
     $("gid").focus();
   },
 };
@@ -50,6 +52,7 @@ function showSummary(transaction, story) {
     [runsIn?.process ? "Now" : "Next", !isOver && explain.nextEvent(transaction)],
     ["Who acts", !isOver && explanation.who_acts],
     ["What to do", explanation.what_to_do],
+    ["Rollback", !isOver && transaction.status !== "aborting" && explanation.no_rollback],
     ["Reason", reason],
     ["Type", !story && type],
     ["Begun", `${clock(created)}, ${ago(created)}`],
@@ -67,7 +70,7 @@ function showInterventions({ timeline }) {
 }
 
 function showCalls(transaction) {
-  showLanes(transaction);
+  showPayloads(transaction);
   const stepCells = ({ name, state, attempts, url }) => [name, state, `${attempts}`, url];
   fillTable("steps", ["Step", "State", "Attempts", "URL"], transaction.explanation.steps.map(stepCells));
   const attempts = transaction.timeline.filter((entry) => entry.branch).map(attemptCells);

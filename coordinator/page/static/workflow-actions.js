@@ -55,6 +55,12 @@ export function completeForm(failing) {
   };
 }
 
+/** Return the form of an action without fields. Its dry run says what it does. */
+const decision = (name, title, yes, meaning) => () => ({ title, text: [make("p", {}, meaning)], yes, request: () => ({ name }) });
+
+export const acceptForm = decision("accept", "Accept a difference", "Accept", "Read why it has halted, and check that the difference is harmless.");
+export const releaseForm = decision("release", "Release", "Release", "It may have gone on after the backup, so check its outcome in your own data first.");
+
 export function rerunForm(story) {
   const steps = story?.steps.filter(({ op }) => op === "action").map(({ id, name, type }) => [id, `${id} ${name || type}`]);
   const step = story ? select("step", steps.toReversed()) : required("step", { placeholder: "its id or name" });

@@ -136,6 +136,8 @@ class InterventionRun:
         status = transaction["status"]
         if not status:
             return "there is no such transaction"
+        if self._args.cause and transaction["is_held"]:
+            return "it is held after a restore. Decide it by its id"
         if status not in self._intervention.statuses:
             return "it is being rolled back already" if status == "aborting" else "it has already ended"
         return (printable(transaction["no_rollback"]) or None) if self._intervention is ROLLBACK else None

@@ -189,8 +189,11 @@ def add_filters(
     )
     group.add_argument("--until", metavar="TIME", type=_time, help="only those that began before this time")
     if only_finished:
-        parser.set_defaults(state=None, stuck=None, attention=False)
+        parser.set_defaults(state=None, stuck=None, attention=False, cause=None, id_prefix=None)
         return
+    group.add_argument(
+        "--id-prefix", metavar="TEXT", type=transaction_id, help="only those whose id begins with this"
+    )
     group.add_argument(
         "--state", type=word, choices=STATES, help="only the unfinished workflows in this state"
     )
@@ -202,6 +205,12 @@ def add_filters(
     )
     group.add_argument(
         "--attention", action="store_true", help="only those that need an operator's intervention"
+    )
+    group.add_argument(
+        "--cause",
+        metavar="TEXT",
+        type=filter_text,
+        help="only those with this cause from `tx list --by-cause`",
     )
 
 
@@ -250,6 +259,7 @@ def transaction_id(text: str) -> str:
 def filters(args: argparse.Namespace) -> list[tuple[str, str]]:
     """Return the query for the options of `add_filters`."""
     values = {
+        "id_prefix": args.id_prefix,
         "status": args.status,
         "type": args.type,
         "service": args.service,
@@ -260,6 +270,7 @@ def filters(args: argparse.Namespace) -> list[tuple[str, str]]:
         "until": args.until,
         "stuck": args.stuck and f"{args.stuck}s",
         "attention": args.attention and "true",
+        "cause": args.cause,
     }
     return [*((name, value) for name, value in values.items() if value), *(("id", gid) for gid in args.gids)]
 

@@ -1,19 +1,32 @@
-"""Formats workflow workers, functions and schedules as tables."""
+"""Formats causes, workflow workers, functions and schedules as tables."""
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from typing import Final
 
 from quorumlog._text.printable import printable
 from quorumlog_cli.commands.tx.options import STATES
-from quorumlog_cli.console.format import columns, parse_time, short, until
+from quorumlog_cli.console.format import columns, duration, parse_time, short, until
 from quorumlog_cli.tx.client import Json
 
 _WORKERS_HEADER: Final = ("SERVICE", "WORKER", "HOST", "RUNNING", "FUNCTIONS")
 _FUNCTIONS_HEADER: Final = ("SERVICE", "FUNCTION", "WORKERS", *map(str.upper, STATES), "REMARK")
 SCHEDULES_HEADER: Final = ("SCHEDULE", "SERVICE", "WORKFLOW", "WHEN", "NEXT")
+
+
+def cause_lines(causes: Sequence[Json], now: datetime, *, is_table: bool) -> Iterator[str]:
+    """Yield a line for each cause. In a table, an example and the command that lists its members follow."""
+    for cause in causes:
+        lasted = duration((now - parse_time(cause["since"])).total_seconds())
+        yield f"{printable(cause['summary'])}, for {lasted}"
+        if is_table:
+            yield f"  such as {short(cause['example'])}: {short(cause['reason'])}"
+            yield f"  quorumlog tx list --cause {printable(shlex.quote(cause['cause']))}"
+    if is_table and not causes:
+        yield "Nothing needs attention."
 
 
 def census_lines(kind: str, items: Sequence[Json], *, is_table: bool) -> Iterable[str]:

@@ -48,10 +48,11 @@ def requests(gid: str, service: str) -> Iterator[tuple[str, dict | None]]:
         yield f"GET {path}", None
     yield "GET /v1/cluster", None
     yield "GET /v1/ready", None
-    for path in "workers", "functions", "transactions?state=running", "transactions?function=pay":
+    for path in "causes", "workers", "functions", "transactions?state=running", "transactions?function=pay":
         yield f"GET /v1/{path}", None
     for path in "/v1/transactions", "/v1/export":
         yield from ((f"GET {path}{query}", None) for query in ("", f"?id={gid}", "?tag=pay", "?type=tcc"))
+    yield f"GET /v1/transactions?id_prefix={gid[:2]}", None
     for path in f"query?gid={gid}", f"all?gid={gid}", "resetCronTime?timeout=0", "scanKV?cat=topics":
         yield f"GET {DTM}/{path}", None
     yield f"GET {DTM}/queryKV?cat=topics&key={gid}", None

@@ -80,6 +80,8 @@ async def test_one_transaction_with_calls_and_timeline(get, saga, coordinator) -
     action = {**call, "op": "action", "attempts": 1, "failures": 1, "last_result": "timeout"}
     assert await get("transactions/s") == {
         **SUMMARY,
+        "payloads": [{"branch": "01", "value": "{}", "truncated": False}],
+        "values_hidden": False,
         "actions": ["retry", "done", "redirect", "skip", "rollback", "stop"],
         "calls": [call, {**action, "next_attempt": "2025-12-20T03:06:49.123Z"}],
         "timeline": [

@@ -20,8 +20,8 @@ from coordinator.api.messages import Request
 from coordinator.api.searches import FILTERS
 from coordinator.transaction import Attempt, Result
 from coordinator.workflows.responses import Location
-from tests.coordinator.samples import DEGRADED, FULL
-from tests.support.coordinator.idle import FAILING, idle_coordinator
+from tests.coordinator.samples import DEGRADED, FULL, SAGA
+from tests.support.coordinator.idle import FAILING, idle_coordinator, submitted
 from tests.support.coordinator.openapi import API, OTHER_NAMES, mismatches_of_response, resolved
 from tests.support.coordinator.serving import SETTINGS
 
@@ -46,6 +46,7 @@ async def test_it_has_every_field() -> None:
         coordinator.waits_for = lambda _: FAILING
         coordinator.location = lambda _: Location("shop", "p1")
         details = views.details(FULL, [attempt], coordinator, with_payloads=True)
+        details |= views.shown_payloads(submitted(SAGA), is_hidden=False)
         explanation = details["explanation"]
         explanation["compensations"] = explanation["left_standing"] = explanation["steps"]
         state = views.state(coordinator.state(), "1.2.3", {"a key": "its problem"})

@@ -13,13 +13,16 @@ from tests.support.coordinator.fake import ABORTING, FakeCoordinator, explanatio
 pytestmark = pytest.mark.slow
 
 RUNNING = {"service": "shop", "process": "7-ab", "state": "running"}
-STEP = {"id": "01", "op": "action", "type": "step", "name": "pay", "state": "done", "undo": "refund"}
+ACTIONS = ["retry", "rollback", "stop", "done", "send", "rerun"]
+STEP = {"id": "01", "op": "action", "type": "step", "name": "pay", "state": "done", "undo": "refund"} | {
+    "failures": []
+}
 
 
 @pytest.fixture
 def fake() -> Iterator[FakeCoordinator]:
     with FakeCoordinator() as fake:
-        fake.add(transaction("w", type="workflow", runs_in=RUNNING))
+        fake.add(transaction("w", type="workflow", runs_in=RUNNING, actions=ACTIONS))
         fake.stories["w"] = story("w", steps=[STEP], steps_total=1)
         yield fake
 
@@ -52,7 +55,7 @@ async def test_a_double_click_does_not_confirm_the_next_question(
     with fake.holding_changes():
         await browser.click_with_mouse("#question-yes")
         await browser.wait_for_text("Waiting for the node", "#notice")
-    await browser.wait_for_text("w is going back", "#notice")
+    await browser.wait_for_text("w: going back", "#notice")
     assert changes(fake) == ["w/rerun"]
 
 
@@ -65,7 +68,7 @@ async def test_a_dry_run_that_fails_has_changed_nothing(browser: Browser, fake: 
 
 
 async def test_a_check_of_many_says_why_it_has_failed(browser: Browser, fake: FakeCoordinator) -> None:
-    fake.add(*(transaction(gid, type="workflow") for gid in "abcdefgh"))
+    fake.add(*(transaction(gid, type="workflow", runs_in=RUNNING) for gid in "abcdefgh"))
     for gid in fake.transactions:
         fake.failures[f"/v1/transactions/{gid}/send"] = 403, error("this token may only read")
     await act_on_all(browser, fake, "Send an event or a message", name="ok", value="null")
@@ -81,9 +84,9 @@ async def test_a_rollback_of_many_counts_only_what_it_can_roll_back(
     fake.add(sent, transaction("back", status="aborting", explanation=ABORTING))
     await act_on_all(browser, fake, "Roll back")
     await browser.wait_for_text("Roll back: 1 transaction?", "#question")
-    await browser.wait_for_text("sent: not changed: it cannot be rolled back: it has committed.", "#question")
+    await browser.wait_for_text("left alone: it cannot be rolled back: it has committed\nsent", "#question")
     await browser.click("#question-yes")
-    await browser.wait_for_text("done for 1 of 1", "#notice")
+    await browser.wait_for_text("1 of 1: being rolled back", "#notice")
     assert changes(fake) == ["w/rollback"]
 
 
@@ -100,7 +103,7 @@ async def test_an_action_on_many_is_not_disturbed_and_reports_all_trouble(
         await browser.click("#question-yes")
         await browser.wait_for_text("Keep this page open", "#notice")
         assert await browser.run(f"{leaving_is_questioned} && document.getElementById('overview').inert")
-    await browser.wait_for_text("done for 1 of 2. over: not changed: it is finished.", "#notice")
+    await browser.wait_for_text("1 of 2: left alone: it is finished\nover", "#notice")
     await browser.wait_for_text("The ack policy is degraded", "#notice")
     assert not await browser.run(f"{leaving_is_questioned} || document.getElementById('overview').inert")
 
@@ -113,7 +116,7 @@ async def test_actions_do_not_depend_on_the_page_of_steps(browser: Browser, fake
     await browser.click("#complete")
     await browser.wait_for_text("200 ship", "#question")
     await confirm(browser)
-    await browser.wait_for_text("is completing", "#notice")
+    await browser.wait_for_text("being completed", "#notice")
     await browser.click("#rollback")
     await browser.wait_for_text("This list has only the steps that the page shows.", "#question")
 
@@ -135,7 +138,7 @@ async def test_the_list_keeps_its_place(browser: Browser, fake: FakeCoordinator)
     await browser.look(width=1280, height=400)
     await browser.open(f"{fake.url}/#stuck=10s")
     await browser.wait("scrollY > 0")  # to the results
-    await browser.run("scrollTo(0, 900); document.querySelector('#found li:last-child a').click()")
+    await browser.run("scrollTo(0, 900); document.querySelector('#found tr:last-child a').click()")
     await browser.wait_for_text("t59", "#gid")
     await browser.run("history.back()")
     await browser.wait("scrollY === 900 && !document.getElementById('overview').hidden")

@@ -99,8 +99,8 @@ async def test_a_skipped_call_is_not_shown_as_done(browser: Browser, node: str, 
         ["01/compensate", "skipped"],
     ]
     summary = await text_of(browser, "summary")
-    assert "some work may be committed" in summary and "余额不足" in summary
-    await browser.open(f"{node}/#status=rolled+back&id=skip")
+    assert "some work may be committed, by 01/action (skipped)" in summary and "余额不足" in summary
+    await browser.open(f"{node}/#status=rolled-back&id=skip")
     await browser.wait_for_text("some work may be committed", "#found")
     assert browser.console == []
 
@@ -145,8 +145,8 @@ async def test_an_xa_transaction_from_its_first_phase_to_its_commit(
     await browser.press("Escape")
     await post(node, "submit", **xa)
     await browser.wait_for_text("retries 01/commit in", "#summary")
-    await browser.click("#rollback")
-    await browser.wait_for_text("its initiator has decided to commit it", "#notice")
+    await browser.wait_for_text("its initiator has decided to commit it", "#summary")
+    assert await browser.run("document.getElementById('rollback').hidden")
     await browser.click("#repair")
     await confirm(browser, "committed by hand")
     await browser.wait_for_text("succeeded", "#summary")
@@ -173,8 +173,8 @@ async def test_workflows(browser: Browser, node: str, shop: str) -> None:
 
         await browser.open(f"{node}/#tx=well")
         await browser.wait_for_text("whoever sends the event approval", "#summary")
-        await browser.click("#rollback")
-        await browser.wait_for_text("past its point of no return", "#notice")
+        await browser.wait_for_text("past its point of no return", "#summary")
+        assert await browser.run("document.getElementById('rollback').hidden")
         for other in "status=aborting", "type=saga", "attention=true", "state=halted":
             await browser.open(f"{node}/#id=well")
             await browser.wait_for_text("well", "#found")
@@ -186,8 +186,8 @@ async def test_workflows(browser: Browser, node: str, shop: str) -> None:
         await browser.click("#act-on-all")
         await browser.choose("#question [name=action]", "Roll back")
         await confirm(browser, "given up")
-        await browser.wait_for_text("stuck: What was done is compensated.", "#question")
+        await browser.wait_for_text("What was done is compensated\nstuck", "#question")
         await browser.click("#question-yes")
-        await browser.wait_for_text("done for 1 of 1", "#notice")
+        await browser.wait_for_text("rolled back\nstuck", "#notice")
         await browser.wait_for_text("No transaction matches", "#found")
         assert await approve.status("well") == "running"

@@ -27,6 +27,7 @@ async def test_an_operator_finds_a_failing_step_and_repairs_it(browser: Browser,
         await confirm(browser, "bought by hand", result='{"carrier": "Swiss Post"}')
         await browser.wait_for_text("succeeded", "#summary")
         await browser.wait_for_text("Swiss Post", "#values")
+        await browser.wait_for_text("done by hand", "#story")
         await browser.wait_for_text("by 127.0.0.1: bought by hand", "#interventions")
 
         await browser.run("location.hash = 'tx=order-1001'")
@@ -50,10 +51,10 @@ async def test_an_operator_finds_a_failing_step_and_repairs_it(browser: Browser,
         await confirm(browser, "plan withdrawn")
         await browser.wait_for_text("Roll back: 3 transactions?", "#question")
         await browser.click("#question-yes")
-        await browser.wait_for_text("done for 3 of 3", "#notice")
+        await browser.wait_for_text(" of 3: ", "#notice")
         await browser.wait(
             "[...document.querySelectorAll('#found .badge')]"
-            ".filter((badge) => badge.innerText.includes('rolled back')).length === 3"
+            ".filter((badge) => badge.innerText === '↩ rolled back').length === 3"
         )
         assert browser.console == []
 

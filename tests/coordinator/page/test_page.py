@@ -28,7 +28,7 @@ from tests.support.coordinator.fake import (
 STATIC = Path(page.__file__).parent / "static"
 HOSTILE = "<img src=x onerror=alert(1)>&amp;\"'"
 TOKEN = "s3cret"
-REDIRECT = "step=02%2Faction&url=http%3A%2F%2Fb.example%2Ftake&reason=has+moved"
+REDIRECT = "step=02%2Faction&url=http%3A%2F%2Fb.example%2Ftake&reason=has+moved&if_stage="
 
 
 def test_users_text_stays_text_and_the_page_loads_nothing_external() -> None:
@@ -78,7 +78,7 @@ async def test_an_operator_finds_a_transaction_and_stops_it(browser: Browser) ->
         await browser.reload()  # it needs no token again
         await browser.wait("document.getElementById('gid')?.textContent === 'order-4711'")
         bars = await browser.run("[...document.querySelectorAll('#lanes .bar')].map((bar) => bar.innerText)")
-        assert bars == ["✓", "!", "!", "↻", "n2 took over", "operator: retry"]
+        assert bars == ["✓", "!", "1 min", "!", "3 min", "↻", "n2 took over", "operator: retry"]
         assert (
             await browser.run("document.documentElement.scrollWidth") == 390
         )  # nothing is wider than the window
@@ -145,7 +145,7 @@ async def test_an_operator_repairs_a_step(browser: Browser) -> None:
         await browser.type("has moved")
         await browser.run("document.getElementById('question-yes').click()")
         await browser.wait(
-            "document.getElementById('notice').textContent === '02/action: send it to another URL.'"
+            "document.getElementById('notice').textContent === '02/action now goes to the new URL.'"
         )
         assert ("POST", "/v1/transactions/order-4711/redirect?" + REDIRECT) in fake.requests
 
@@ -164,7 +164,9 @@ async def test_who_must_be_repaired(browser: Browser) -> None:
             "works, 3 of 64 concurrent calls",
         ]
         assert await browser.run("document.querySelectorAll('#found a').length") == 2
-        assert (await browser.run("document.getElementById('attention').innerText")).endswith("and 30 more")
+        assert (await browser.run("document.getElementById('attention').innerText")).endswith(
+            "all that need attention"
+        )
         await browser.run("document.querySelector('#attention li:last-child a').click()")
         await browser.wait("document.querySelectorAll('#found a').length === 1")
         await browser.run("location.hash = 'tx=order-4712'")

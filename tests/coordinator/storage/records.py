@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
 from typing import Any, cast
 
+from coordinator.attention.causes import Cause, Kind
 from coordinator.attention.detection import FAILURE_THRESHOLD_MS, Attention
 from coordinator.participants.reports import Participant
 from coordinator.storage import keys
@@ -61,7 +62,13 @@ def why(transaction: Transaction) -> str:
 @asynccontextmanager
 async def knowing_attention(kv: KV, unfinished: Collection[str]) -> AsyncIterator[Attention]:
     """Provide the index of transactions that need attention, with those that wait."""
-    attention = Attention(kv, cast(Any, unfinished), lambda: FAILURE_THRESHOLD_MS + 1, why)
+    attention = Attention(
+        kv,
+        cast(Any, unfinished),
+        lambda: FAILURE_THRESHOLD_MS + 1,
+        why,
+        lambda _: Cause("any", Kind.ERROR, 0),
+    )
     await attention.load()
     attention.receive_participants([Participant("http://a/", False, 0, 1, 9, 9, "it fails", 1, NOW)])
     task = asyncio.create_task(attention.run())

@@ -121,6 +121,36 @@ def test_a_bounded_search_reads_little_however_rare_its_results_are(monkeypatch,
     assert [each.gid for each in found] == [wanted.gid]
 
 
+@pytest.mark.parametrize("limit", [1, 3, 100])
+@pytest.mark.parametrize("conditions", [{}, {"status": Status.SUCCEED}, {"since_unix_ms": 1}])
+@pytest.mark.parametrize("prefix", ["a", "a-1", "a/", "a%", "ä", "c"])
+def test_a_search_by_the_beginning_of_the_id(prefix, conditions, limit):
+    gids = ["a", "a-1", "a-1-invoice", "a-10", "a-2", "a/b", "a%2F", "ab", "b", "äb"]
+    transactions = [replace(one(number, "saga", Status.SUCCEED), gid=gid) for number, gid in enumerate(gids)]
+    query = Query(id_prefix=prefix, limit=limit, **conditions)
+    found = run_virtually(all_pages(stored(transactions), query, transactions))
+    assert sorted(found) == sorted(gid for gid in gids if gid.startswith(prefix))
+    assert conditions or prefix not in gids or found[0] == prefix
+
+
+@pytest.mark.parametrize(
+    "conditions",
+    [
+        {"id_prefix": "order-"},
+        {"id_prefix": "order-150", "status": Status.SUCCEED, "limit": 25},
+        {"since_unix_ms": NOW + 1500, "until_unix_ms": NOW + 1510},
+    ],
+)
+def test_a_search_by_prefix_or_time_reads_little_but_its_results(conditions):
+    transactions = [
+        replace(one(number, "saga", Status.SUCCEED), gid=f"order-{number:04}", created_unix_ms=NOW + number)
+        for number in range(3000)
+    ]
+    kv = stored(transactions)
+    page = run_virtually(search(kv, Query(**{"limit": 10} | conditions), NOW + 10_000, cast(Any, None)))
+    assert len(page.transactions) == 10 and kv.read < 50
+
+
 def test_a_search_reads_little_but_its_results():
     transactions = [one(number, "msg", Status.SUCCEED) for number in range(3000)]
     transactions[1500] = one(1500, "saga", Status.SUCCEED, ("a",))

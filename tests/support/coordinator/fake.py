@@ -115,7 +115,11 @@ def transaction(gid: str, **fields: Any) -> dict[str, Any]:
         "type": "saga",
         "status": "submitted",
         "explanation": explanation(),
+        "stage": "",
         "attention": "",
+        "is_held": False,
+        "actions": ["retry", "rollback", "stop"],
+        "payloads": [],
         "waits_for": None,
         "tags": [],
         "created": at(7),
@@ -172,6 +176,7 @@ def stuck_saga(gid: str = "order-4711") -> dict[str, Any]:
             **REPAIR,
         ),
         attention="02/action: 6 failures in a row, the last one: timeout",
+        actions=["retry", "done", "redirect", "skip", "rollback", "stop"],
         tags=["customer=7"],
         attempts=7,
         next_attempt=at(12, 48),
@@ -326,6 +331,7 @@ class FakeCoordinator:
                 web.get("/v1/ready", self._ready),
                 web.get("/v1/status", self._status),
                 web.get("/v1/transactions/{gid}/story", self._story),
+                web.get("/v1/causes", self._causes),
                 web.get("/v1/functions", self._functions),
                 web.get("/v1/cluster", self._cluster),
                 web.get("/v1/export", self._export),
@@ -363,6 +369,7 @@ class FakeCoordinator:
             {name: value for name, value in each.items() if name not in ("calls", "timeline")}
             for each in self.transactions.values()
             if ("id" not in wanted or each["gid"] in wanted.getall("id"))
+            and each["gid"].startswith(wanted.get("id_prefix", ""))
             and wanted.get("status", each["status"]) in (each["status"], each["explanation"]["status"])
             and wanted.get("type", each["type"]) == each["type"]
             and ("tag" not in wanted or wanted["tag"] in each["tags"])
@@ -385,10 +392,12 @@ class FakeCoordinator:
         await self._may_change.wait()
         if gid in self.transactions and request.match_info["change"] == "rollback":
             self.transactions[gid] |= {"status": "aborting", "attention": "", "explanation": ABORTING}
+            self.transactions[gid]["actions"] = ["retry", "stop"]
         if gid in self.transactions and request.match_info["change"] == "stop":
             self.transactions[gid] |= {
                 "status": "failed",
                 "stopped": True,
+                "actions": [],
                 "explanation": explanation("stopped", progress="an operator stopped it"),
                 "attention": "",
                 "next_attempt": None,
@@ -417,6 +426,16 @@ class FakeCoordinator:
     async def _story(self, request: web.Request) -> web.Response:
         gid = request.match_info["gid"]
         return _json(self.stories.get(gid) or story(gid))
+
+    async def _causes(self, request: web.Request) -> web.Response:
+        stuck = [each for each in self.transactions.values() if each["attention"]]
+        causes = [
+            {"cause": gid, "kind": "error", "count": 1, "since": at(5), "summary": "1 saga is stuck"}
+            | {"example": gid, "reason": each["attention"]}
+            for each in stuck
+            if (gid := each["gid"])
+        ]
+        return _json({"causes": causes, "more": bool(self.next_cursor), "is_complete": True})
 
     async def _functions(self, request: web.Request) -> web.Response:
         return _json({"functions": [], "more": False})

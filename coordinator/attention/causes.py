@@ -1,0 +1,93 @@
+"""Names the cause for which a transaction needs attention, so that an outage is one notice and one line.
+
+Transactions share a cause if and only if the same repair fixes them:
+
+    a participant fails    its address or route               http://pay:80/orders/*/take
+    a workflow fails       its function, step and exception   workflow order of shop: KeyError in charge
+
+Notices reach people who have no token, so a cause never includes a workflow's exception message, which may
+contain any value.
+"""
+
+from __future__ import annotations
+
+import re
+from enum import StrEnum
+from typing import Final, NamedTuple
+
+from coordinator.models import MODELS
+from coordinator.participants.reports import Participant
+from coordinator.participants.target import route_of
+from coordinator.storage.workflows import call_of
+from coordinator.transaction import Transaction
+from quorumlog._protocol.holds import REASONS_AFTER_RESTORE, WENT_ON
+from quorumlog._protocol.redaction import redact
+
+SUMMARY_CHARACTERS_MAX: Final = 200
+
+_FAILING_STEP: Final = re.compile(r"\S+, (?P<step>.+?): \d+ failures in a row, the last one: (?P<error>\w+)")
+"""How workers report a step that keeps failing."""
+_FIRST_CLAUSE: Final = re.compile(r"""(?:(?![.,]\s)[^:('"\[{\n])*""")
+"""Matches an exception class name, or our own message up to its first quoted value."""
+_NUMBER: Final = re.compile(r"\b\d[\d.]*")
+
+
+class Kind(StrEnum):
+    PARTICIPANT = "participant"
+    HOLD = "hold"
+    """A restore has held a workflow. Each needs a decision of its own."""
+    ERROR = "error"
+
+
+class Cause(NamedTuple):
+    name: str
+    kind: Kind
+    since_unix_ms: int
+    """Since when the participant has been failing, or else since when the transaction has been stuck."""
+
+
+def cause_of(transaction: Transaction, participant: Participant | None, now: int) -> Cause:
+    """Return the cause of a transaction that needs attention. `participant` is the one that it waits for, and
+    `now` a time of the coordinator's clock."""
+    if transaction.last_error:
+        name = workflow_failure(transaction) or _summary(transaction.redact(transaction.last_error))
+        return Cause(name, Kind.HOLD if is_held(transaction) else Kind.ERROR, transaction.updated_unix_ms)
+    if participant is not None and participant.failing_since_unix_ms:
+        return Cause(participant.address, Kind.PARTICIPANT, participant.failing_since_unix_ms)
+    calls = transaction.calls
+    awaited = MODELS[transaction.model].next_calls(transaction, now) or calls
+    # A message's check-back can return inconclusive responses without ever failing.
+    key = max(awaited, key=lambda key: (transaction.call(key).failures, transaction.call(key).attempts))
+    since = max([transaction.created_unix_ms, *(call.ended_unix_ms for call in calls.values())])
+    return Cause(route_of(transaction.url(key)), Kind.PARTICIPANT, since)
+
+
+def is_held(transaction: Transaction) -> bool:
+    """Return whether a transaction is a workflow that needs attention because of a restore."""
+    reasons = (*REASONS_AFTER_RESTORE, WENT_ON) if transaction.model == "workflow" else ()
+    return any(reason in transaction.last_error for reason in reasons)
+
+
+def workflow_failure(transaction: Transaction) -> str | None:
+    """Summarize a workflow's failure without revealing its values; None if it is not a failing workflow."""
+    call = call_of(transaction)
+    if call is None or not transaction.last_error:
+        return None
+    return f"workflow {call.function} of {call.service}: {_summary(transaction.last_error)}"
+
+
+def failing_step(report: str) -> str | None:
+    """Return the name or the URL of the step that a worker reports as failing; None if it reports none."""
+    failing = _FAILING_STEP.match(report)
+    return redact(failing["step"]) if failing else None
+
+
+def _summary(report: str) -> str:
+    """Return the part of a report that is common to all workflows that fail the same way."""
+    if failing := _FAILING_STEP.match(report):
+        step = redact(failing["step"])
+        summary = f"{failing['error']} in {route_of(step.replace('***@', '')) or step}"
+    else:
+        clause = _FIRST_CLAUSE.match(report)
+        summary = _NUMBER.sub("N", clause[0].strip() if clause else "")
+    return summary[:SUMMARY_CHARACTERS_MAX] or "an error"

@@ -1,0 +1,255 @@
+"""The page in a real browser during an outage, with the real coordinator in this process."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from datetime import datetime, timedelta
+from unittest.mock import AsyncMock
+from uuid import UUID, uuid4
+
+import pytest
+
+from coordinator.attention import detection
+from coordinator.coordinator import Coordinator
+from coordinator.transaction import Result, Status
+from quorumlog import NeedsAttention, Refused, Retry, Run
+from tests.coordinator.page.dialogs import confirm
+from tests.library.workflows import world as workflows
+from tests.support.browser import Browser
+from tests.support.cluster.cluster import wait_until
+from tests.support.coordinator.fake import HEALTHY
+from tests.support.coordinator.serving import SETTINGS, ApiServer
+from tests.support.coordinator.world import World, saga_at
+
+pytestmark = pytest.mark.slow
+
+ORDERS = [f"order-{number:02}" for number in range(12)]
+
+
+def served(coordinator: Coordinator) -> ApiServer:
+    return ApiServer(coordinator, replace(SETTINGS, observe_cluster=AsyncMock(return_value=HEALTHY)))
+
+
+@pytest.fixture
+async def outage(browser: Browser, monkeypatch) -> AsyncIterator[World]:
+    """Twelve orders wait for the service `pay`, and one for its third step. The page shows them."""
+    monkeypatch.setattr(detection, "FAILURE_THRESHOLD_MS", 0)
+    async with World() as world, served(world.living.coordinator) as server:
+        world.url = f"http://127.0.0.1:{server.port}/"
+        world.participants.answers |= {"02/action": [Result.BAD_ANSWER], "03/action": [Result.ONGOING]}
+        for gid in ORDERS:
+            saga = saga_at(gid, "stock", "pay", "ship", retry_interval_s=1)
+            saga.branches[1].payload = '{"cents": 1250, "card_token": "tok-4711"}'
+            await world.client.submit(saga)
+        await world.client.submit(saga_at("paid", "stock"))
+        await browser.look(width=1280, height=800)
+        await browser.open(world.url)
+        await browser.wait_for_text("12 sagas wait for http://pay:80/do, for ", "#attention")
+        yield world
+        assert [text for text in browser.console if "409" not in text] == []
+
+
+async def recover(world: World) -> None:
+    del world.participants.answers["02/action"]
+
+    async def are_paid() -> bool:
+        return all(world.participants.count(gid)["03/action"] for gid in ORDERS)
+
+    await wait_until(are_paid, "all orders are paid")
+
+
+async def statuses(world: World) -> list[Status]:
+    return [(await world.client.get(gid)).status for gid in ORDERS]
+
+
+def text_of(browser: Browser, selector: str):
+    return browser.run(f"document.querySelector({selector!r}).textContent")
+
+
+def listed(browser: Browser, gids: list[str]):
+    ids = "[...document.querySelectorAll('#found tbody a')].map((link) => link.textContent)"
+    return browser.wait(f"{ids}.sort().join() === {','.join(gids)!r}")
+
+
+def offered(browser: Browser):
+    return browser.run("[...document.querySelectorAll('#actions :not([hidden])')].map((each) => each.id)")
+
+
+@pytest.mark.parametrize("action", ["Roll back", "Force stop"])
+async def test_orders_that_recover_at_the_confirmation_are_left_alone(
+    browser: Browser, outage: World, action: str
+) -> None:
+    assert await browser.run("document.querySelectorAll('#attention li').length") == 1
+    await browser.click("#attention button")
+    await browser.choose("#question [name=action]", action)
+    choices = await text_of(browser, "#question [name=action]")
+    assert "Complete a failing step" not in choices  # which only workflows have
+    await confirm(browser)
+    await browser.wait_for_text(f"{action}: 12 transactions?", "#question")
+    await recover(outage)
+    await browser.click("#question-yes")
+    await browser.wait_for_text("12 of 12: left alone: it has moved on since you saw it", "#notice")
+    report = await text_of(browser, "#notice")
+    assert all(gid in report for gid in ORDERS)
+    assert await statuses(outage) == [Status.SUBMITTED] * 12
+    await browser.wait_for_text("Nothing needs attention", "#attention")
+
+
+@pytest.mark.parametrize(("button", "refusal"), [("#repair", "duplicate"), ("#rollback", "has moved on")])
+async def test_one_order_that_recovers_while_its_dialog_is_open(
+    browser: Browser, outage: World, button: str, refusal: str
+) -> None:
+    await browser.open(f"{outage.url}#tx=order-11")
+    await browser.click(button)
+    await recover(outage)
+    await browser.wait_for_text("2 of 3 steps done", "#summary")  # behind the dialog
+    await confirm(browser)
+    await browser.wait_for_text(refusal, "#notice")
+    await browser.wait_for_text("Nothing was changed", "#notice")
+    assert await statuses(outage) == [Status.SUBMITTED] * 12
+
+
+async def test_a_rollback_that_has_only_begun_is_reported_and_found_as_that(
+    browser: Browser, outage: World
+) -> None:
+    outage.participants.answers["compensate"] = [Result.BAD_ANSWER]
+    await browser.click("#attention a")
+    await listed(browser, ORDERS)
+    assert "IdStatusType or functionBegun" in await text_of(browser, "#found thead")
+    await browser.click("#tick-all")
+    await browser.click("#found [value=order-00]")
+    await browser.wait_for_text("Act on 11 ticked", "#act-on-ticked")
+    await browser.click("#act-on-ticked")
+    await browser.choose("#question [name=action]", "Roll back")
+    await confirm(browser)
+    await browser.wait_for_text("11 transactions?", "#question")
+    failures = len(outage.participants.calls)
+    await wait_until(AsyncMock(side_effect=lambda: len(outage.participants.calls) > failures), "a call fails")
+    await browser.click("#question-yes")
+    await browser.wait_for_text("11 of 11: being rolled back", "#notice")
+    assert await statuses(outage) == [Status.SUBMITTED, *[Status.ABORTING] * 11]
+
+    await browser.wait_for_text("wait for http://pay:80/undo", "#attention")
+    await browser.open(f"{outage.url}#status=being+rolled+back")
+    await listed(browser, ORDERS[1:])
+
+
+async def test_a_call_behind_an_open_circuit_breaker_can_be_repaired(browser: Browser, outage: World) -> None:
+    await outage.client.submit(saga_at("late", "pay"))
+    await browser.open(f"{outage.url}#tx=late")
+    outage.participants.answers["01/action"] = [Result.BAD_ANSWER]
+    await browser.wait("document.querySelector('#lanes .waiting')")
+    await browser.click("#repair")
+    await browser.choose("#question [name=how]", "skip")
+    await confirm(browser)
+    await browser.wait_for_text("01/action was skipped.", "#notice")
+    await browser.wait_for_text("succeeded 1 call was skipped", "#summary")
+
+
+async def test_a_search_by_the_beginning_of_the_id_and_by_time(browser: Browser, outage: World) -> None:
+    await browser.enter("#filters [name=id]", "order-1 ")
+    await browser.press("Enter")
+    await listed(browser, ORDERS[10:])
+
+    await browser.enter("#filters [name=id]", "order-0")  # and not submitted
+    await browser.click("#act-on-all")
+    await browser.wait_for_text("For 10 unfinished transactions", "#question")
+    await browser.press("Escape")
+    await listed(browser, ORDERS[:10])
+
+    begun = datetime.fromtimestamp((await outage.client.get("paid")).created_unix_ms // 1000).astimezone()
+    for name, hours, expected in ("since", 1, []), ("since", -1, ORDERS[:10]), ("until", -1, []):
+        time = f"{begun + timedelta(hours=hours):%Y-%m-%dT%H:%M:%S}"
+        await browser.run(f"document.querySelector('#filters [name={name}]').value = '{time}'")
+        await browser.click("#filters button")
+        await listed(browser, expected)
+        assert time.startswith(await browser.run(f"document.querySelector('#filters [name={name}]').value"))
+
+
+async def test_a_saga_shows_its_payloads_its_attempts_and_its_waits(browser: Browser, outage: World) -> None:
+    await browser.open(f"{outage.url}#tx=order-00")
+    await browser.wait_for_text('{"cents": 1250, "card_token": "***"}', "#values")
+    for kind in "done", "failing", "waiting":
+        await browser.wait(f"document.querySelector('#lanes .{kind}')")
+
+
+async def test_workflows_that_a_restore_has_held_are_decided_one_by_one(browser: Browser) -> None:
+    world, is_approved = workflows.World(), True
+
+    async def book() -> None:
+        pass
+
+    async def check() -> None:
+        if not is_approved:
+            raise Refused("not approved")
+
+    async def order(run: Run) -> None:
+        await run.step(book, undo=book)
+        await run.event("go")
+        await run.step(check)
+
+    async with workflows.running(world, order) as flow:
+        for gid in "12":
+            await flow.start(gid)
+            await workflows.until(lambda gid=gid: world.journal(gid, "wait"))
+    await world.restore(world.backup())
+    is_approved = False
+    async with workflows.running(world, order) as flow, served(world.coordinator) as server:
+        for gid in "12":
+            await world.send(gid, "go")
+            with pytest.raises(NeedsAttention):
+                await flow.run(gid)
+        await browser.open(f"http://127.0.0.1:{server.port}/")
+        await browser.wait_for_text("2 workflows wait for a decision", "#attention")
+        assert await browser.run("document.querySelector('#attention button')") is None
+        await browser.click("#attention a")
+        await browser.wait_for_text("Matching", "#found-title")
+        assert await browser.run("document.getElementById('act-on-all').hidden")
+        await browser.click("#tick-all")
+        await browser.click("#act-on-ticked")
+        await browser.wait_for_text("decided one by one", "#notice")
+
+        await browser.click("#found a[href='#tx=1']")
+        await browser.click("#release")
+        assert "accept" not in await offered(browser)
+        await browser.wait_for_text("It is rolled back, unless it catches the error", "#question")
+        await confirm(browser, "never shipped")
+        await browser.wait_for_text("↩ rolled back", "#summary")
+        assert "held after a restore" in await world.attention("2")
+    await world.cluster.__aexit__()
+
+
+async def test_a_workflow_s_timeline_and_a_difference_that_is_accepted(browser: Browser) -> None:
+    world, reference, errors = workflows.World(), uuid4(), [OSError("down")] * 2
+
+    async def mail(reference: UUID) -> None:
+        if errors:
+            raise errors.pop()
+
+    async def order(run: Run) -> None:
+        await run.step(mail, reference, undo=mail, retry=Retry(first_s=0.05))
+        await run.event("paid")
+        await run.step(mail, reference)
+
+    async with workflows.running(world, order) as flow, served(world.coordinator) as server:
+        await flow.start("1")
+        await workflows.until(lambda: world.journal("1", "wait"))
+        await browser.open(f"http://127.0.0.1:{server.port}/#tx=1")
+        await browser.wait_for_text("paid", "#lanes")
+        kinds = "[...lane.querySelectorAll('.bar')].map((bar) => bar.classList[1])"
+        lanes = await browser.run(f"[...document.querySelectorAll('#lanes .lane')].map((lane) => {kinds})")
+        assert lanes == [["failing", "waiting", "failing", "waiting", "done"], ["waiting"]]
+        assert await offered(browser) == ["retry", "send", "rerun", "rollback", "stop"]
+        await browser.click("#retry")
+        await confirm(browser)
+        await browser.wait_for_text("left alone: it has nothing to retry", "#notice")
+    reference = uuid4()
+    async with workflows.running(world, order), served(world.coordinator) as server:
+        await world.send("1", "paid")
+        await browser.open(f"http://127.0.0.1:{server.port}/#tx=1")
+        await browser.click("#accept")
+        await browser.wait_for_text("It continues with the replayed data", "#question")
+        await confirm(browser, "harmless")
+        await browser.wait_for_text("succeeded", "#summary")
+    await world.cluster.__aexit__()
