@@ -10,6 +10,11 @@
 #
 # Whoever is in the network of these containers can read and write everything: that is what QUORUMLOG_INSECURE
 # allows. After `quorumlog auth enable`, transactions need tokens: see `quorumlog manual security`.
+# Before that command, give the archiver the login of root: put QUORUMLOG_USER and QUORUMLOG_PASSWORD into
+# deploy/.env, and run `up` again.
+#
+# If all members' volumes are lost, they form a new, empty cluster. To make them wait for a restore, change
+# QUORUMLOG_INITIAL_CLUSTER_STATE below to `existing` after the first start, and run `up` again.
 
 name: quorumlog
 
@@ -21,7 +26,15 @@ x-member: &member
   stop_grace_period: 20s
   extra_hosts: ["host.docker.internal:host-gateway"]
   healthcheck:
-    test: ["CMD", "quorumlog", "get", "any-key"]
+    test: # /readyz needs no login
+      - CMD
+      - python
+      - -c
+      - |
+        import http.client, sys
+        member = http.client.HTTPConnection("127.0.0.1:2379")
+        member.request("GET", "/readyz")
+        sys.exit(member.getresponse().status != 200)
     interval: 10s
     timeout: 10s
     start_period: 60s
@@ -35,6 +48,7 @@ x-settings: &settings
   QUORUMLOG_LISTEN_COORDINATOR_URLS: http://0.0.0.0:36789
   QUORUMLOG_PARTICIPANT_ALLOW: host.docker.internal
   QUORUMLOG_INITIAL_CLUSTER: n1=http://n1:2380,n2=http://n2:2380,n3=http://n3:2380
+  QUORUMLOG_INITIAL_CLUSTER_STATE: new # see above
 
 services:
   n1:
@@ -69,6 +83,8 @@ services:
     command: [snapshot, follow, /var/lib/quorumlog/archive]
     environment:
       QUORUMLOG_ENDPOINTS: http://n1:2379,http://n2:2379,http://n3:2379
+      QUORUMLOG_USER: ${QUORUMLOG_USER:-}
+      QUORUMLOG_PASSWORD: ${QUORUMLOG_PASSWORD:-}
     healthcheck:
       test: ["CMD", "quorumlog", "snapshot", "status", "/var/lib/quorumlog/archive", "--fail-if-silent", "1m"]
       interval: 1m

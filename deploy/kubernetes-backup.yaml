@@ -34,11 +34,14 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       affinity:
-        podAntiAffinity: # a machine without a member, so that no disk has both
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels: {app.kubernetes.io/name: quorumlog}
+        # A machine without a member, if there is one. A required rule would also keep members off this one.
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {app.kubernetes.io/name: quorumlog}
       containers:
         - name: archiver
           image: quorumlog
@@ -51,8 +54,7 @@ spec:
             - {name: QUORUMLOG_CACERT, value: /run/secrets/root/ca.crt}
             - {name: QUORUMLOG_CERT, value: /run/secrets/root/tls.crt}
             - {name: QUORUMLOG_KEY, value: /run/secrets/root/tls.key}
-          resources:
-            requests: {cpu: 100m, memory: 256Mi}
+          # No resource requests: on a member's machine, they could leave too little for its next pod.
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -30,11 +30,13 @@ spec:
     fsGroupChangePolicy: OnRootMismatch
     seccompProfile: {type: RuntimeDefault}
   affinity:
-    podAntiAffinity: # a new volume must not be made on the machine of the archive
-      requiredDuringSchedulingIgnoredDuringExecution:
-        - topologyKey: kubernetes.io/hostname
-          labelSelector:
-            matchLabels: {app.kubernetes.io/name: quorumlog-archive}
+    podAntiAffinity: # a new volume should not be made on the machine of the archive
+      preferredDuringSchedulingIgnoredDuringExecution:
+        - weight: 100
+          podAffinityTerm:
+            topologyKey: kubernetes.io/hostname
+            labelSelector:
+              matchLabels: {app.kubernetes.io/name: quorumlog-archive}
   containers:
     - name: recovery
       image: quorumlog

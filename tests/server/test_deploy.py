@@ -31,6 +31,11 @@ def test_the_unit_restarts_a_member_whose_key_is_late() -> None:
     assert "Restart=on-failure" in unit and "RestartPreventExitStatus" not in unit
 
 
+def test_the_boot_does_not_wait_for_a_quorum() -> None:
+    """With Type=notify, the unit's start job would last until the member serves."""
+    assert re.findall("^Type=(.*)", (DEPLOY / "quorumlog.service").read_text(), re.MULTILINE) == ["exec"]
+
+
 def test_the_containers() -> None:
     text = (DEPLOY / "compose.yaml").read_text().partition("  archiver:")[0]
     common, _, services = text.partition("services:")
