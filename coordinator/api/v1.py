@@ -12,7 +12,7 @@ from typing import Final
 from coordinator.api import offers, views
 from coordinator.api.access import Role
 from coordinator.api.answers import answer
-from coordinator.api.bodies import CheckUrl
+from coordinator.api.bodies import CheckUrl, read_body
 from coordinator.api.messages import Handler, Request, Response
 from coordinator.api.params import Params
 from coordinator.api.routes import Route, Rule
@@ -68,6 +68,7 @@ class V1:
             ),
             *self._actions.routes(),
             Route("POST", "/v1/purge", operate, Rule.IN_HANDLER, self.purge),
+            Route("POST", "/v1/unknown_ids", read, Rule.WHOLE_CLUSTER, self.unknown_ids),
             Route("GET", "/v1/export", read, Rule.IN_HANDLER, self.export),
             Route("GET", "/v1/status", read, Rule.IN_HANDLER, self.status),
             Route("GET", "/v1/ready", None, Rule.NO_SERVICE, self.ready),
@@ -165,6 +166,23 @@ class V1:
                 "kept": purge.kept,
                 "finished_before": views.rfc3339(before_ms),
                 "next_cursor": purge.next_cursor,
+            }
+        )
+
+    async def unknown_ids(self, request: Request) -> Response:
+        """Say which ids have neither a transaction nor a tombstone, and when they can have been lost."""
+        gids = read_body(request).texts("ids")
+        if len(gids) > PAGE_MAX:
+            raise BadRequest(f"pass at most {PAGE_MAX} ids")
+        coordinator = self._coordinator
+        unknown, restore = await coordinator.unknown(gids), await coordinator.describe_restore()
+        return answer(
+            {
+                "unknown": unknown,
+                "restored_unix_s": restore.unix_s,
+                "lost_since_unix_s": restore.lost_since_unix_s,
+                "now_unix_s": coordinator.now_unix_ms() // 1000,
+                "id_retention_s": coordinator.workflows.deps.id_retention_s,
             }
         )
 

@@ -39,5 +39,10 @@ class Progress:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.clear()
+
+    def clear(self) -> None:
+        """Erase the line, so that other output can take its place."""
         if self._is_drawn:
+            self._is_drawn = False
             print("\r\033[K", end="", file=sys.stderr, flush=True)

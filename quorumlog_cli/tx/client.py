@@ -185,6 +185,11 @@ class CoordinatorClient:
         # Do not hedge a real purge: a second attempt would not count what the first one removed.
         return self._request("POST", path, expects="purged", is_idempotent=is_dry_run)
 
+    def unknown_ids(self, gids: Sequence[str]) -> Json:
+        """Return {"unknown": [...]}, with the times of the last restore and the retention of ids."""
+        body = json.dumps({"ids": gids}).encode()
+        return self._request("POST", "/v1/unknown_ids", expects="unknown", body=body)
+
     def resume(self) -> Json:
         return self._request("POST", "/v1/resume", expects="node")
 

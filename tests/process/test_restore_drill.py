@@ -1,7 +1,8 @@
 """A drill: a shop loses all members' disks, deploys a new version, and restores the cluster.
 
-Afterwards each order must be what its customer was told, or need attention. An operator then runs the
-commands that `tx show` names, and all orders must end with each effect once.
+Afterwards each order must be what its customer was told, need attention, or be named by `tx forgotten`. Half
+of the orders are started directly, so no outbox sends them again. An operator starts the forgotten ones again
+and runs the commands that `tx show` names, and all orders must end with each effect once.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import re
 import shlex
 from collections import defaultdict
 from contextlib import AsyncExitStack, closing
+from functools import partial
 
 import pytest
 
@@ -54,6 +56,7 @@ class Shop(AsyncExitStack):
         super().__init__()
         self._server, self._urls, self._chance = server, urls, chance
         self.told: dict[str, str] = {}
+        self.direct: set[str] = set()
         for table in "book", "dtm_barrier", "quorumlog_outbox":
             server.execute(f"DROP TABLE IF EXISTS {table}")
         server.execute("CREATE TABLE book (number SERIAL, order_id TEXT, what TEXT)")
@@ -101,12 +104,18 @@ class Shop(AsyncExitStack):
             moved.add(order)
         return moved
 
+    async def start(self, order: str) -> None:
+        self.direct.add(order)
+        await self._client.start("checkout", order)
+
     async def move(self, order: str, state: str) -> None:
         with closing(self._server.connect()) as connection:
             if state == "cancelled":
                 await self._client.cancel(order)
             elif state == "shipped":
                 self._client.send_message_in_transaction(connection, order, "packed")
+            elif self._chance.random() < 0.5:
+                await self.start(order)
             else:
                 self._client.start_in_transaction(connection, "checkout", order)
             connection.commit()
@@ -133,6 +142,30 @@ async def restore_cluster(cluster: Coordinators, file) -> None:
     await started(cluster)
 
 
+async def run_tx(cluster: Coordinators, *words: str) -> str:
+    status, out, err = await run(QUORUMLOG, "tx", *words, "--coordinator", ",".join(cluster.urls))
+    assert status == 0, err
+    return out
+
+
+async def forgotten(cluster: Coordinators) -> set[str]:
+    rows = [*map(json.loads, (await run_tx(cluster, "forgotten", "shop:connect", "-o", "json")).splitlines())]
+    assert all((row["verdict"], row["type"]) == ("lost", "workflow") for row in rows)
+    return {row["gid"] for row in rows}
+
+
+async def start_forgotten(cluster: Coordinators, shop: Shop, lost: set[str]) -> None:
+    """Start the orders again that no outbox has."""
+
+    async def are_named() -> bool:
+        return await forgotten(cluster) == lost
+
+    await wait_until(are_named, "only the lost direct starts are forgotten", poll_s=0.5)
+    for order in sorted(lost):
+        await shop.start(order)
+    assert not await forgotten(cluster)
+
+
 def decision(state: str, reason: str) -> str:
     """Return the command that an operator chooses, who knows from the shop's tables what the order is."""
     if reason.startswith(holds.OTHER_STEP):
@@ -144,23 +177,27 @@ def decision(state: str, reason: str) -> str:
 
 @pytest.mark.parametrize("source", ["archive", "backup"])
 @pytest.mark.parametrize("seed", range(SEEDS))
-async def test_each_order_is_right_or_named(make_cluster, servers, tmp_path, seed: int, source: str) -> None:
+async def test_each_order_is_right_or_named(
+    make_cluster, servers, tmp_path, monkeypatch, seed: int, source: str
+) -> None:
+    (tmp_path / "shop.py").write_text(
+        f"import psycopg\nconnect = lambda: psycopg.connect({servers(Postgres).url!r})"
+    )
+    monkeypatch.chdir(tmp_path)
     chance, cluster = random.Random(seed), await started(make_cluster(Coordinators))
     shop, file = Shop(servers(Postgres), cluster.urls, chance), tmp_path / "backup.snap"
     endpoints = ("--endpoints", ",".join(cluster.endpoints))
 
-    async def tx(*words: str) -> str:
-        status, out, err = await run(QUORUMLOG, "tx", *words, "--coordinator", ",".join(cluster.urls))
-        assert status == 0, err
-        return out
-
+    tx = partial(run_tx, cluster)
     async with shop, Client(cluster.endpoints) as client:
         with closing(Follower(cluster, tmp_path, *endpoints)) as follower:
             await shop.deploy(prints_labels=False)
             await shop.trade(chance.randint(4, 10))
             await snapshot("save", file, *endpoints)
+            saved = set(shop.told)
             after_backup = await shop.trade(chance.randint(4, 10))
             await follower.has((await client.put("last", "")).header.revision)
+        saved = set(shop.told) if source == "archive" else saved
         after_archive = await shop.trade(chance.randint(0, 4))
     cluster.kill(0, 1, 2)
     for index in range(3):
@@ -183,9 +220,11 @@ async def test_each_order_is_right_or_named(make_cluster, servers, tmp_path, see
         return {"named": named} if is_right and shop.is_delivered() else None
 
     stopped: set[str] = set()
+    assert await forgotten(cluster) == shop.told.keys() - saved
     async with shop:
         await tx("resume", "--yes")
         await shop.deploy(prints_labels=chance.random() < 0.75)
+        await start_forgotten(cluster, shop, shop.direct - saved)
         named = (await wait_until(settled, "each order is right, or needs attention", poll_s=0.5))["named"]
         assert named.keys() <= moved
         while named:

@@ -81,6 +81,7 @@ def requests(gid: str, service: str) -> Iterator[tuple[str, dict | None]]:
     for how in "subscribe", "unsubscribe":
         yield f"GET {DTM}/{how}?topic={gid}&url={URL}", None
     yield f"DELETE {DTM}/topic/{gid}", None
+    yield "POST /v1/unknown_ids", {"ids": [gid]}
     yield "POST /v1/resume", None
 
 
