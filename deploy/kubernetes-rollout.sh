@@ -7,6 +7,9 @@
 #
 # Pods that are not ready go first. A ready one goes only while all are ready. Pods are evicted and not deleted,
 # so the disruption budget also keeps this script and the drain of a node from stopping two members.
+#
+# It also creates the ConfigMap quorumlog-founded. While that exists, members that have all lost their volumes wait
+# for a restore. Delete it to let them form an empty cluster.
 set -euo pipefail
 
 STATE='{.metadata.namespace} {.metadata.generation} {.status.observedGeneration} {.spec.replicas} {.status.updateRevision}'
@@ -54,6 +57,10 @@ while true; do
     elif [[ -n $outdated_ready ]]; then
         evict $outdated_ready
     else
+        if ((replicas > 0)); then
+            kubectl create configmap quorumlog-founded --from-literal=state=existing --dry-run=client -o yaml |
+                kubectl apply -f -
+        fi
         say "all $replicas pods are up to date and ready"
         exit
     fi

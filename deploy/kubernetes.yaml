@@ -124,6 +124,9 @@ spec:
               value: quorumlog-members.$(NAMESPACE).svc
             - name: ZONE # Kubernetes 1.35 and later copy this label from the pod's node
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            # Set by kubernetes-rollout.sh once the cluster serves. Members without data then form no new one.
+            - name: QUORUMLOG_INITIAL_CLUSTER_STATE
+              valueFrom: {configMapKeyRef: {name: quorumlog-founded, key: state, optional: true}}
             # For `kubectl exec quorumlog-0 -- quorumlog ...`
             - {name: QUORUMLOG_ENDPOINTS, value: "https://$(POD).$(DOMAIN):2379"}
             - {name: QUORUMLOG_CACERT, value: /run/secrets/root/ca.crt}

@@ -428,17 +428,18 @@ class State(ABC):
         *,
         has_footer: bool = False,
         ack_policy: str | None = None,
+        labels: str = "",
     ) -> AsyncGenerator[bytes]:
         """Yield the current state, in the format of kvstore.snapshots.backup, piece by piece.
 
         Each piece, which may be empty, is produced on demand in one short step. The caller must yield to the
         event loop between pieces, and close the generator: until then it pins LevelDB's tables.
 
-        `has_footer`: add etcd's footer. `ack_policy`: see `SnapshotSummary`.
+        `has_footer`: add etcd's footer. `ack_policy`: see `SnapshotSummary`. `labels`: from `labels_text`.
         """
         awaited: list[ValueId] = []
         with _Reading(self) as view:
-            records = backup_records(view.keeping_stubs(), cluster_id, ack_policy)
+            records = backup_records(view.keeping_stubs(), cluster_id, ack_policy, labels)
             if self.format == FORMAT_WITH_VALUE_FILES:
                 backup_format, records = self.format, share_values(view, records)
             else:

@@ -40,6 +40,8 @@ META_MEMBER = META + b"member/"
 META_BASE = META + b"base"
 """In a restored cluster, identifies the backup that the log builds on (`kvstore.snapshots.restore.Base`). It
 is the same on every member. Without it, an empty state with a log from index 1 would look complete."""
+META_ACK_LABELS = META + b"ack-labels"
+"""A backup-only record like META_ACK_POLICY, with the labels of the members by name, as JSON."""
 META_ACK_POLICY = META + b"ack-policy"
 """A backup-only record: the cluster id in hex, a space, and the ack policy as text. Releases up to
 0.12 restore it into the state, and copy it into later backups, where the id shows that it is stale."""

@@ -73,19 +73,21 @@ class StoppedMember:
             raise StorageError(f"there is no state in {inspection.path} that could be saved without the log")
         return index
 
-    def save(self, file: BinaryIO, ack_policy: str | None = None) -> None:
+    def save(self, file: BinaryIO, ack_policy: str | None = None, labels: str = "") -> None:
         """Write a backup. Raises StateError, StorageError, OSError."""
         try:
-            asyncio.run(self._save(file, ack_policy))
+            asyncio.run(self._save(file, ack_policy, labels))
         except ValueUnavailable as error:
             raise StorageError(f"the value of revision {error.value.revision} is damaged") from error
         except ApiError as error:
             raise StorageError(error.message.removeprefix("etcdserver: ")) from error
 
-    async def _save(self, file: BinaryIO, ack_policy: str | None) -> None:
+    async def _save(self, file: BinaryIO, ack_policy: str | None, labels: str) -> None:
         cluster_id, node_id, _ = self._identity
         now_ms = int(time.time() * 1000)
-        async for piece in self.store.backup(cluster_id, node_id, now_ms, ack_policy=ack_policy):
+        async for piece in self.store.backup(
+            cluster_id, node_id, now_ms, ack_policy=ack_policy, labels=labels
+        ):
             file.write(piece)
 
     def close(self) -> None:

@@ -23,7 +23,7 @@ from kvstore.pb import pool as _pool
 from kvstore.pb import rpc_pb2 as kvstore_dot_pb_dot_rpc__pb2
 
 
-DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n\x18kvstore/pb/archive.proto\x12\x0bquorumlogpb\x1a\x14kvstore/pb/rpc.proto\"H\n\x11\x41rchiveLogRequest\x12\x12\n\x05\x61\x66ter\x18\x01 \x01(\x04H\x00\x88\x01\x01\x12\x15\n\ris_up_to_date\x18\x02 \x01(\x08\x42\x08\n\x06_after\"\x9a\x01\n\x12\x41rchiveLogResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12*\n\x06origin\x18\x02 \x01(\x0b\x32\x1a.quorumlogpb.ArchiveOrigin\x12*\n\x06record\x18\x03 \x01(\x0b\x32\x1a.quorumlogpb.ArchiveRecord\"\x14\n\x12\x41rchiveBaseRequest\"P\n\x13\x41rchiveBaseResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.quorumlogpb.ArchiveHeader\x12\r\n\x05\x63hunk\x18\x02 \x01(\x0c\"k\n\rArchiveOrigin\x12\x12\n\ncluster_id\x18\x01 \x01(\x04\x12+\n\x07members\x18\x02 \x03(\x0b\x32\x1a.quorumlogpb.ArchiveMember\x12\x19\n\x11parent_cluster_id\x18\x03 \x01(\x04\"0\n\rArchiveMember\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x13\n\x0bincarnation\x18\x02 \x01(\x04\"\xe9\x01\n\rArchiveHeader\x12\x0f\n\x07version\x18\x01 \x01(\r\x12*\n\x06origin\x18\x02 \x01(\x0b\x32\x1a.quorumlogpb.ArchiveOrigin\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x0f\n\x07time_ms\x18\x04 \x01(\x03\x12\x10\n\x08revision\x18\x05 \x01(\x03\x12\x15\n\rrestored_from\x18\x06 \x01(\x0c\x12\x17\n\nack_policy\x18\x07 \x01(\tH\x00\x88\x01\x01\x12\x14\n\x0c\x64irectory_id\x18\x08 \x01(\x06\x12\x14\n\x0c\x66irst_number\x18\t \x01(\x04\x42\r\n\x0b_ack_policy\"\x99\x01\n\rArchiveRecord\x12.\n\x08\x63ommands\x18\x01 \x03(\x0b\x32\x1c.quorumlogpb.ArchivedCommand\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x10\n\x08revision\x18\x03 \x01(\x03\x12\x0f\n\x07time_ms\x18\x04 \x01(\x03\x12\x17\n\nack_policy\x18\x05 \x01(\tH\x00\x88\x01\x01\x42\r\n\x0b_ack_policy\"<\n\x0f\x41rchivedCommand\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\x32\xa2\x01\n\x07\x41rchive\x12H\n\x03Log\x12\x1e.quorumlogpb.ArchiveLogRequest\x1a\x1f.quorumlogpb.ArchiveLogResponse\"\x00\x12M\n\x04\x42\x61se\x12\x1f.quorumlogpb.ArchiveBaseRequest\x1a .quorumlogpb.ArchiveBaseResponse\"\x00\x30\x01\x62\x06proto3')
+DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n\x18kvstore/pb/archive.proto\x12\x0bquorumlogpb\x1a\x14kvstore/pb/rpc.proto\"Y\n\x11\x41rchiveLogRequest\x12\x12\n\x05\x61\x66ter\x18\x01 \x01(\x04H\x00\x88\x01\x01\x12\x15\n\ris_up_to_date\x18\x02 \x01(\x08\x12\x0f\n\x07refuses\x18\x03 \x01(\x08\x42\x08\n\x06_after\"\x9a\x01\n\x12\x41rchiveLogResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12*\n\x06origin\x18\x02 \x01(\x0b\x32\x1a.quorumlogpb.ArchiveOrigin\x12*\n\x06record\x18\x03 \x01(\x0b\x32\x1a.quorumlogpb.ArchiveRecord\"\x14\n\x12\x41rchiveBaseRequest\"P\n\x13\x41rchiveBaseResponse\x12*\n\x06header\x18\x01 \x01(\x0b\x32\x1a.quorumlogpb.ArchiveHeader\x12\r\n\x05\x63hunk\x18\x02 \x01(\x0c\"k\n\rArchiveOrigin\x12\x12\n\ncluster_id\x18\x01 \x01(\x04\x12+\n\x07members\x18\x02 \x03(\x0b\x32\x1a.quorumlogpb.ArchiveMember\x12\x19\n\x11parent_cluster_id\x18\x03 \x01(\x04\"0\n\rArchiveMember\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x13\n\x0bincarnation\x18\x02 \x01(\x04\"\xf9\x01\n\rArchiveHeader\x12\x0f\n\x07version\x18\x01 \x01(\r\x12*\n\x06origin\x18\x02 \x01(\x0b\x32\x1a.quorumlogpb.ArchiveOrigin\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x0f\n\x07time_ms\x18\x04 \x01(\x03\x12\x10\n\x08revision\x18\x05 \x01(\x03\x12\x15\n\rrestored_from\x18\x06 \x01(\x0c\x12\x17\n\nack_policy\x18\x07 \x01(\tH\x00\x88\x01\x01\x12\x14\n\x0c\x64irectory_id\x18\x08 \x01(\x06\x12\x14\n\x0c\x66irst_number\x18\t \x01(\x04\x12\x0e\n\x06labels\x18\n \x01(\tB\r\n\x0b_ack_policy\"\xb9\x01\n\rArchiveRecord\x12.\n\x08\x63ommands\x18\x01 \x03(\x0b\x32\x1c.quorumlogpb.ArchivedCommand\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x10\n\x08revision\x18\x03 \x01(\x03\x12\x0f\n\x07time_ms\x18\x04 \x01(\x03\x12\x17\n\nack_policy\x18\x05 \x01(\tH\x00\x88\x01\x01\x12\x13\n\x06labels\x18\x06 \x01(\tH\x01\x88\x01\x01\x42\r\n\x0b_ack_policyB\t\n\x07_labels\"<\n\x0f\x41rchivedCommand\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\x32\xa2\x01\n\x07\x41rchive\x12H\n\x03Log\x12\x1e.quorumlogpb.ArchiveLogRequest\x1a\x1f.quorumlogpb.ArchiveLogResponse\"\x00\x12M\n\x04\x42\x61se\x12\x1f.quorumlogpb.ArchiveBaseRequest\x1a .quorumlogpb.ArchiveBaseResponse\"\x00\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -31,23 +31,23 @@ _pool.define_types(DESCRIPTOR, 'kvstore.pb.archive_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_ARCHIVELOGREQUEST']._serialized_start=63
-  _globals['_ARCHIVELOGREQUEST']._serialized_end=135
-  _globals['_ARCHIVELOGRESPONSE']._serialized_start=138
-  _globals['_ARCHIVELOGRESPONSE']._serialized_end=292
-  _globals['_ARCHIVEBASEREQUEST']._serialized_start=294
-  _globals['_ARCHIVEBASEREQUEST']._serialized_end=314
-  _globals['_ARCHIVEBASERESPONSE']._serialized_start=316
-  _globals['_ARCHIVEBASERESPONSE']._serialized_end=396
-  _globals['_ARCHIVEORIGIN']._serialized_start=398
-  _globals['_ARCHIVEORIGIN']._serialized_end=505
-  _globals['_ARCHIVEMEMBER']._serialized_start=507
-  _globals['_ARCHIVEMEMBER']._serialized_end=555
-  _globals['_ARCHIVEHEADER']._serialized_start=558
-  _globals['_ARCHIVEHEADER']._serialized_end=791
-  _globals['_ARCHIVERECORD']._serialized_start=794
-  _globals['_ARCHIVERECORD']._serialized_end=947
-  _globals['_ARCHIVEDCOMMAND']._serialized_start=949
-  _globals['_ARCHIVEDCOMMAND']._serialized_end=1009
-  _globals['_ARCHIVE']._serialized_start=1012
-  _globals['_ARCHIVE']._serialized_end=1174
+  _globals['_ARCHIVELOGREQUEST']._serialized_end=152
+  _globals['_ARCHIVELOGRESPONSE']._serialized_start=155
+  _globals['_ARCHIVELOGRESPONSE']._serialized_end=309
+  _globals['_ARCHIVEBASEREQUEST']._serialized_start=311
+  _globals['_ARCHIVEBASEREQUEST']._serialized_end=331
+  _globals['_ARCHIVEBASERESPONSE']._serialized_start=333
+  _globals['_ARCHIVEBASERESPONSE']._serialized_end=413
+  _globals['_ARCHIVEORIGIN']._serialized_start=415
+  _globals['_ARCHIVEORIGIN']._serialized_end=522
+  _globals['_ARCHIVEMEMBER']._serialized_start=524
+  _globals['_ARCHIVEMEMBER']._serialized_end=572
+  _globals['_ARCHIVEHEADER']._serialized_start=575
+  _globals['_ARCHIVEHEADER']._serialized_end=824
+  _globals['_ARCHIVERECORD']._serialized_start=827
+  _globals['_ARCHIVERECORD']._serialized_end=1012
+  _globals['_ARCHIVEDCOMMAND']._serialized_start=1014
+  _globals['_ARCHIVEDCOMMAND']._serialized_end=1074
+  _globals['_ARCHIVE']._serialized_start=1077
+  _globals['_ARCHIVE']._serialized_end=1239
 # @@protoc_insertion_point(module_scope)

@@ -8,12 +8,14 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ArchiveLogRequest(_message.Message):
-    __slots__ = ("after", "is_up_to_date")
+    __slots__ = ("after", "is_up_to_date", "refuses")
     AFTER_FIELD_NUMBER: _ClassVar[int]
     IS_UP_TO_DATE_FIELD_NUMBER: _ClassVar[int]
+    REFUSES_FIELD_NUMBER: _ClassVar[int]
     after: int
     is_up_to_date: bool
-    def __init__(self, after: _Optional[int] = ..., is_up_to_date: _Optional[bool] = ...) -> None: ...
+    refuses: bool
+    def __init__(self, after: _Optional[int] = ..., is_up_to_date: _Optional[bool] = ..., refuses: _Optional[bool] = ...) -> None: ...
 
 class ArchiveLogResponse(_message.Message):
     __slots__ = ("header", "origin", "record")
@@ -56,7 +58,7 @@ class ArchiveMember(_message.Message):
     def __init__(self, id: _Optional[int] = ..., incarnation: _Optional[int] = ...) -> None: ...
 
 class ArchiveHeader(_message.Message):
-    __slots__ = ("version", "origin", "index", "time_ms", "revision", "restored_from", "ack_policy", "directory_id", "first_number")
+    __slots__ = ("version", "origin", "index", "time_ms", "revision", "restored_from", "ack_policy", "directory_id", "first_number", "labels")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -66,6 +68,7 @@ class ArchiveHeader(_message.Message):
     ACK_POLICY_FIELD_NUMBER: _ClassVar[int]
     DIRECTORY_ID_FIELD_NUMBER: _ClassVar[int]
     FIRST_NUMBER_FIELD_NUMBER: _ClassVar[int]
+    LABELS_FIELD_NUMBER: _ClassVar[int]
     version: int
     origin: ArchiveOrigin
     index: int
@@ -75,21 +78,24 @@ class ArchiveHeader(_message.Message):
     ack_policy: str
     directory_id: int
     first_number: int
-    def __init__(self, version: _Optional[int] = ..., origin: _Optional[_Union[ArchiveOrigin, _Mapping]] = ..., index: _Optional[int] = ..., time_ms: _Optional[int] = ..., revision: _Optional[int] = ..., restored_from: _Optional[bytes] = ..., ack_policy: _Optional[str] = ..., directory_id: _Optional[int] = ..., first_number: _Optional[int] = ...) -> None: ...
+    labels: str
+    def __init__(self, version: _Optional[int] = ..., origin: _Optional[_Union[ArchiveOrigin, _Mapping]] = ..., index: _Optional[int] = ..., time_ms: _Optional[int] = ..., revision: _Optional[int] = ..., restored_from: _Optional[bytes] = ..., ack_policy: _Optional[str] = ..., directory_id: _Optional[int] = ..., first_number: _Optional[int] = ..., labels: _Optional[str] = ...) -> None: ...
 
 class ArchiveRecord(_message.Message):
-    __slots__ = ("commands", "index", "revision", "time_ms", "ack_policy")
+    __slots__ = ("commands", "index", "revision", "time_ms", "ack_policy", "labels")
     COMMANDS_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     TIME_MS_FIELD_NUMBER: _ClassVar[int]
     ACK_POLICY_FIELD_NUMBER: _ClassVar[int]
+    LABELS_FIELD_NUMBER: _ClassVar[int]
     commands: _containers.RepeatedCompositeFieldContainer[ArchivedCommand]
     index: int
     revision: int
     time_ms: int
     ack_policy: str
-    def __init__(self, commands: _Optional[_Iterable[_Union[ArchivedCommand, _Mapping]]] = ..., index: _Optional[int] = ..., revision: _Optional[int] = ..., time_ms: _Optional[int] = ..., ack_policy: _Optional[str] = ...) -> None: ...
+    labels: str
+    def __init__(self, commands: _Optional[_Iterable[_Union[ArchivedCommand, _Mapping]]] = ..., index: _Optional[int] = ..., revision: _Optional[int] = ..., time_ms: _Optional[int] = ..., ack_policy: _Optional[str] = ..., labels: _Optional[str] = ...) -> None: ...
 
 class ArchivedCommand(_message.Message):
     __slots__ = ("index", "term", "data")

@@ -34,9 +34,10 @@ checked against the remaining file size before it is used.
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 from bisect import bisect_left
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from itertools import accumulate
 from operator import itemgetter, lt
 from struct import Struct
@@ -50,6 +51,7 @@ from kvstore.mvcc.keys import (
     FORMAT_WITH_LEASES,
     FORMAT_WITH_VALUE_FILES,
     META,
+    META_ACK_LABELS,
     META_ACK_POLICY,
     META_END,
     is_cluster_specific,
@@ -145,6 +147,22 @@ class SnapshotSummary(NamedTuple):
     """Conversion warnings for the operator."""
     ack_policy: str | None = None
     """The cluster's ack policy, as flags of `quorumlog ack set`. Empty: it had none. None: not recorded."""
+    labels: Mapping[str, Mapping[str, str]] = {}
+    """The labels of the cluster's members, by name."""
+
+
+def labels_text(labels: Mapping[str, Iterable[tuple[str, str]]]) -> str:
+    """Return the labels of members, given by name, as a backup stores them; empty if there are none."""
+    labelled = {name: dict(pairs) for name, pairs in labels.items() if pairs}
+    return json.dumps(labelled, sort_keys=True) if labelled else ""
+
+
+def _parse_labels(text: str, offset: int) -> dict[str, dict[str, str]]:
+    try:
+        members = json.loads(text).items()
+        return {name: {key: str(value) for key, value in labels.items()} for name, labels in members}
+    except ValueError, AttributeError:
+        raise SnapshotDamaged(offset, "the labels of the members are invalid") from None
 
 
 def snapshot_pieces(
@@ -290,7 +308,7 @@ class SnapshotReader:
         the other records, which are in order."""
         last = b""
         count = state_count = 0
-        ack_policy = None
+        notes: dict[bytes, str] = {}
         while True:
             chunk_offset = self._piece_offset = self._offset
             length, crc = _CHUNK.unpack(self._read(_CHUNK.size, "a chunk header"))
@@ -314,17 +332,22 @@ class SnapshotReader:
             for key, value in between(records, META, META_END):
                 if is_cluster_specific(key):
                     raise SnapshotDamaged(chunk_offset, "it contains a cluster-specific record")
-                if key == META_ACK_POLICY:
+                if key in (META_ACK_LABELS, META_ACK_POLICY):
                     records.remove((key, value))
                     cluster, _, text = value.decode(errors="replace").partition(" ")
-                    ack_policy = text if cluster == f"{self.header.cluster_id:x}" else None
+                    if cluster == f"{self.header.cluster_id:x}":
+                        notes[key] = text
             state_count += len(records) + len(shared)
             yield shared, records
         if crc:
             raise SnapshotDamaged(chunk_offset, "the trailer is invalid")
         digest = self._read_trailer(chunk_offset, count)
+        policy, labels = (
+            notes.get(META_ACK_POLICY),
+            _parse_labels(notes.get(META_ACK_LABELS, "{}"), chunk_offset),
+        )
         self._summary = SnapshotSummary(
-            self.header, state_count, self._size_bytes, digest, ack_policy=ack_policy
+            self.header, state_count, self._size_bytes, digest, ack_policy=policy, labels=labels
         )
 
     def _read_trailer(self, chunk_offset: int, count: int) -> bytes:

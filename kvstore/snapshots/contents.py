@@ -15,6 +15,7 @@ from kvstore.mvcc.keys import (
     INDEX_END,
     LATEST,
     LATEST_END,
+    META_ACK_LABELS,
     META_ACK_POLICY,
     META_AUTH,
     META_LEASE,
@@ -33,11 +34,13 @@ JOB_BYTES: Final = 1024 * 1024
 """Bytes per job for the hashing thread. Each hand-off costs event loop time."""
 
 
-def backup_records(view: SnapshotView, cluster_id: int = 0, ack_policy: str | None = None) -> Scan:
+def backup_records(
+    view: SnapshotView, cluster_id: int = 0, ack_policy: str | None = None, labels: str = ""
+) -> Scan:
     """Scan the records of a state that belong in a backup.
 
     These are the keys and their history. Records about this member, its cluster, its log, or its pending work
-    are left out. The cluster's `ack_policy` is added, if it is known.
+    are left out. The cluster's `ack_policy` and `labels` are added, if they are known.
 
     A large delete that has taken effect (kvstore.mvcc.deletes) is saved as if its cleanup had finished: with
     all its key tombstones, and without the deleted records or the range tombstone. The tombstones of a delete
@@ -48,6 +51,8 @@ def backup_records(view: SnapshotView, cluster_id: int = 0, ack_policy: str | No
     bound = pack_revision(view.revision + 1, 0)
     for records in index_records(view):
         yield from filtered(records, [item for item in records if item[0][-REVISION_BYTES:] < bound])
+    if labels:
+        yield [(META_ACK_LABELS, f"{cluster_id:x} {labels}".encode())]
     if ack_policy is not None:
         yield [(META_ACK_POLICY, f"{cluster_id:x} {ack_policy}".encode())]
     yield from in_slices(_metadata(view))
@@ -60,7 +65,7 @@ def _metadata(view: SnapshotView) -> Iterator[Record | None]:
     for record, value in view.items(INDEX_END, EVENT):
         is_excluded = (
             is_cluster_specific(record)
-            or record == META_ACK_POLICY
+            or record in (META_ACK_LABELS, META_ACK_POLICY)
             or record.startswith(META_RANGE_TOMBSTONE)
         )
         for deleted in view.range_tombstones:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import argparse
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from quorumlog_cli.commands.backup_file import check_backup, open_backup
 from quorumlog_cli.commands.manual import deploy_path
 from quorumlog_cli.console.arguments import add_command
 from quorumlog_cli.console.exits import Exit, UsageError, complain
@@ -17,6 +18,7 @@ from quorumlog_cli.hosts.contents import PEER_PORT
 from quorumlog_cli.hosts.names import Host, normalize_address, validate_name
 
 if TYPE_CHECKING:
+    from kvstore.snapshots.backup import SnapshotSummary
     from quorumlog_cli.hosts.directory import Change
 
 _HELP = """\
@@ -29,6 +31,10 @@ admin, and clients/archive-host, which installs the continuous backup on another
 same directory add hosts and clients to that cluster. They keep what you have edited in a folder.
 --load-balancer and --metrics apply to all hosts, present and future. Certificates last a year.
 
+With --restore, each host's script restores a backup before its member starts, once, and sets any old data
+aside. The members are the directory's hosts: name those that have a new address. If you use a new name, or
+have lost the directory, name all.
+
 Keep the directory, and keep it secret: anyone with its ca folder has full access to the cluster.
 """
 
@@ -40,6 +46,7 @@ examples:
   quorumlog configure --load-balancer db.lan     let clients connect through this name
   quorumlog configure --move n3=10.0.0.6         give a host a new address
   quorumlog configure --renew                    renew all certificates
+  quorumlog configure --restore backup.snap      restore the cluster on its hosts
   quorumlog manual deploy                        all the steps
 """
 
@@ -47,8 +54,7 @@ _COMMAND: Final = "quorumlog configure"
 
 _UPDATE_OTHER_HOSTS: Final = (
     "once that member is up, install each other host's folder with --replace-settings too, one at a time, "
-    "since it restarts the member. First copy into the folder what you have changed on the host. A restore "
-    "fails if a host still has the old address in initial-cluster"
+    "since it restarts the member. First copy into the folder what you have changed on the host"
 )
 
 
@@ -89,6 +95,9 @@ def add_arguments(subparsers: Any) -> None:
         help="replace the certificates of the named hosts and clients, or of all if none is named",
     )
     parser.add_argument(
+        "--restore", metavar="FILE", help="make the folders restore this backup, or this etcd snapshot"
+    )
+    parser.add_argument(
         "--dir",
         default="quorumlog-config",
         metavar="DIRECTORY",
@@ -106,17 +115,23 @@ def run_configure(args: argparse.Namespace) -> Exit:
     except ValueError as error:
         raise UsageError(str(error)) from None
     has_options = bool(balancers or args.metrics)
+    if args.restore is not None and (args.move or args.renew):
+        raise UsageError(
+            "leave out --move and --renew: --restore changes addresses, and renews the hosts' certificates"
+        )
     if args.move and (len(hosts) != 1 or clients or has_options):
         raise UsageError("--move takes one NAME=HOST, and makes no other change")
     if args.renew and has_options:
         raise UsageError("leave out --renew: --load-balancer and --metrics update all hosts by themselves")
-    if not (hosts or clients or args.renew or has_options):
+    if not (hosts or clients or args.renew or has_options or args.restore is not None):
         raise UsageError("name the hosts of the cluster")
     if not args.dir:
         raise UsageError("--dir must not be empty")
     try:
+        if args.restore is not None:
+            return _restore(args, hosts, clients, balancers)
         if args.renew:
-            changes = directory.renew(Path(args.dir), args.hosts, clients)
+            changes = directory.renew(Path(args.dir), args.hosts, clients, _host_files())
         elif args.move:
             changes = directory.move(Path(args.dir), hosts[0], _host_files())
         else:
@@ -147,6 +162,58 @@ def run_configure(args: argparse.Namespace) -> Exit:
     return status
 
 
+def _restore(args: argparse.Namespace, hosts: list[Host], clients: list[str], balancers: list[str]) -> Exit:
+    """Raises UsageError, DirectoryError, OSError."""
+    from quorumlog_cli.hosts import directory
+    from quorumlog_server.backup.restore import ClockUnusable, default_bump
+
+    if Path(args.restore).is_dir():
+        command = f"quorumlog snapshot save backup.snap --from {shlex.quote(args.restore)}"
+        raise UsageError(f"{args.restore} is a directory. To make a backup from an archive, run: {command}")
+    summary, _ = check_backup(args.restore)
+    with open_backup(args.restore) as file:
+        try:
+            bump = default_bump(file)
+        except ClockUnusable as error:
+            raise UsageError(f"{error.problem}. Set the clock") from None
+    members, changes = directory.restore(
+        *(Path(args.dir), hosts, clients, _host_files(), Path(args.restore), bump),
+        load_balancers=balancers,
+        has_metrics=args.metrics,
+    )
+    status = print_locally(args, lambda output: _print(output, changes), default_output="table")
+    for line in _steps_of_restore(Path(args.dir), members, changes, summary):
+        complain(_COMMAND, line)
+    return status
+
+
+def _steps_of_restore(
+    top: Path, members: Sequence[Host], changes: Sequence[Change], summary: SnapshotSummary
+) -> Iterator[str]:
+    from quorumlog_cli.hosts.directory import ARCHIVE_HOST
+    from quorumlog_server.backup.report import backup_recovery
+
+    yield from (f"warning: {warning}" for warning in summary.warnings)
+    if not summary.is_from_etcd:
+        yield backup_recovery(summary).report
+    for name in sorted(summary.labels.keys() - {host.name for host in members}):
+        labels = shlex.join(map("=".join, summary.labels[name].items()))
+        yield f"warning: no host is called {name}. To keep its labels: quorumlog ack labels NAME {labels}"
+    yield "stop the old members for good, unless they are on these hosts. Then run, within a day:"
+    for host in members:
+        yield f"  {_install_script(top / 'hosts' / host.name)} root@{host.address}"
+    states = {change.folder: change.state for change in changes}
+    has_new_authorities, archiver = states[top / "ca"] == "created", top / "clients" / ARCHIVE_HOST
+    if has_new_authorities:
+        yield "the CAs are new, so each client needs a new certificate, and each service a new token"
+    if states[archiver] != "unchanged":
+        option = " --replace-settings" * has_new_authorities
+        command = f"{_install_script(archiver)}{option} root@HOST"
+        yield f"give the new endpoints to your clients, and to the archiver: {command}"
+    if summary.ack_policy:
+        yield f"once the cluster serves, set its ack policy again: quorumlog ack set {summary.ack_policy}"
+
+
 def _host_files() -> dict[str, bytes]:
     from quorumlog_cli.hosts.directory import HOST_FILES
 
@@ -174,7 +241,8 @@ def _next_step(changes: Sequence[Change]) -> str | None:
         is_new = "cluster.json" in changes[0].files and changes[0].state == "created"
         cluster = "a new cluster" if is_new else "the directory's existing cluster"
         script = _install_script(hosts[0].folder)
-        return f"these hosts belong to {cluster}. Install each one's folder, as in: {script} root@HOST"
+        when = " within a day" if is_new else ""
+        return f"these hosts belong to {cluster}. Install each one's folder{when}, as in: {script} root@HOST"
     if not any(change.files for change in changes):
         return "these folders exist, and were left as they are; --renew replaces their certificates"
     return None

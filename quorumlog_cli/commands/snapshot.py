@@ -53,15 +53,17 @@ _RESTORE_HELP = """\
 Create the data directory of a member of a new cluster that begins with the content of FILE. This needs no
 running cluster. Repeat it for each member, with the same FILE and with the flags that you will pass to
 `quorumlog serve`. Members refuse to talk to any that were restored from another file or not restored, and
-to the old cluster. The directory must not exist yet, or must be empty.
+to the old cluster. Without --replace, the directory must be empty or not exist yet.
 
 FILE is a backup, or an etcd snapshot with its keys, revisions, history, leases, users and roles.
 
 The revision is raised beyond any that clients may have seen, so that fencing tokens keep growing and old
 watches end as compacted. All members need the same amount. So if there are several, the command writes
-nothing until you pass --bump-revision, and prints the number to use. The new cluster has no ack policy.
+nothing until you pass --bump-revision, and prints the number to use. The new cluster has no ack policy, but
+each member gets the labels that its name had.
 
-For a cluster on this machine, `quorumlog cluster restore FILE` does all of it.
+`quorumlog configure --restore FILE` does all of it for your hosts, and `quorumlog cluster restore FILE` for a
+cluster on this machine.
 """
 _RESTORE_EXAMPLES = """\
 example:
@@ -163,6 +165,13 @@ def _add_restore(commands: Any) -> None:
         action="store_true",
         help="discard the history before the new revision, as etcdutl does. Use for all members or none",
     )
+    restore.add_argument(
+        "--replace",
+        action="store_true",
+        help="move a stopped member's data into old-cluster-N in its directory. Do nothing if it, or a "
+        "running cluster of its peers, was already restored from FILE with this N. Needs the settings of "
+        "`serve` in --config-file",
+    )
     restore.add_argument("--skip-hash-check", action="store_true", help=_SKIP_HASH_CHECK_HELP)
     restore.set_defaults(run=run_restore, command="snapshot restore")
 
@@ -248,7 +257,7 @@ def _save_from_data_dir(args: argparse.Namespace) -> Exit:
                 args.data_dir, "member-", scratch, has_log=not args.without_log, salvages=args.salvage
             )
             with member_context as stopped:
-                stopped.member.save(part.file, stopped.ack_policy())
+                stopped.member.save(part.file, stopped.ack_policy(), stopped.labels())
             summary = _verify(part.file)
             part.commit(replaces=args.force)
         except (StorageError, StateError) as error:
@@ -497,17 +506,23 @@ def _warn(args: argparse.Namespace, warnings: Iterable[str]) -> None:
 def run_restore(args: argparse.Namespace) -> Exit:
     if args.mark_compacted and args.bump_revision == 0:
         raise UsageError("--mark-compacted needs --bump-revision N, with N above 0")
+    if args.replace and not (args.config_file and args.bump_revision is not None):
+        raise UsageError("--replace needs --config-file and --bump-revision")
     config = _load_settings(args)
     from kvstore.snapshots.backup import SnapshotUnusable
     from kvstore.storage.errors import StateError
-    from quorumlog_server.backup.report import backup_recovery
+    from quorumlog_server.backup.replacement import expect_archiver, replace_member
     from quorumlog_server.backup.restore import ClockUnusable, check_is_new, restore
     from raft import StorageError
 
     command = f"quorumlog {args.command}"
     with open_backup(args.file) as file:
         try:
-            check_is_new(config.data_dir)
+            if not args.replace:
+                check_is_new(config.data_dir)
+            elif _is_restored(args):
+                text = f"this restore has already taken place, so {config.data_dir} is left as it is"
+                return print_locally(args, lambda output: output.line(text))
             bump = _revision_bump(args, config, file)
             _warn_if_low_on_space(args, config, file)
             with Progress() as progress:
@@ -520,7 +535,10 @@ def run_restore(args: argparse.Namespace) -> Exit:
                     mark_compacted=args.mark_compacted,
                     skip_hash_check=args.skip_hash_check,
                     on_progress=progress.bar,
+                    replace=replace_member if args.replace else None,
                 )
+            if args.replace:
+                expect_archiver(config.data_dir, summary.header)
         except SnapshotUnusable as error:
             raise UsageError(f"{args.file} is not a usable snapshot: {error}") from None
         except (FileExistsError, ClockUnusable) as error:
@@ -533,10 +551,38 @@ def run_restore(args: argparse.Namespace) -> Exit:
         except (StateError, StorageError) as error:
             complain(command, f"{config.data_dir} was not created: {error}")
             return Exit.AFTERWARDS
-    revision = summary.header.revision + bump
+    return _print_restored(args, config, summary, summary.header.revision + bump)
+
+
+def _is_restored(args: argparse.Namespace) -> bool:
+    """Return whether --replace has nothing to do. Raises UsageError, StorageError."""
+    from kvstore.snapshots.restore import Base
+    from quorumlog_server.member.earlier_restore import is_restored
+    from quorumlog_server.settings.flags import load
+    from raft import ConfigError
+
+    summary, _ = check_backup(args.file, skip_hash_check=args.skip_hash_check)
+    if args.bump_revision >> 62:
+        raise UsageError("--bump-revision: the number is too large")
+    base = Base.of(summary.digest, args.bump_revision, mark_compacted=args.mark_compacted)
+    try:
+        return is_restored(load(args, os.environ), base.packed())
+    except ConfigError as error:
+        raise UsageError("; ".join(error.faults)) from None
+
+
+def _print_restored(
+    args: argparse.Namespace, config: NewMember, summary: SnapshotSummary, revision: int
+) -> Exit:
+    from quorumlog_server.backup.report import backup_recovery
+
     text = f"{config.data_dir}: member {config.name} of a new cluster, revision {revision}, "
-    text += f"{summary.records} records; restore all its members from the same file, and start each with "
-    text += "`quorumlog serve` and the same flags"
+    text += f"{summary.records} records; "
+    if args.replace:
+        text += "any previous data is in old-cluster-N there"
+    else:
+        text += "restore all its members from the same file, and start each with `quorumlog serve` and the "
+        text += "same flags"
 
     def show(output: Output) -> None:
         output.line(text)
@@ -544,8 +590,8 @@ def run_restore(args: argparse.Namespace) -> Exit:
             output.line(backup_recovery(summary).report)
 
     status = print_locally(args, show)
-    if len(config.members) > 1:
-        complain(command, _member_list_advice(config))
+    if len(config.members) > 1 and not args.replace:
+        complain(f"quorumlog {args.command}", _member_list_advice(config))
     _warn(args, summary.warnings)
     return status
 

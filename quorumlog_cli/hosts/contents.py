@@ -44,7 +44,7 @@ listen-metrics-urls = "http://{listener(host).url_host}:{_METRICS_PORT}"
 """
 
 
-def member_settings(host: Host, members: Sequence[Host], cluster_token: str, *, is_initial: bool) -> str:
+def member_settings(host: Host, members: Sequence[Host], cluster_token: str, *, may_found: bool) -> str:
     listen = listener(host)
     return f"""\
 # Settings for member {host.name}. `quorumlog manual settings` explains them.
@@ -72,7 +72,8 @@ peer-trusted-ca-file = "/etc/quorumlog/members-ca.crt"
 # With an empty, lost or damaged disk, the member joins the others by itself.
 auto-join = true
 initial-cluster-token = "{cluster_token}"
-initial-cluster-state = "{"new" if is_initial else "existing"}"
+# install.sh installs "existing", so that members that have all lost their data wait for a restore.
+initial-cluster-state = "{"new" if may_found else "existing"}"
 {initial_cluster(members)}
 
 # Clients of the coordinator need a token. Set the URL to "none" to disable the coordinator.
@@ -102,6 +103,11 @@ unset quorumlog_folder
 """
 
 
+def first_start(configured_us: int, bump_revision: int | None = None) -> bytes:
+    """Return the file with which install.sh forms the cluster once, or with `bump_revision` restores it."""
+    return f"{configured_us}{'' if bump_revision is None else f' {bump_revision}'}\n".encode()
+
+
 def enable_metrics(text: str, host: Host) -> str:
     """Enable the metrics port, unless the settings already configure it. Raises ValueError."""
     return text if "listen-metrics-urls" in tomllib.loads(text) else text + metrics_setting(host)
@@ -129,12 +135,16 @@ def readdress_endpoints(text: str, old: Host, new: Host) -> str:
     return _replace_host(text, rf"(?m)^export (?:{'|'.join(ENDPOINT_PORTS)})=.*", old, new)
 
 
-def add_endpoints(text: str, added: Sequence[Host], members: Sequence[Host]) -> str:
-    """Add hosts to the endpoints. Lists that name no member, such as a load balancer's URL, are kept."""
+def add_endpoints(
+    text: str, added: Sequence[Host], members: Sequence[Host], removed: Sequence[Host] = ()
+) -> str:
+    """Add hosts to the endpoints, in place of `removed`. Lists that name no member, such as a load balancer's
+    URL, are kept."""
 
     def extend_urls(line: re.Match[str]) -> str:
         port, urls = ENDPOINT_PORTS[line[1]], line[2].split(",")
         if any(host.url(port) in urls for host in members):
+            urls = [url for url in urls if url not in {host.url(port) for host in removed}]
             urls += [host.url(port) for host in added if host.url(port) not in urls]
         return f"export {line[1]}='{','.join(urls)}'"
 

@@ -1,9 +1,11 @@
 """The configuration directory of a cluster. Only its owner can read anything in it.
 
     ca/             the CAs with their keys, and cluster.json: the initial members, tokens and options
-    hosts/NAME/     a host's certificate and key, settings, the unit, and install.sh
+    hosts/NAME/     a host's certificate and key, settings, the unit, and install.sh. Until that has run,
+                    also first-start, and for a restore the backup
     clients/NAME/   a client's certificate, key and variables. The folder of the
                     archiver also has its unit, and install.sh
+    former-hosts/   the folders of hosts that a restore has left out
 
 Members and clients have different CAs, so that a client cannot pose as a member. The hosts of the first run
 form the cluster; later hosts can only join it.
@@ -24,6 +26,7 @@ import json
 import os
 import secrets
 import shutil
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import datetime
@@ -47,6 +50,8 @@ _MEMBER_CERTIFICATE: Final = "member.crt"
 _CLIENT_CERTIFICATE: Final = "client.crt"
 _SETTINGS: Final = "quorumlog.toml"
 _SCRIPT: Final = "install.sh"
+_FIRST_START: Final = "first-start"
+_BACKUP: Final = "backup.snap"
 _MEMBER_FILES: Final = ("quorumlog.service", _SCRIPT)
 _ARCHIVER_FILES: Final = ("quorumlog-archive.service", _SCRIPT)
 HOST_FILES: Final = (*_MEMBER_FILES, *_ARCHIVER_FILES)
@@ -63,8 +68,8 @@ class Change(NamedTuple):
     folder: Path
     state: Literal["created", "updated", "renewed", "unchanged"]
     expires: datetime
-    files: Mapping[str, bytes]
-    """The files to write, in order."""
+    files: Mapping[str, bytes | Path]
+    """The files to write, in order. A path is copied."""
 
 
 class _Cluster(NamedTuple):
@@ -77,12 +82,14 @@ class _Cluster(NamedTuple):
     store_ca: Authority
     load_balancers: tuple[str, ...] = ()
     has_metrics: bool = False
+    created_us: int = 0
+    """The Unix time of the first run, which lets the initial members form the cluster; 0 after a restore."""
 
     @classmethod
     def create(cls, initial_members: Sequence[Host]) -> _Cluster:
         token = f"quorumlog-{secrets.token_hex(8)}"
         members_ca, store_ca = (Authority.create(f"{token} {name}") for name in ("members-ca", "store-ca"))
-        return cls(initial_members, token, secrets.token_hex(16), members_ca, store_ca)
+        return cls(initial_members, token, secrets.token_hex(16), members_ca, store_ca, created_us=_now_us())
 
     @classmethod
     def read(cls, folder: Path) -> _Cluster:
@@ -98,6 +105,7 @@ class _Cluster(NamedTuple):
             options = (
                 tuple(map(normalize_address, record.get("load_balancers", []))),
                 bool(record.get("metrics")),
+                int(record.get("created_us", 0)),
             )
         except ValueError, KeyError, TypeError, AttributeError:
             raise DirectoryError(f"{folder / 'cluster.json'} is damaged") from None
@@ -122,6 +130,7 @@ class _Cluster(NamedTuple):
             "operator_token": self.operator_token,
             "load_balancers": self.load_balancers,
             "metrics": self.has_metrics,
+            "created_us": self.created_us,
         }
         return {
             "cluster.json": f"{json.dumps(record, indent=2)}\n".encode(),
@@ -149,6 +158,10 @@ def configure(
         cluster, changes = _load_or_create_cluster(directory, hosts, load_balancers, has_metrics)
         present = _existing_hosts(directory, cluster)
         members = _members(cluster, present, hosts)
+        admin = directory / "clients" / ADMIN
+        is_first_run = not admin.exists()
+        if not is_first_run:
+            cluster = cluster._replace(created_us=0)
         with _reporting_path(directory / "ca"):
             for host in dict.fromkeys([*present, *hosts] if load_balancers or has_metrics else hosts):
                 if host in present:
@@ -164,8 +177,53 @@ def configure(
                     updated.get(name) or _plan_client(directory, cluster, name, members, host_files)
                 )
         # Write the hosts last: once a host has a folder, a rerun no longer adds it to the clients' endpoints.
-        _write(directory, sorted(changes, key=lambda change: change.folder.parent == directory / "hosts"))
+        # The first run, whose clients get all hosts anyway, ends with the folder that marks it as finished.
+        last = admin if is_first_run else directory / "hosts"
+        _write(directory, sorted(changes, key=lambda change: change.folder.is_relative_to(last)))
         return changes
+
+
+def restore(
+    directory: Path,
+    hosts: Sequence[Host],
+    clients: Sequence[str],
+    host_files: Mapping[str, bytes],
+    backup: Path,
+    bump_revision: int,
+    *,
+    load_balancers: Sequence[str] = (),
+    has_metrics: bool = False,
+) -> tuple[list[Host], list[Change]]:
+    """Write folders whose install.sh restores `backup`. Return the new cluster's members, and the changes.
+    Raises DirectoryError and OSError."""
+    _check_distinct(hosts)
+    if hosts:
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with _locked(directory):
+        cluster, ca_changes = _load_or_create_cluster(directory, hosts, load_balancers, has_metrics)
+        present = {host.name: host for host in _existing_hosts(directory, cluster)}
+        former = [*present.values(), *cluster.initial_members]
+        members = _restored_members([*present.values()] or cluster.initial_members, hosts)
+        cluster = cluster._replace(initial_members=members, created_us=0)
+        is_new = any(change.state == "created" for change in ca_changes)
+        changes = [_plan_authorities(directory, cluster, is_new=is_new)]
+        with _reporting_path(directory / "ca"):
+            edit = partial(contents.add_endpoints, added=members, members=former, removed=former)
+            updated = _plan_client_updates(directory, cluster, edit)
+            for name in dict.fromkeys([ADMIN, ARCHIVE_HOST, *clients, *updated]):
+                changes.append(
+                    updated.get(name) or _plan_client(directory, cluster, name, members, host_files)
+                )
+            first_start = contents.first_start(_now_us(), bump_revision)
+            once: dict[str, bytes | Path] = {_BACKUP: backup, _FIRST_START: first_start}
+            for host in members:
+                change = _plan_restored_host(directory, cluster, host, present.get(host.name), host_files)
+                changes.append(change._replace(files={**change.files, **once}))
+        for name in present.keys() - {host.name for host in members}:
+            (retired := directory / "former-hosts").mkdir(mode=0o700, exist_ok=True)
+            (directory / "hosts" / name).rename(retired / f"{name}-{_now_us()}")
+        _write(directory, changes)
+        return members, changes
 
 
 def move(directory: Path, new: Host, host_files: Mapping[str, bytes]) -> list[Change]:
@@ -190,7 +248,9 @@ def move(directory: Path, new: Host, host_files: Mapping[str, bytes]) -> list[Ch
         return changes
 
 
-def renew(directory: Path, hosts: Sequence[str], clients: Sequence[str]) -> list[Change]:
+def renew(
+    directory: Path, hosts: Sequence[str], clients: Sequence[str], host_files: Mapping[str, bytes]
+) -> list[Change]:
     """Replace the certificates of these hosts and clients, or of all if none is named. A host is given as
     NAME, HOST or NAME=HOST. Raises DirectoryError and OSError."""
     with _locked(directory):
@@ -200,12 +260,13 @@ def renew(directory: Path, hosts: Sequence[str], clients: Sequence[str]) -> list
             chosen = [_find_host(text, existing) for text in hosts]
         else:
             chosen, clients = existing, _folder_names(directory / "clients")
-        changes = [
-            _plan_renewal(
-                directory / "hosts" / h.name, _MEMBER_CERTIFICATE, cluster.members_ca, cluster.addresses(h)
-            )
-            for h in chosen
-        ]
+        changes = []
+        for host in chosen:
+            folder = directory / "hosts" / host.name
+            change = _plan_renewal(folder, _MEMBER_CERTIFICATE, cluster.members_ca, cluster.addresses(host))
+            if not cluster.created_us:  # the folder's script may be one that founds the cluster again
+                change = change._replace(files={_SCRIPT: host_files[_SCRIPT], **change.files})
+            changes.append(change)
         changes += [
             _plan_renewal(directory / "clients" / n, _CLIENT_CERTIFICATE, cluster.store_ca) for n in clients
         ]
@@ -228,10 +289,18 @@ def _load_or_create_cluster(
     cluster = before.with_options(load_balancers, has_metrics)
     if cluster == before and not is_new:
         return cluster, []
+    return cluster, [_plan_authorities(directory, cluster, is_new=is_new)]
+
+
+def _plan_authorities(directory: Path, cluster: _Cluster, *, is_new: bool) -> Change:
     expires, files = cluster.members_ca.get_expiry(cluster.members_ca.pem.certificate), cluster.files()
     if is_new:
-        return cluster, [Change(folder, "created", expires, files)]
-    return cluster, [Change(folder, "updated", expires, {"cluster.json": files["cluster.json"]})]
+        return Change(directory / "ca", "created", expires, files)
+    return Change(directory / "ca", "updated", expires, {"cluster.json": files["cluster.json"]})
+
+
+def _now_us() -> int:
+    return time.time_ns() // 1000
 
 
 def _read_cluster(directory: Path) -> _Cluster:
@@ -291,6 +360,39 @@ def _members(cluster: _Cluster, present: Sequence[Host], new: Sequence[Host]) ->
     return [*hosts, *(host for host in cluster.initial_members if not any(map(host.collides_with, hosts)))]
 
 
+def _restored_members(known: Sequence[Host], named: Sequence[Host]) -> list[Host]:
+    """Return the members of a restored cluster. Known names only get new addresses, and the other hosts stay.
+    With a new name, the named hosts are all members."""
+    by_name = {host.name: host for host in known}
+    if all(host.name in by_name for host in named):
+        members = [*(by_name | {host.name: host for host in named}).values()]
+        _check_distinct(members)
+        return members
+    if len(named) < len(known):
+        raise DirectoryError(
+            f"with a new name, list all hosts of the cluster, which had {' '.join(map(str, known))}. "
+            "For a smaller cluster, first delete the folders of the hosts that it loses"
+        )
+    return [*named]
+
+
+def _plan_restored_host(
+    directory: Path, cluster: _Cluster, host: Host, old: Host | None, host_files: Mapping[str, bytes]
+) -> Change:
+    """Give a host the restored cluster's members, and a certificate that has not expired meanwhile."""
+    if old is None:
+        return _plan_new_host(directory, cluster, host, cluster.initial_members, host_files)
+
+    def edit(text: str) -> str:
+        text = contents.readdress_settings(text, old, host, cluster.initial_members)
+        return contents.enable_metrics(text, host) if cluster.has_metrics else text
+
+    folder = directory / "hosts" / host.name
+    change = _plan_renewal(folder, _MEMBER_CERTIFICATE, cluster.members_ca, cluster.addresses(host))
+    edited = {_SETTINGS: settings} if (settings := _apply_edit(folder / _SETTINGS, edit)) else {}
+    return change._replace(state="updated", files={_SCRIPT: host_files[_SCRIPT], **edited, **change.files})
+
+
 def _plan_new_host(
     directory: Path, cluster: _Cluster, host: Host, members: Sequence[Host], host_files: Mapping[str, bytes]
 ) -> Change:
@@ -300,7 +402,8 @@ def _plan_new_host(
     is_initial = host in cluster.initial_members
     listed = cluster.initial_members if is_initial else members
     pair = cluster.members_ca.issue_for_member(host.name, cluster.addresses(host))
-    settings = contents.member_settings(host, listed, cluster.cluster_token, is_initial=is_initial)
+    may_found = is_initial and bool(cluster.created_us)
+    settings = contents.member_settings(host, listed, cluster.cluster_token, may_found=may_found)
     if cluster.has_metrics:
         settings += contents.metrics_setting(host)
     files = {
@@ -311,6 +414,8 @@ def _plan_new_host(
         _SETTINGS: settings.encode(),
         **{name: host_files[name] for name in _MEMBER_FILES},
     }
+    if may_found:
+        files[_FIRST_START] = contents.first_start(cluster.created_us)
     return Change(folder, "created", cluster.members_ca.get_expiry(pair.certificate), files)
 
 
@@ -431,12 +536,16 @@ def _write(directory: Path, changes: Sequence[Change]) -> None:
         shutil.rmtree(staging, ignore_errors=True)
 
 
-def _write_folder(folder: Path, files: Mapping[str, bytes]) -> None:
+def _write_folder(folder: Path, files: Mapping[str, bytes | Path]) -> None:
     folder.mkdir(mode=0o700)
     for name, content in files.items():
         mode = 0o700 if name.endswith(".sh") else 0o600
         with open(os.open(folder / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-            file.write(content)
+            if isinstance(content, Path):
+                with content.open("rb") as source:
+                    shutil.copyfileobj(source, file)
+            else:
+                file.write(content)
             file.flush()
             sync_file(file.fileno())
     sync_path(folder)

@@ -121,7 +121,7 @@ class Archiver:
                 try:
                     await self._poll()
                 except _OtherCluster as other:
-                    self._handle_other_cluster(other)
+                    await self._handle_other_cluster(other)
             except OSError as error:
                 needs_recovery = True
                 self._may_delete.set()
@@ -130,7 +130,7 @@ class Archiver:
                 self._report(str(error))
             await asyncio.sleep(RETRY_S)
 
-    def _handle_other_cluster(self, other: _OtherCluster) -> None:
+    async def _handle_other_cluster(self, other: _OtherCluster) -> None:
         """Start a new archive for a restored cluster. For any other cluster, raise ArchiveRefused at startup,
         and otherwise wait, since members that lost their disks may be restored soon."""
         origin = other.origin
@@ -147,9 +147,21 @@ class Archiver:
             f"{self._directory} is the archive of another cluster: {other}. Restore the cluster from it, or "
             "use a new directory for this cluster"
         )
+        await self._announce_refusal()
         if not self._is_cluster_confirmed:
             raise ArchiveRefused(problem)
         self._report(problem)
+
+    async def _announce_refusal(self) -> None:
+        """Tell a member that its cluster is not archived, for `quorumlog doctor`."""
+
+        async def announce(connection: Connection, deadline: Deadline) -> ArchiveLogResponse:
+            return await connection.call(
+                ARCHIVE_LOG, ArchiveLogRequest(refuses=True), deadline, REQUIRE_LEADER
+            )
+
+        with suppress(ClientError):
+            await self._client._calls.hedged_read(announce, None, HEDGE_S)
 
     def _report(self, problem: str) -> None:
         if problem != self._last_error:
@@ -162,6 +174,7 @@ class Archiver:
         with suppress(_LogCompacted):
             await self._check_last_command()
         self._was_fast = False  # the next commands may be large, and may have caused this retry
+        labels = None
         while True:
             requested_ms = _now_ms()
             response, after = await self._fetch_next()
@@ -174,6 +187,10 @@ class Archiver:
             if record.index != writer.index or time.monotonic() - written_s >= IDLE_RECORD_S:
                 if after != writer.index:
                     self._begin_after_gap()
+                if record.labels == labels:
+                    record.ClearField("labels")
+                elif record.index != writer.index:  # a replay skips the other records
+                    labels = record.labels
                 writer.append(response.origin, record, after=after)
                 if written_s == -math.inf:
                     logger.info("archiving cluster %x after log entry %d", response.origin.cluster_id, after)

@@ -52,12 +52,14 @@ def save(
             _load(store, moment.base, header.index, on_progress)
             store.client_activity = lambda: -store.applied_index  # no activity: background work never pauses
             store.start()
-            last = await _replay(store, segments, plan, revision, on_progress) or header
+            record, labels = await _replay(store, segments, plan, revision, header.labels, on_progress)
+            last = record or header
             if revision not in (None, store.revision):
                 raise ArchiveRefused(f"the archive ends at revision {store.revision}, short of {revision}")
             policy = last.ack_policy if last.HasField("ack_policy") else None
             size_bytes = moment.base.size_bytes() + store.written_bytes  # an estimate
-            async for piece in store.backup(survey.cluster_id, 0, moment.time_ms, ack_policy=policy):
+            pieces = store.backup(survey.cluster_id, 0, moment.time_ms, ack_policy=policy, labels=labels)
+            async for piece in pieces:
                 target.write(piece)
                 on_progress("saving", min(target.tell() / size_bytes, 1.0))
 
@@ -79,13 +81,14 @@ def _load(store: Store, base: File, index: int, on_progress: OnProgress) -> None
 
 
 async def _replay(
-    store: Store, segments: list[File], plan: Plan, revision: int | None, on_progress: OnProgress
-) -> ArchiveRecord | None:
-    """Replay the planned commands, and return the last record used."""
+    store: Store, segments: list[File], plan: Plan, revision: int | None, labels: str, on_progress: OnProgress
+) -> tuple[ArchiveRecord | None, str]:
+    """Replay the planned commands. Return the last record used, and the members' labels at that point."""
     start, end = store.applied_index, max(plan.moment.log_index, plan.through)
     records, record = _records_after(start, segments), None
     while store.applied_index < end:
         record = next(records)
+        labels = record.labels if record.HasField("labels") else labels
         commands = [_Replayed(c.index, c.term, c.data) for c in record.commands if c.index > start]
         if revision is not None and record.index > plan.moment.log_index:
             if _apply_until(store, commands, revision):
@@ -101,7 +104,7 @@ async def _replay(
             store.flush()
         await _reclaim_space(store)
         on_progress("replaying", (record.index - start) / (end - start))
-    return record
+    return record, labels
 
 
 async def _reclaim_space(store: Store) -> None:

@@ -5,7 +5,7 @@
 
 DIR itself is never renamed, so it may be a mount point. A crash before the first move leaves restoring-*,
 which the next restore removes. After the last move the member is complete. In between, `serve` rejects the
-state because it does not match an unrestored member. A non-empty directory is never touched.
+state because it does not match an unrestored member. Only replacement.py touches a non-empty directory.
 
 Members of a restored cluster do not replicate the backup's content to each other. All must start with the
 same state, or they would silently diverge forever. The initial state is therefore part of the cluster id
@@ -19,7 +19,7 @@ from __future__ import annotations
 import math
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import BinaryIO, Final
 
@@ -67,6 +67,10 @@ def check_is_new(data_dir: str) -> None:
 class ClockUnusable(Exception):
     """The clock cannot provide a safe revision. The message explains why and what to do."""
 
+    def __init__(self, problem: str, advice: str) -> None:
+        super().__init__(f"{problem}. {advice}")
+        self.problem = problem
+
 
 def default_bump(file: BinaryIO) -> int:
     """Return the `safe_bump` for a backup or an etcd snapshot, and rewind the file. Raises ClockUnusable,
@@ -82,11 +86,11 @@ def default_bump(file: BinaryIO) -> int:
     text = f"the new revision comes from the clock, which shows {time_text(int(now_s * 1000))}"
     if bump := safe_bump(revision, 0, now_s):
         raise ClockUnusable(
-            f"{text}, but the backup is from {time_text(saved_ms)}. Set the clock. If it is right, pass "
-            f"--bump-revision {bump} for every member"
+            f"{text}, but the backup is from {time_text(saved_ms)}",
+            f"Set the clock. If it is right, pass --bump-revision {bump} for every member",
         )
     raise ClockUnusable(
-        f"{text}. Set the clock, or pass --bump-revision N to skip past every revision that clients have seen"
+        text, "Set the clock, or pass --bump-revision N to skip past every revision that clients have seen"
     )
 
 
@@ -100,14 +104,17 @@ def restore(
     mark_compacted: bool = False,
     skip_hash_check: bool = False,
     on_progress: OnProgress = no_progress,
+    replace: Callable[[str, str], None] | None = None,
 ) -> SnapshotSummary:
-    """Create `data_dir` for one of the `members` of a new cluster. Return a summary of the backup.
+    """Create `data_dir` for one of the `members` of a new cluster. Return a summary of the backup. With
+    `replace`, the directory need not be empty: it is called in place of `install_member_files`.
 
     Raises StorageError and the errors of `restore_state`. A failure leaves nothing behind.
     """
     target = os.path.abspath(data_dir)
     size_bytes = os.fstat(file.fileno()).st_size
-    check_is_new(target)
+    if replace is None:
+        check_is_new(target)
     was_created = not os.path.isdir(target)
     os.makedirs(target, mode=0o700, exist_ok=True)
     try:
@@ -127,8 +134,9 @@ def restore(
             if os.geteuid() == 0:
                 with suppress(PermissionError):  # root in a container may lack this capability
                     chown_like(target, work)
-            check_is_new(target)
-            install_member_files(work, target)
+            if replace is None:
+                check_is_new(target)
+            (replace or install_member_files)(work, target)
     except BaseException:
         if was_created:
             with suppress(OSError):
@@ -204,6 +212,8 @@ def build(
         is_unknown = survivor is None and summary.ack_policy is None and not summary.is_from_etcd
         if recovery.policy or is_unknown:  # in all other cases there is no policy to decide on
             extra_fields["recovery"] = {"policy": recovery.policy, "report": recovery.report}
+        if labels := summary.labels.get(members[node_id].name):
+            extra_fields["labels"] = labels
         write_note(work, base, extra_fields)
     finally:
         directory.close()

@@ -12,6 +12,7 @@ from kvstore.offline.stopped_member import StoppedMember
 from kvstore.pb.ack_pb2 import Recovery
 from kvstore.replica import is_only_voter
 from kvstore.server.services.ack_status import policy_to_back_up, undismissed_recovery
+from kvstore.snapshots.backup import labels_text
 from quorumlog_server.files.interrupted import interruption
 from quorumlog_server.files.restored_note import read_base, read_recovery
 from raft import DataDirectory, DataDirectoryLocked, Inspection, StorageError, inspect_directory
@@ -35,6 +36,13 @@ class Stopped(NamedTuple):
         if self.member.replayed.has_lost_data:
             return None
         return policy_to_back_up(logged_membership(self.found).ack.policy, self.undismissed_recovery())
+
+    def labels(self) -> str:
+        """Return the members' labels for a backup; none if the log lost data. Raises StorageError."""
+        if self.member.replayed.has_lost_data:
+            return ""
+        published, labels = self.member.store.published_members(), logged_membership(self.found).labels
+        return labels_text({published[i].name: pairs for i, pairs in labels if i in published})
 
 
 @contextmanager

@@ -40,6 +40,11 @@ def read_recovery(data_dir: str) -> Recovery | None:
     return _read(data_dir, lambda note: Recovery(**note["recovery"]) if "recovery" in note else None)
 
 
+def read_labels(data_dir: str) -> tuple[tuple[str, str], ...]:
+    """Return the labels that the member of this name had in the backup. Raises StorageError."""
+    return _read(data_dir, lambda note: tuple(sorted(dict(note.get("labels", {})).items()))) or ()
+
+
 def read_source(data_dir: str) -> tuple[int, int]:
     """Return the cluster id and the revision of the backup that this member's cluster was restored from, or
     zeros. An etcd snapshot has the id 0. For a member that joined after the restore, the result

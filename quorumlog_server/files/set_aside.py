@@ -58,21 +58,24 @@ def check_writable(data_dir: str) -> None:
         sync_file(file.fileno())
 
 
-def move(data_dir: str, successor: int | None = None) -> str:
+def move(data_dir: str, successor: int | None = None, *, name: str = "") -> str:
     """Quarantine the member's files, or finish doing so, and return their location. The caller must hold the
-    lock of `data_dir`. `successor` is the new member's id, if the files are only outdated. Raises OSError."""
+    lock of `data_dir`. `successor` is the new member's id, if the files are only outdated. With `name`, they
+    get a directory of that name, which does not count as a quarantine. Raises OSError."""
     work = os.path.join(data_dir, UNFINISHED)
     os.makedirs(work, 0o700, exist_ok=True)
     sync_path(data_dir)
-    for name in _NAMES:
-        if os.path.lexists(source := os.path.join(data_dir, name)):
-            os.rename(source, os.path.join(work, name))
+    for file in _NAMES:
+        if os.path.lexists(source := os.path.join(data_dir, file)):
+            os.rename(source, os.path.join(work, file))
             sync_path(work)
             sync_path(data_dir)
     paths = (os.path.join(data_dir, f"{PREFIX}{number}") for number in count(1))
     target = next(path for path in paths if not os.path.lexists(path))
     if successor is not None:
-        target = os.path.join(data_dir, f"{_OUTDATED}{successor:016x}")
+        name = f"{_OUTDATED}{successor:016x}"
+    if name:
+        target = os.path.join(data_dir, name)
     os.rename(work, target)
     sync_path(data_dir)
     return target

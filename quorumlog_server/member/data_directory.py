@@ -14,7 +14,7 @@ import os
 from collections.abc import Callable
 from contextlib import ExitStack
 
-from quorumlog_server.files import second_cluster, set_aside
+from quorumlog_server.files import founding, second_cluster, set_aside
 from quorumlog_server.files.interrupted import IDENTITY, interruption
 from quorumlog_server.files.restored_note import read_base
 from quorumlog_server.ids import NO_TOKEN, member_id
@@ -38,6 +38,8 @@ async def open_directory(
     waiting = Waiting(ended, on_wait)
     while (directory := await _open_or_create(config, waiting)) is None and not ended.is_set():
         logger.info("another directory has appeared at %s, probably a late volume mount", config.data_dir)
+    if directory is not None:
+        founding.revoke(config.data_dir)
     return directory
 
 
@@ -90,7 +92,8 @@ def _open_existing(config: ServeConfig) -> DataDirectory | None:
     _warn_if_root(config.data_dir)
     if not config.is_cluster_given or directory.is_joined:
         return directory
-    if config.is_joining or _matches_config(config, directory):
+    is_listed_peer = config.node_id in config.members and directory.identity.node_id in config.members
+    if (config.is_joining and not is_listed_peer) or _matches_config(config, directory):
         _warn_if_other_cluster(config, directory)
         return directory
     directory.close()

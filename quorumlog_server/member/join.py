@@ -27,7 +27,7 @@ from typing import Final
 
 from kvstore.server import shown_with_tls
 from kvstore.store import Store
-from quorumlog_server.files import set_aside
+from quorumlog_server.files import founding, set_aside
 from quorumlog_server.files.restored_note import forget_base, read_base, write_base
 from quorumlog_server.files.volume import Volume
 from quorumlog_server.ids import cluster_id
@@ -55,6 +55,11 @@ REJECTION_GRACE_S: Final = 5.0
 _NO_MAJORITY: Final = (
     ". An existing cluster needs a majority to admit members. If it has permanently lost its majority, "
     "see `quorumlog manual backup`"
+)
+
+_NEEDS_RESTORE: Final = (
+    ". The cluster needs a restore: see `quorumlog manual backup`. To form a new, empty cluster instead, "
+    "start each member once with --initial-cluster-state new, or run its `install.sh --new-cluster`"
 )
 
 RETRY_INTERVAL_S: Final = 0.5
@@ -179,8 +184,9 @@ def _was_directory_replaced(config: ServeConfig, volume: Volume) -> bool:
 
 
 def empty_member(config: ServeConfig) -> bootstrap.EmptyMember:
-    """Describe this member. A member with quarantined data already has a cluster, and never forms one."""
+    """Describe this member. One with quarantined data already has a cluster, and forms none by itself."""
     is_new = not config.is_joining and not set_aside.directories(config.data_dir)
+    is_new |= founding.is_permitted(config.data_dir)
     return bootstrap.EmptyMember(
         name=config.name,
         peer_urls=tuple(sorted(config.advertise_peer_urls)),
@@ -211,8 +217,11 @@ async def _discover(
             if not config.is_joining or now_s() > deadline_s:
                 raise error
         advice = _NO_MAJORITY if config.auto_join and outcome.step is bootstrap.Step.WAIT else ""
+        level = logging.INFO
+        if outcome.are_all_empty:
+            advice, level = _NEEDS_RESTORE, logging.WARNING
         await waiting.pause(
-            outcome.reason and f"cannot join the cluster yet, retrying: {outcome.reason}{advice}"
+            outcome.reason and f"cannot join the cluster yet, retrying: {outcome.reason}{advice}", level
         )
     return None
 

@@ -18,6 +18,7 @@ from kvstore.store import Store
 from ngrpc.tls.credentials import server_credentials
 from quorumlog_server.compiled import CONSEQUENCE, local_remedy, missing_modules
 from quorumlog_server.descriptors import reserved_descriptors
+from quorumlog_server.files import last_archived
 from quorumlog_server.files.restored_note import read_recovery, read_source
 from quorumlog_server.member.certificates import monitored_certificates
 from quorumlog_server.member.run import Run
@@ -48,6 +49,7 @@ async def serve_clients(run: Run, node: Node, store: Store, probes: StoreHttpSer
     context.initial_names = {i: member.name for i, member in node.config.members.items()}
     context.recovery = read_recovery(run.config.data_dir)
     context.restored_from = read_source(run.config.data_dir)
+    context.last_archived_unix_s = last_archived.read(run.config.data_dir)
     methods = build_methods(context)
     monitor = Monitor(context, node)
     monitor.unready = run.unready

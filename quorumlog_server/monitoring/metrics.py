@@ -26,6 +26,7 @@ from kvstore.server.services import ack_status
 from kvstore.store import Store
 from quorumlog._standard_error import lost_lines
 from quorumlog_server.compiled import MISSING_METRIC, missing_modules
+from quorumlog_server.monitoring import ARCHIVED_METRIC, ARCHIVER_REFUSED_METRIC
 from raft import Node
 from raft.metrics import counter, gauge, histogram, info, node_metrics, policy_metrics
 
@@ -73,9 +74,14 @@ class Metrics:
                 self._context.last_backup_unix_s,
             ),
             gauge(
-                "quorumlog_last_archived_timestamp_seconds",
+                ARCHIVED_METRIC,
                 "Unix time when a continuous backup last reported being up to date to this member, or 0.",
                 self._context.last_archived_unix_s,
+            ),
+            gauge(
+                ARCHIVER_REFUSED_METRIC,
+                "Unix time when an archiver last told this member that it refuses this cluster, or 0.",
+                self._context.archiver_refused_unix_s,
             ),
             lost_log_lines(),
             *self._process.collect(),

@@ -12,8 +12,10 @@ import re
 import shutil
 import ssl
 import subprocess
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, redirect_stderr, redirect_stdout, suppress
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -281,13 +283,18 @@ def test_an_interrupted_update_is_finished_by_the_same_command(
         assert content(left) == content(TOP)
 
 
-def test_a_founder_that_is_written_again_is_the_same_member() -> None:
+def test_a_founder_that_is_written_again_is_the_same_member_but_founds_nothing() -> None:
     configure(*THREE)
     configure("n4=10.0.0.4")
     before = files()
+    founder = member("n1")
     shutil.rmtree(TOP / "hosts/n1")
     configure("n1=10.0.0.1")
-    assert changed(before) == {"hosts/n1/member.crt", "hosts/n1/member.key"}
+    assert changed(before) == {
+        f"hosts/n1/{name}" for name in ("member.crt", "member.key", "quorumlog.toml", "first-start")
+    }
+    assert member("n1") == replace(founder, is_joining=True)
+    assert {path.parent.name for path in TOP.glob("hosts/*/first-start")} == {"db2.example", "n3"}
 
 
 def test_a_renewal_replaces_only_certificates_even_expired_ones(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -375,7 +382,7 @@ def test_after_a_crash_at_any_sync_each_folder_is_whole_and_a_second_run_finishe
         for name in ("sync_file", "sync_path"):
             patch.setattr(directory, name, lambda _: shutil.copytree(TOP, f"crashes/{next(numbers)}"))
         directory.configure(TOP, HOSTS[:1], [], HOST_FILES)
-        directory.renew(TOP, [], [])
+        directory.renew(TOP, [], [], HOST_FILES)
     whole = files().keys()
     monkeypatch.setattr(directory, "sync_file", lambda _: None)
     monkeypatch.setattr(directory, "sync_path", lambda _: None)
@@ -410,3 +417,92 @@ def test_runs_at_the_same_time_make_one_cluster() -> None:
 def test_the_script_takes_only_a_host(arguments: list[str]) -> None:
     done = subprocess.run([ROOT / "deploy/install.sh", *arguments], capture_output=True, text=True)
     assert done.returncode == 1 and "usage" in done.stderr
+
+
+def restore(*hosts: str) -> Outcome:
+    outcome = quorumlog("configure", "--restore", "backup.snap", *hosts)
+    assert outcome.status == 0, outcome
+    return outcome
+
+
+def test_a_restore_keeps_edits_and_clients_while_hosts_swap_addresses(tmp_path: Path) -> None:
+    backup = snapshot_file(tmp_path, ack_policy="--require zone:2", labels='{"gone": {"zone": "a"}}')
+    configure("n1=10.0.0.1", "n2=10.0.0.2", "--client", "app")
+    configure("n3=10.0.0.3")
+    edit("hosts/n1/quorumlog.toml", '"1h"', '"9h"')
+    before = files()
+
+    said = restore("n1=10.0.0.2", "n2=10.0.0.7").stderr
+
+    assert "quorumlog ack set --require zone:2" in said and "ack labels NAME zone=a" in said
+    assert not [name for name in changed(before) if re.search(r"client\.|\.key|-ca\.", name)]
+    configs = [member(name) for name in ("n1", "n2", "n3")]
+    assert all(each.is_joining and each.members.keys() == {c.node_id for c in configs} for each in configs)
+    assert '"9h"' in text_of("hosts/n1/quorumlog.toml")
+    assert re.findall(r"0\.(\d):2379", text_of("clients/app/env")) == ["2", "7", "3"]
+    handshake("n2", "10.0.0.7", "clients/app/client", trusted="store-ca.crt")
+    assert {path.read_bytes() for path in TOP.glob("hosts/*/backup.snap")} == {backup.read_bytes()}
+    [first] = {path.read_text() for path in TOP.glob("hosts/*/first-start")}
+    restore()
+    assert int(text_of("hosts/n3/first-start").split()[1]) > int(first.split()[1])
+
+
+def test_a_restore_with_new_names_lists_all_hosts(tmp_path: Path) -> None:
+    snapshot_file(tmp_path)
+    configure("10.0.0.1", "10.0.0.2")
+    assert_one_line(refused("--restore", "backup.snap", "10.0.0.3"), 2, "list all hosts")
+    restore("10.0.0.3", "10.0.0.4")
+    assert sorted(os.listdir(TOP / "hosts")) == ["10.0.0.3", "10.0.0.4"]
+    assert len(os.listdir(TOP / "former-hosts")) == len(member("10.0.0.3").members) == 2
+    configure("10.0.0.5")
+    assert len(member("10.0.0.5").members) == 3 and not (TOP / "hosts/10.0.0.5/first-start").exists()
+
+
+def test_a_restore_without_the_directory_makes_new_cas_and_founds_nothing(tmp_path: Path) -> None:
+    snapshot_file(tmp_path)
+    assert_one_line(refused("--restore", "backup.snap"), 2, "there is no cluster")
+    assert "the CAs are new" in restore(*THREE).stderr
+    assert member("n1").is_joining and len(text_of("hosts/n1/first-start").split()) == 2
+
+
+@pytest.mark.parametrize(
+    ("arguments", "says"),
+    [
+        ("missing", "cannot read"),
+        ("cut", "not a usable snapshot"),
+        (".", "snapshot save"),
+        ("later/backup.snap", "Set the clock"),
+        ("backup.snap n1=[fd00::3]", "same name or address"),
+        ("backup.snap --renew", "leave out"),
+    ],
+)
+def test_a_bad_restore_changes_nothing(tmp_path: Path, arguments: str, says: str) -> None:
+    Path("cut").write_bytes(snapshot_file(tmp_path).read_bytes()[:-1])
+    Path("later").mkdir()
+    snapshot_file(tmp_path / "later", time_ms=int(time.time() + 3600) * 1000)
+    configure(*THREE)
+    assert_one_line(refused("--restore", *arguments.split()), 2, says)
+
+
+@pytest.mark.parametrize(("age_s", "ssh_status", "is_sent"), [(0, 0, True), (0, 1, True), (86_401, 0, False)])
+def test_the_script_sends_a_fresh_first_start_until_it_succeeds(
+    age_s: int, ssh_status: int, is_sent: bool
+) -> None:
+    configure(*THREE)
+    (first_start := TOP / "hosts/n1/first-start").write_text(f"{int(time.time() - age_s) * 10**6}\r\n")
+    Path("ssh").write_text(f"#!/bin/sh\ntar -tf -\nexit {ssh_status}\n")
+    Path("ssh").chmod(0o700)
+    variables = {"PATH": f"{Path.cwd()}:{os.environ['PATH']}"}
+    done = subprocess.run(
+        [TOP / "hosts/n1/install.sh", "host"], capture_output=True, text=True, env=variables
+    )
+    assert (done.returncode, "first-start" in done.stdout) == (ssh_status, is_sent)
+    assert first_start.exists() == bool(ssh_status) and ("over a day old" in done.stderr) != is_sent
+
+
+def test_a_renewal_replaces_the_script_that_would_found_a_cluster_again() -> None:
+    configure(*THREE)
+    edit("ca/cluster.json", r',\s*"created_us": \d+', "")
+    (TOP / "hosts/n1/install.sh").write_text("an earlier script")
+    configure("--renew")
+    assert text_of("hosts/n1/install.sh") == (ROOT / "deploy/install.sh").read_text()

@@ -13,7 +13,8 @@ import pytest
 from kvstore.mvcc.keys import FORMAT, META_ACK_POLICY
 from kvstore.snapshots.backup import SnapshotHeader, SnapshotReader, snapshot_pieces
 from kvstore.store import Store
-from quorumlog_server.files.restored_note import read_base, read_recovery
+from quorumlog_server.files.restored_note import read_base, read_labels, read_recovery
+from raft import DataDirectory
 from tests.cli.backups import snapshot_file
 from tests.cli.helpers import assert_one_line, quorumlog
 from tests.support.kvstore.etcd_files import sample
@@ -81,3 +82,28 @@ def test_a_policy_that_an_old_release_has_copied_from_another_cluster_is_not_bel
     data = pieces + hashlib.sha256(pieces).digest()
     reader = SnapshotReader(io.BytesIO(data), len(data))
     assert list(reader.chunks()) == [[]] and reader.summary.ack_policy is None
+
+
+@pytest.mark.slow
+def test_replace_keeps_the_old_data_and_does_each_restore_once(tmp_path):
+    def replace(file, bump: int):
+        return restore(file, "new", "--config-file", str(settings), "--bump-revision", str(bump), "--replace")
+
+    def kept() -> list[str]:
+        return sorted(path.parent.name for path in data.glob("*/identity.json"))
+
+    file, data = snapshot_file(tmp_path, labels='{"default": {"zone": "a"}}'), tmp_path / "new"
+    (settings := tmp_path / "quorumlog.toml").write_text("")
+    assert "revision 11" in replace(file, 7).text and read_labels(str(data)) == (("zone", "a"),)
+    assert "already taken place" in replace(file, 7).text and not kept()
+    identity = (data / "identity.json").read_bytes()
+
+    (tmp_path / "cut").write_bytes(file.read_bytes()[:-1])
+    assert_one_line(replace(tmp_path / "cut", 8), 2, "not a usable snapshot")
+    with closing(DataDirectory.open(str(data))):  # its member is running
+        assert replace(file, 8).status != 0
+    assert not kept() and (data / "identity.json").read_bytes() == identity
+
+    assert replace(file, 8).status == replace(file, 9).status == 0
+    assert kept() == ["old-cluster-1", "old-cluster-2"]
+    assert (data / "old-cluster-1/identity.json").read_bytes() == identity

@@ -5,6 +5,9 @@ kubernetes      does with the manifests what the controllers, the kubelet and th
 scenarios       the life of a cluster, with writes running
 admission       the real API server and controllers take the manifests
 rollout         with them, a rollout and a change of the replicas keep the majority
+scheduling      with the real scheduler, the archiver leaves room for each member
 hosts           machines with stand-ins for ssh and systemd
-guide           follows the manual on them
+workstation     types the manual's commands
+guide           follows the manual on those machines
+disaster        loses them all, and restores
 """

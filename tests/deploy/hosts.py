@@ -1,7 +1,7 @@
 """Machines on which only the server is installed, each with its own address, /etc, /opt and /var/lib.
 
 Three programs are stand-ins. `ssh` runs its command in the namespaces of a machine. `useradd` gives the new
-user the id of the test. `systemctl` only notes that the unit is enabled or stopped, and
+user the id of the test. `systemctl` stops a unit at once, but only notes that one is enabled, and
 `Hosts.start_units` acts on that.
 """
 
@@ -23,8 +23,10 @@ _STAND_INS = {
     "ssh": 'exec "$(dirname "$0")/../${1#root@}/enter" sh -c "$2"',
     "useradd": 'echo "${!#}:x:0:0::/:/bin/false" >>/etc/passwd; echo "${!#}:x:0:" >>/etc/group',
     "systemctl": '[[ $* != "enable --now --no-block "* ]] || echo "$4" >/etc/enabled\n'
-    "[[ $1 != stop ]] || : >/etc/stopped",
+    "[[ $1 == stop ]] && : >/etc/stopped && [[ -e /etc/pid ]] && kill $(</etc/pid) || exit 0\n"
+    "while ps -o stat= $(</etc/pid) | grep -qv Z; do sleep 0.1; done",
 }
+_INSTALLED = ("etc/quorumlog*", "etc/enabled", "etc/systemd/system/*", "var/lib/*")
 
 
 class Hosts:
@@ -68,6 +70,17 @@ class Hosts:
         self.path(address, "/etc/enabled").unlink()
         self._stop_unit(address)
 
+    def wipe(self, address: str, *, only: str = "") -> None:
+        """Cut a machine's power. Delete one directory, or all that was installed on it, and its log."""
+        if member := self.members.pop(address, None):
+            member.kill()
+            member.wait()
+            self.path(address, "/etc/pid").unlink()
+        (self._engine.directory / f"{address}.log").write_text("")
+        for pattern in [only.lstrip("/")] if only else _INSTALLED:
+            for path in list(self.path(address, "").glob(pattern)):
+                shutil.rmtree(path) if path.is_dir() else path.unlink()
+
     def move_disk(self, old: str, new: str) -> None:
         """Give a machine the installation and the data of one that is switched off."""
         for path in ("/etc/quorumlog.toml", "/etc/quorumlog", "/var/lib/quorumlog"):
@@ -77,6 +90,7 @@ class Hosts:
         if member := self.members.pop(address, None):
             member.terminate()
             member.wait()
+            self.path(address, "/etc/pid").unlink()
 
     def path(self, address: str, path: str) -> Path:
         """Return where the test finds a file of a machine."""
@@ -101,6 +115,7 @@ class Hosts:
                     self._engine.directory / f"{address}.log",
                     self.environment,
                 )
+                self.path(address, "/etc/pid").write_text(str(self.members[address].pid))
 
     def stop(self) -> None:
         for member in self.members.values():

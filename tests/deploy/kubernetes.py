@@ -49,6 +49,7 @@ class Kubernetes:
         """`zones` has a letter for each pod. Without it, pods have no zone, as before Kubernetes 1.35."""
         self.engine = engine
         self.pods: dict[int, Container] = {}
+        self.config_maps: dict[str, dict[str, str]] = {}
         self._zones = zones
         self._ready: set[Container] = set()
         self._services = objects("Service")
@@ -85,6 +86,10 @@ class Kubernetes:
                     value = fields[path]
                 case {"secretKeyRef": {"name": secret, "key": key}}:
                     value = (self.engine.volume(secret) / key).read_text()
+                case {"configMapKeyRef": {"name": config_map, "key": key, "optional": True}}:
+                    if config_map not in self.config_maps:
+                        continue
+                    value = self.config_maps[config_map][key]
                 case _:
                     value = expanded(variable["value"], variables)
             variables[variable["name"]] = value

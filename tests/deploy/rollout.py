@@ -70,6 +70,7 @@ async def check_rollout(kubectl: Kubectl) -> None:
         assert old.items() <= kubectl.pods().items(), "a second member was stopped"
         kubectl.report(name, is_ready=True)
     assert script.wait(HANG_S) == 0
+    assert kubectl("get", "configmap/quorumlog-founded", "-o", "jsonpath={.data.state}") == "existing"
 
 
 async def check_scaling(kubectl: Kubectl) -> None:

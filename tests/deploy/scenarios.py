@@ -238,6 +238,7 @@ async def recover(cluster: Kubernetes, command: str, expected: bytes) -> None:
 async def recovery(engine: Engine) -> None:
     cluster = Kubernetes(engine)
     await cluster.scale(3)
+    cluster.config_maps["quorumlog-founded"] = {"state": "existing"}
     await enable_authentication(cluster.pods[0])
     await cluster.pods[0].quorumlog(f"tx list {PATIENT}")
     archiver = start_archiver(cluster)
@@ -255,6 +256,11 @@ async def recovery(engine: Engine) -> None:
 
     await cluster.scale(0)
     cluster.delete_claims(0, 1, 2)
+    cluster.start(0, 1, 2)
+    for ordinal in range(3):
+        await assert_waiting(cluster, ordinal, "The cluster needs a restore")
+    await cluster.scale(0)
+    cluster.config_maps.clear()
     await cluster.scale(3)  # an empty cluster
 
     async def is_refused() -> bool:
@@ -283,17 +289,18 @@ def image(*arguments: str) -> tuple[list[str], dict[str, str]]:
 async def compose(engine: Engine) -> None:
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
     containers: dict[str, Container] = {}
+    dot_env: dict[str, str] = {}
+
+    def interpolated(text: str) -> str:
+        return re.sub(r"\$\{(\w+):-(.*)}", lambda found: dot_env.get(found[1], found[2]), text)
 
     async def up(*names: str) -> None:
         for name in names:
             command, variables = image(*services[name].get("command", ()))
-            volumes = (
-                re.sub(r"\$\{\w+:-(.*)}", r"\1", each).split(":") for each in services[name]["volumes"]
-            )
+            variables |= {key: interpolated(value) for key, value in services[name]["environment"].items()}
+            volumes = (interpolated(each).split(":") for each in services[name]["volumes"])
             mounts = {target: engine.volume(source) for source, target in volumes}
-            containers[name] = Container(
-                engine, name, command, variables | services[name]["environment"], mounts
-            )
+            containers[name] = Container(engine, name, command, variables, mounts)
             containers[name].start()
         engine.publish([(container.address, name) for name, container in containers.items()])
         for name in names:
@@ -305,6 +312,23 @@ async def compose(engine: Engine) -> None:
     shutil.rmtree(engine.volume("n1"))
     await up("n1")
     assert "hello" in await containers["n1"].quorumlog(f"get greeting {PATIENT}")
+
+    dot_env.update(QUORUMLOG_USER="root", QUORUMLOG_PASSWORD="secret")
+    await containers["archiver"].stop()
+    await up("archiver")
+    await containers["n1"].quorumlog(f"user add root:secret {PATIENT}")
+    await until_it_succeeds(containers["n1"], "quorumlog", "auth", "enable", PATIENT)
+    put = json.loads(
+        await containers["n1"].quorumlog(f"put later value --user root:secret -o json {PATIENT}")
+    )
+    save = f"snapshot save /var/lib/quorumlog/later.snap --revision {put['header']['revision']} --from"
+    await until_it_succeeds(containers["archiver"], "quorumlog", *save.split(), "/var/lib/quorumlog/archive")
+    for name, container in containers.items():
+        await until_it_succeeds(container, *services[name]["healthcheck"]["test"][1:])
+
+    for name in ("n2", "n3"):
+        await containers.pop(name).stop()
+    assert (await containers["n1"].run(*services["n1"]["healthcheck"]["test"][1:])).returncode != 0
     await asyncio.gather(*(container.stop() for container in containers.values()))
 
 

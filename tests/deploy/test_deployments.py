@@ -32,6 +32,11 @@ def test_kubernetes_accepts_the_manifests(tmp_path: Path) -> None:
     run(tmp_path, "admission")
 
 
+@pytest.mark.skipif(not find("kube-scheduler"), reason="needs tests/install-servers")
+def test_the_archiver_never_keeps_a_member_from_being_scheduled(tmp_path: Path) -> None:
+    run(tmp_path, "scheduling")
+
+
 def test_no_write_is_lost_while_pods_lose_volumes_scale_and_move(tmp_path: Path) -> None:
     run(tmp_path, "scenarios", "lifecycle")
 
@@ -40,7 +45,7 @@ def test_pods_recover_from_one_volume_and_from_the_archive(tmp_path: Path) -> No
     run(tmp_path, "scenarios", "recovery")
 
 
-def test_a_member_under_compose_rejoins_without_its_volume(tmp_path: Path) -> None:
+def test_compose_survives_a_lost_volume_and_authentication(tmp_path: Path) -> None:
     run(tmp_path, "scenarios", "compose")
 
 
@@ -50,3 +55,7 @@ def test_the_manuals_docker_run_serves_the_host_and_keeps_its_data(tmp_path: Pat
 
 def test_the_guide_makes_a_secure_cluster_in_ten_commands_and_keeps_it(tmp_path: Path) -> None:
     run(tmp_path, "guide")
+
+
+def test_the_guide_restores_lost_hosts_in_five_commands_and_only_once(tmp_path: Path) -> None:
+    run(tmp_path, "disaster")

@@ -15,7 +15,7 @@ from kvstore.client import Client
 from ngrpc.sockets.addresses import parse_target
 from quorumlog_cli.commands.members import _transfer_leadership, find_member
 from quorumlog_server.backup.restore import check_is_new
-from quorumlog_server.files import set_aside
+from quorumlog_server.files import founding, set_aside
 from quorumlog_server.member.rejoin import SET_ASIDE_MAX
 from raft import (
     ConfigError,
@@ -139,6 +139,31 @@ async def test_members_found_join_and_replace_by_themselves(pods: Pods) -> None:
     await pods.serve("n4", "n1")
     async with pods.client("n1") as client:
         assert await client.get("kept")
+
+
+@simulated(Pods)
+async def test_a_permission_to_found_is_used_once(pods: Pods) -> None:
+    pods.flags.append("--initial-cluster-state=existing")
+    for name in THREE:
+        (pods.path / name).mkdir()
+        (pods.path / name / founding.NAME).touch()
+    await pods.serve(*THREE)
+    assert not any(founding.is_permitted(str(pods.path / name)) for name in THREE)
+    await pods.lose("n2")
+    await pods.serve("n2")
+    assert "needs a restore" not in pods.log
+
+    await pods.stop("n1", "n3")
+    (pods.path / "n1").rename(pods.path / "aside")
+    (pods.path / "n3").rename(pods.path / "n1")
+    await pods.is_refused("n1", StorageError, "give each node its own data directory")
+    (pods.path / "n1").rename(pods.path / "aside" / "n3")
+
+    await pods.lose("n2")
+    pods.start(*THREE)
+    await pods.logs("no member has any data. The cluster needs a restore")
+    await asyncio.sleep(30)
+    assert not any(map(pods.has_identity, THREE))
 
 
 @simulated(Pods)

@@ -165,7 +165,9 @@ class ApiContext:
         self.last_backup_unix_s = 0.0
         """The start time of the latest backup that this process sent in full; 0 if there is none."""
         self.last_archived_unix_s = 0.0
-        """The last time an archiver reported to this process that it was up to date; 0 if never."""
+        """The last time an archiver reported to this member that it was up to date; 0 if never."""
+        self.archiver_refused_unix_s = 0.0
+        """The last time an archiver told this process that it refuses this cluster; 0 if never."""
         self.disk_admission = DiskAdmission(
             store, lambda: len(replica.members), lambda: self.update_shortages()
         )

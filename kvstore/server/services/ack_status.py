@@ -14,6 +14,7 @@ from typing import Final
 from kvstore.pb.ack_pb2 import AckHealth, Recovery
 from kvstore.pb.command_pb2 import PublishRequest
 from kvstore.server.requests.context import ApiContext
+from kvstore.snapshots.backup import labels_text
 from raft import AckPolicy, AckState
 
 ACK_POLICY: Final = "ack policy"
@@ -71,6 +72,12 @@ def policy_to_back_up(policy: AckPolicy, undismissed: Recovery | None) -> str | 
 
 def current_backup_policy(context: ApiContext) -> str | None:
     return policy_to_back_up(context.replica.acks.settings.policy, pending_recovery(context))
+
+
+def current_backup_labels(context: ApiContext) -> str:
+    labelled = {i: member.labels for i, member in context.replica.members.items() if member.labels}
+    names = member_names(context) if labelled else {}
+    return labels_text({names[i]: labels for i, labels in labelled.items()})
 
 
 def policy_flags(policy: AckPolicy) -> str:

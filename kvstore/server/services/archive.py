@@ -29,7 +29,7 @@ from kvstore.pb.archive_pb2 import (
 from kvstore.pb.auth_state_pb2 import AuthCommand
 from kvstore.server.requests.calls import BULK_REPLY_BYTES, AnyMethod, Call, Method, Reply, StreamMethod
 from kvstore.server.requests.context import ApiContext
-from kvstore.server.services.ack_status import current_backup_policy
+from kvstore.server.services.ack_status import current_backup_labels, current_backup_policy
 from kvstore.server.services.backups import BACKUPS_MAX, paced
 from raft import Compacted, Node, SnapshotSource
 
@@ -53,10 +53,13 @@ class ArchiveService:
         await context.read_barrier(call)
         if request.is_up_to_date:
             context.last_archived_unix_s = time.time()
+        if request.refuses:
+            context.archiver_refused_unix_s = time.time()
         record = ArchiveRecord(
             index=context.store.applied_index,
             revision=context.store.revision,
             ack_policy=current_backup_policy(context),
+            labels=current_backup_labels(context),
         )
         response = ArchiveLogResponse(origin=self._origin(), record=record)
         # Not `fill_header`: a poll must not count as client activity, which throttles backups.
@@ -95,6 +98,7 @@ class ArchiveService:
                     revision=store.revision,
                     restored_from=store.base,
                     ack_policy=current_backup_policy(context),
+                    labels=current_backup_labels(context),
                 )
                 yield ArchiveBaseResponse(header=header)
                 pieces = paced(chunks, lambda: self._active_bases, store.activity)

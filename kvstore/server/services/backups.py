@@ -19,7 +19,7 @@ from kvstore.mvcc.keys import FORMAT_WITH_VALUE_FILES
 from kvstore.pb import backup_pb2, rpc_pb2
 from kvstore.server.requests.calls import Call, Reply, StreamMethod
 from kvstore.server.requests.context import ApiContext
-from kvstore.server.services.ack_status import current_backup_policy
+from kvstore.server.services.ack_status import current_backup_labels, current_backup_policy
 from kvstore.slices import Idleness
 from kvstore.snapshots.backup import DIGEST_BYTES
 
@@ -101,6 +101,7 @@ class BackupService:
                     now_ms,
                     has_footer=has_footer,
                     ack_policy=current_backup_policy(context),
+                    labels=current_backup_labels(context),
                 )
                 pieces = paced(backup, self._count_running, context.store.activity)
                 async with aclosing(backup), aclosing(pieces):

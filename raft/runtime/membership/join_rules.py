@@ -98,6 +98,8 @@ class Step(Enum):
 class Decision(NamedTuple):
     step: Step
     reason: str = ""
+    are_all_empty: bool = False
+    """Whether no member has any data, while this one may not bootstrap. Waiting alone will not help."""
 
 
 class Liveness(NamedTuple):
@@ -130,6 +132,8 @@ def decide(own: EmptyMember, answers: Answers) -> Place | Decision:
     if any(not cluster.is_founding for cluster in clusters):
         return Decision(Step.ASK_LEADER)
     if not own.may_found:
+        if all(isinstance(answer, MemberEmpty) for answer in answers.values()):
+            return Decision(Step.WAIT, "no member has any data", are_all_empty=True)
         return Decision(
             Step.WAIT,
             f"it cannot bootstrap, and no cluster is running: {_describe_failures(answers)}".rstrip(": "),

@@ -15,13 +15,18 @@ from kvstore.client.connection import ARCHIVE_LOG
 from kvstore.pb.archive_pb2 import ArchiveLogRequest
 from kvstore.server.services import archive as service
 from kvstore.server.services import auth
+from quorumlog_cli.commands.backup_file import check_backup
+from quorumlog_cli.doctor import archiver as doctor
+from quorumlog_cli.doctor.examination import examine
 from quorumlog_server.archive import archiver, writer
 from quorumlog_server.archive.archiver import Archiver
 from quorumlog_server.archive.catalog import archives_in
 from quorumlog_server.archive.files import ArchiveRefused
 from quorumlog_server.archive.survey import Survey, Target
 from quorumlog_server.backup.restore import restore
+from quorumlog_server.files import last_archived
 from raft import Compacted, Node
+from tests.process.backups import snapshot
 from tests.server.archive.archives import flip, hash_of, restored, saved, surveyed
 from tests.support.cluster.cluster import wait_until
 from tests.support.members import config_for, running, served
@@ -330,3 +335,53 @@ async def test_another_cluster_with_the_same_id_is_refused(config, directory, tm
         with pytest.raises(ArchiveRefused, match="does not have the archive's entry"):
             await run(client, directory)
     assert sorted(directory.iterdir()) == before
+
+
+@pytest.mark.slow
+async def test_doctor_remembers_the_archiver_and_hears_of_a_refusal(config, directory, tmp_path, monkeypatch):
+    monkeypatch.setattr(last_archived, "INTERVAL_S", 0.01)
+    monkeypatch.setattr(doctor, "SILENT_S", -10)
+    file = tmp_path / "data" / last_archived.NAME
+
+    async def says(text):
+        [observed] = (await examine(client, 60, None)).observations
+        found = [finding.what for finding in doctor.diagnose_archiver({"n1": observed})]
+        return text in "".join(found) if text else not found
+
+    async with member(config) as client:
+        assert await says("")
+        async with following(client, directory):
+            await wait_until(lambda: asyncio.to_thread(file.exists), "the report is stored")
+    async with member(config) as client:
+        assert await says("has been silent")
+        file.unlink()
+        await wait_until(lambda: says(""), "the archiver is forgotten")
+
+    shutil.rmtree(tmp_path / "data")
+    async with member(config) as client:
+        with pytest.raises(ArchiveRefused):
+            await run(client, directory)
+        assert await says("refuses this cluster")
+
+
+@pytest.mark.slow
+async def test_each_backup_has_the_labels_of_its_moment(config, directory, tmp_path):
+    file, expected = tmp_path / "backup.snap", {}
+    async with member(config) as client:
+        await client.ack_set_labels(config.node_id, [("zone", "base")])
+        async with following(client, directory):
+            for labels in (None, {"zone": "b", "rack": "7"}, {}, {"zone": "c"}):
+                if labels is not None:
+                    await client.ack_set_labels(config.node_id, labels.items())
+                for _ in range(2):  # only the first record after a change has them
+                    await caught_up(client, directory)
+                revision = (await client.put("key", "")).header.revision
+                expected[revision] = {"zone": "base"} if labels is None else labels
+                await caught_up(client, directory)
+        file.write_bytes(b"".join([chunk async for chunk in client.snapshot()]))
+    assert check_backup(str(file))[0].labels == {config.name: {"zone": "c"}}
+    await snapshot("save", file, "--force", "--data-dir", config.data_dir)
+    assert check_backup(str(file))[0].labels == {config.name: {"zone": "c"}}
+    for revision, labels in expected.items():
+        await snapshot("save", file, "--force", "--from", directory, "--revision", revision)
+        assert check_backup(str(file))[0].labels.get(config.name, {}) == labels
