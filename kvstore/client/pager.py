@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Final, Protocol
 
 from kvstore.client.errors import ClientError
@@ -18,6 +20,9 @@ _SHRINK_FACTOR: Final = 32
 
 _SMALL_PAGE_KEYS: Final = 32
 """If a page of at most this many keys times out, its size is not the cause."""
+
+_SEND_ITERATIONS: Final = 4
+"""The iterations of the event loop that a request takes to be sent."""
 
 
 class ReadRange[Page](Protocol):
@@ -80,6 +85,34 @@ class Pager[Page: ("RangeResult", "RangeResponse")]:
             self.key = page.kvs[-1].key + b"\0"
             if self._page_bytes:
                 self._fitting_keys = max(1, len(page.kvs) * self._page_bytes // page_size_bytes(page))
+
+
+async def convert_while_reading[Page, Converted](
+    pages: AsyncGenerator[Page], convert: Callable[[Page], Awaitable[Converted]]
+) -> AsyncGenerator[Converted]:
+    """Yield each of `pages` converted, and convert it while the member reads the next.
+
+    No request is in flight while the caller has a page, so a slow caller cannot use up a timeout.
+    """
+
+    async def convert_once_sent(page: Page) -> Converted:
+        for _ in range(_SEND_ITERATIONS):
+            await asyncio.sleep(0)
+        return await convert(page)
+
+    async with aclosing(pages):
+        page = await anext(pages, None)
+        while page is not None:
+            converting = asyncio.create_task(convert_once_sent(page))
+            try:
+                try:
+                    page = await anext(pages, None)
+                except ClientError:
+                    yield await converting  # the error concerns only the pages after this one
+                    raise
+                yield await converting
+            finally:
+                converting.cancel()
 
 
 def page_size_bytes[Page: ("RangeResult", "RangeResponse")](page: Page) -> int:

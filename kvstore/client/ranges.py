@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable
 from contextlib import aclosing
 from dataclasses import replace
-from typing import Final
+from itertools import chain
 
 from kvstore.client.arguments import to_bytes
 from kvstore.client.connection import RANGE, REQUIRE_LEADER
@@ -19,12 +19,9 @@ from kvstore.client.errors import (
 )
 from kvstore.client.failover import Failover
 from kvstore.client.operations import Range
-from kvstore.client.pager import Pager, page_size_bytes
+from kvstore.client.pager import Pager, convert_while_reading, page_size_bytes
 from kvstore.client.results import KeyValue, RangeResult, header_from, key_value_from, range_from
 from kvstore.pb.rpc_pb2 import RangeResponse
-
-_CONVERT_BATCH_KEYS: Final = 64
-"""The number of keys that `read_all` converts per event loop iteration. A request takes a few iterations."""
 
 
 async def read_page(calls: Failover, operation: Range, timeout_s: float | None) -> RangeResult:
@@ -39,38 +36,32 @@ def _request(calls: Failover, operation: Range, timeout_s: float | None) -> Awai
 
 async def read_pages(
     calls: Failover, operation: Range, timeout_s: float | None
-) -> AsyncGenerator[RangeResponse]:
+) -> AsyncGenerator[RangeResult]:
     """Yield the whole range. The limit and the timeout apply to each page."""
-    page = await _request(calls, operation, timeout_s)
-    yield page
-    if page.more:
-        pager = _continuation_pager(calls, page, operation, timeout_s)
+    first = await _request(calls, operation, timeout_s)
+    if not first.more:
+        yield range_from(first)
+        return
+
+    async def pages() -> AsyncGenerator[RangeResponse]:
+        pager = _continuation_pager(calls, first, operation, timeout_s)
+        yield first
         while pager.has_more:
             yield await pager.read(operation.limit)
 
+    async def convert(page: RangeResponse) -> RangeResult:
+        return range_from(page)
+
+    async with aclosing(convert_while_reading(pages(), convert)) as converted:
+        async for page in converted:
+            yield page
+
 
 async def read_all(calls: Failover, operation: Range, timeout_s: float | None) -> RangeResult:
-    """Merge the pages of `read_pages` into one result, converting each while the member reads the next."""
-    kvs: list[KeyValue] = []
-
-    async def convert(page: RangeResponse) -> None:
-        for start in range(0, len(page.kvs), _CONVERT_BATCH_KEYS):
-            if start:
-                await asyncio.sleep(0)
-            kvs.extend(map(key_value_from, page.kvs[start : start + _CONVERT_BATCH_KEYS]))
-
-    async with aclosing(read_pages(calls, operation, timeout_s)) as pages:
-        page = await anext(pages)
-        header = header_from(page.header)
-        while page.more and page.kvs:
-            converting = asyncio.create_task(convert(page))
-            try:
-                page = await anext(pages)
-                await converting
-            finally:
-                converting.cancel()
-    await convert(page)
-    return RangeResult(header, tuple(kvs), more=False, count=len(kvs))
+    """Merge the pages of `read_pages` into one result."""
+    pages = [page async for page in read_pages(calls, operation, timeout_s)]
+    kvs = tuple(chain.from_iterable(pages))
+    return RangeResult(pages[0].header, kvs, more=False, count=len(kvs))
 
 
 async def read_up_to_limit(

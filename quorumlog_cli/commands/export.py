@@ -50,6 +50,7 @@ def add_arguments(subparsers: Any) -> None:
 
 
 def run_export(args: argparse.Namespace) -> Exit:
+    from kvstore.client.pager import convert_while_reading
     from kvstore.client.source import fetch_source
     from quorumlog_cli.exports import formats
     from quorumlog_cli.exports.leases import for_each_lease
@@ -70,16 +71,19 @@ def run_export(args: argparse.Namespace) -> Exit:
             restored_from = source.cluster_at(kv.mod_revision) if kv.lease else 0
             return formats.entry_line(kv, ttls[kv.lease], counted.header.cluster_id, restored_from).encode()
 
+        async def format_page(kvs: list[KeyValue]) -> list[bytes]:
+            new_leases = {kv.lease for kv in kvs if kv.lease not in ttls}
+            for lease, status in (await for_each_lease(client.lease_status, new_leases)).items():
+                ttls[lease] = status.ttl_s if status else 0
+            return list(map(format_entry, kvs))
+
         with Progress() as progress:
-            async for page in scan.pages():
-                if not (batch := list(page)):
-                    continue
-                new_leases = {kv.lease for kv in batch if kv.lease not in ttls}
-                for lease, status in (await for_each_lease(client.lease_status, new_leases)).items():
-                    ttls[lease] = status.ttl_s if status else 0
-                output.lines(format_entry(kv) for kv in batch)
-                exported += len(batch)
-                if not output.is_terminal:
+            async for lines in convert_while_reading(
+                (list(page) async for page in scan.pages()), format_page
+            ):
+                output.lines(lines)
+                exported += len(lines)
+                if lines and not output.is_terminal:
                     progress.bar("exporting", exported / counted.count)
         output.line(formats.LAST_LINE)
         if scan.has_hidden:

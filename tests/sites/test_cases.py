@@ -320,9 +320,9 @@ async def test_a_member_with_outdated_users_does_not_refuse_a_new_one(sites):
 @under(AckPolicy())
 async def test_serializable_pages_go_on_at_a_member_that_is_behind(sites, client):
     sites.one_way_s = 0.3
-    await asyncio.gather(client.put("a"), client.put("b"))
+    await asyncio.gather(*map(client.put, "abc"))  # the client reads one page ahead
     async with sites.client(["n1", "n3"]) as reader:
-        pages = reader.range_pages("a", "c", page_keys=1, serializable=True)
+        pages = reader.range_pages("a", "d", page_keys=1, serializable=True)
         await anext(pages)
         sites.kill("n1")
-        assert [kv.key async for page in pages for kv in page] == [b"b"]
+        assert [kv.key async for page in pages for kv in page] == [b"b", b"c"]

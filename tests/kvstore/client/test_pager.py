@@ -1,9 +1,11 @@
 """The pager's revisions and page sizes, with a range in memory."""
 
+import asyncio
+
 import pytest
 
-from kvstore.client import ClientError, Header, KeyValue, RangeResult
-from kvstore.client.pager import Pager
+from kvstore.client import ClientError, Header, KeyValue, RangeResult, Unavailable
+from kvstore.client.pager import Pager, convert_while_reading
 
 KVS = tuple(KeyValue(b"k%03d" % number, bytes(96), 1, 1, 1, 0) for number in range(100))
 
@@ -63,3 +65,24 @@ async def test_an_error_is_raised_once_the_page_cannot_usefully_shrink(code, pag
     with pytest.raises(ClientError, match="refused"):
         await scan(server, 1000, page_bytes=page_bytes)
     assert server.limits == limits
+
+
+async def test_a_page_is_converted_during_the_next_read_and_survives_its_failure():
+    events, is_converted = [], asyncio.Event()
+
+    async def pages():
+        yield 1
+        events.append("request")
+        await is_converted.wait()
+        events.append("failure")
+        raise Unavailable("no answer", code="UNAVAILABLE")
+
+    async def convert(page):
+        events.append("conversion")
+        is_converted.set()
+        return -page
+
+    converted = convert_while_reading(pages(), convert)
+    assert await anext(converted) == -1 and events == ["request", "conversion", "failure"]
+    with pytest.raises(Unavailable):
+        await anext(converted)

@@ -97,9 +97,8 @@ async def test_the_timeout_is_for_all_pages_together(client, monkeypatch):
         await client.range("k", "l", limit=1000, timeout_s=0.05)
 
 
-async def test_a_prefix_is_read_whole_and_in_order_despite_writes(client, shorten_pages, monkeypatch):
+async def test_a_prefix_is_read_whole_and_in_order_despite_writes(client, shorten_pages):
     whole = await client.range("k", "l")
-    monkeypatch.setattr("kvstore.client.ranges._CONVERT_BATCH_KEYS", 1)
     short_pages = shorten_pages(PutRequest(key=b"k10a"), DeleteRangeRequest(key=b"k11"))
     assert await client.get_prefix("k") == whole
     assert len(short_pages) > 3

@@ -106,11 +106,12 @@ async def delete(case: Case) -> None:
 
 async def pages(case: Case) -> None:
     client = await connected(case)
-    await client.put(f"{case.name}/2")
+    for number in 2, 3:  # the client reads one page ahead
+        await client.put(f"{case.name}/{number}")
     found = client.range_pages(*prefix_range(case.name), page_keys=1)
     await anext(found)
     await case.fault()
-    assert len([page async for page in found]) == 1
+    assert len([page async for page in found]) == 2
 
 
 async def watch(case: Case) -> None:
