@@ -67,6 +67,10 @@ LEVEL0_TABLES_MAX = 11
 each write by a millisecond."""
 _LEVEL0_TABLES_PROPERTY = b"leveldb.num-files-at-level0"
 _LISTED_TABLE = re.compile(rb"^ ([0-9]+):([0-9]+)\[", re.MULTILINE)
+_LISTED_LEVEL = re.compile(rb"^ +([0-9]) +([0-9]+) +([0-9]+) ", re.MULTILINE)
+"""A level's number, tables and MiB, in LevelDB's statistics."""
+_OVERLAP_BYTES = 10 * TABLE_BYTES
+"""LevelDB ends a table before it overlaps more than this of the next level."""
 _LEVEL0_POLL_S = 0.005
 _LEVEL0_WAIT_S_MAX = 30.0
 """After this long something is wrong with the disk, and the next write will report it."""
@@ -194,6 +198,19 @@ def compact_range(level_db: Engine, start: bytes, stop: bytes) -> bool:
 def level0_tables(level_db: Engine) -> int:
     """Return the number of level-0 tables: flushed, but not yet compacted."""
     return int(level_db.get_property(_LEVEL0_TABLES_PROPERTY) or 0)
+
+
+def merge_bytes(level_db: Engine) -> int:
+    """Estimate the most that a flush and the next compaction write before they remove a file.
+
+    That compaction may take all of levels 0 and 1, or a table of a deeper level with those that it overlaps.
+    A flush can put a whole memtable there, which shows as a level that is too large for its number of tables.
+    """
+    size_bytes = _OVERLAP_BYTES
+    for row in _LISTED_LEVEL.findall(level_db.get_property(b"leveldb.stats")):
+        level, tables, size_mib = map(int, row)
+        size_bytes += max((size_mib << 20) - (tables * TABLE_BYTES if level > 1 else 0), 0)
+    return level_db.unflushed_bytes + min(size_bytes, level_db.table_bytes())
 
 
 def table_sizes(level_db: Engine) -> dict[int, int]:

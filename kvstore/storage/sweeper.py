@@ -42,7 +42,7 @@ from kvstore.storage.collector import Collector
 from kvstore.storage.damage import Damage
 from kvstore.storage.deletion_backlog import DeletionBacklog, RemovedRange, touch
 from kvstore.storage.engine import Engine
-from kvstore.storage.leveldb import compact_range
+from kvstore.storage.leveldb import compact_range, merge_bytes
 from kvstore.storage.scrub import Scrub
 from kvstore.storage.sweep_pace import TURN_SLICES_MAX, SweepPace
 from kvstore.storage.usage import Usage
@@ -254,6 +254,7 @@ class Sweeper:
             table_bytes,
             collector.unscanned_bytes,
             min(self._compacted_bytes(), pending_bytes),
+            merge_bytes(db),
         )
 
     def _compacted_bytes(self) -> int:

@@ -40,6 +40,8 @@ class Usage(NamedTuple):
     """After startup, the size of the value files whose garbage is not known yet."""
     compacted_bytes: int = 0
     """A low estimate of the part of `pending_bytes` that is compacted history in the tables."""
+    merge_bytes: int = 0
+    """The free space that the next flush and LevelDB compaction may need."""
 
     @property
     def in_use_bytes(self) -> int:

@@ -119,7 +119,7 @@ class NodeConfig:
             member catches up from a snapshot, the limit is twice this value plus the snapshot's size.
         log_bytes_min: If nonzero, a lower retention limit that applies while all members are connected and
             none needs older entries. It is ignored if there is only one voter.
-        log_segment_bytes: The size of each log file, which is preallocated.
+        log_segment_bytes: The largest size of a log file. Files are preallocated, and grow with the log.
         high_water_interval_s: How often the log's length is recorded in a separate file, so that the loss of
             its tail is detected.
         log_stall_exit_s: The node stops if a log write hangs for this long. It always waits at least three

@@ -8,14 +8,18 @@ D8 a full disk, D9 a disk that hangs, D10 files that cannot be opened.
 from __future__ import annotations
 
 import asyncio
+import os
+import random
 import re
+import shutil
 from contextlib import suppress
 from functools import partial
+from itertools import batched
 from pathlib import Path
 
 import pytest
 
-from kvstore.client import Client, ClientError
+from kvstore.client import Client, ClientError, Put, Txn
 from quorumlog_cli.history.rpc import Rpc
 from tests.process.conftest import MakeCluster
 from tests.process.refusals import refusal
@@ -194,6 +198,35 @@ async def test_a_member_starts_on_a_disk_without_a_free_byte(make_cluster: MakeC
         await wait_until(partial(has_put, member.endpoint), "there is space again")
         async with Client([member.endpoint]) as client:
             assert (await client.get_prefix("", keys_only=True)).count == 201
+
+
+@pytest.mark.parametrize("keys", [1000, 100_000])
+async def test_a_small_ballast_lets_a_member_start_and_clean_up(make_cluster: MakeCluster, keys: int) -> None:
+    """D8, with the default settings: an ample disk is filled at once, while the member is down."""
+    cluster = make_cluster(size=1)
+    member = cluster.members[0]
+    async with Mount(cluster, member.data_dir, 4 << 30) as mount:
+        member.place = member.place._replace(prefix=mount.prefix)
+        await started(cluster)
+        async with Client([member.endpoint], timeout_s=60) as client:
+            for batch in batched(random.Random(1).sample(range(keys), keys), 100, strict=True):
+                await client.txn(Txn().then(*(Put(f"k{number}", os.urandom(256)) for number in batch)))
+
+        async def has_followed() -> bool:
+            return 600 * keys < size_of(mount.inside / "reserve") < 100 << 20
+
+        await wait_until(has_followed, "the ballast fits the state")
+        cluster.kill(0)
+        mount.remount(f"size={shutil.disk_usage(mount.inside).used}")
+        since = size_of(member.log_path)
+        cluster.start(0)
+        await cluster.wait_healthy([0])
+        async with Client([member.endpoint], timeout_s=60) as client:
+            assert len(await client.get_prefix("k")) == keys
+            await client.defragment(member.endpoint)
+            await client.compact((await client.delete_prefix("k")).header.revision, physical=True)
+            await client.defragment(member.endpoint)
+        assert not re.search("No space left|only serves reads", member.log_path.read_text()[since:])
 
 
 async def only_reads(endpoint: str) -> bool:

@@ -94,3 +94,32 @@ def test_without_fallocate_the_file_is_written(disk: Disk, monkeypatch: pytest.M
     monkeypatch.setattr(disk_reserve, "_WRITE_BYTES_MAX", HELD // 3 + 1)
     assert held_after(disk, DiskReserve(str(disk.path), RESERVE), 3 * RESERVE) == HELD
     assert (disk.path / disk_reserve.FILE_NAME).stat().st_blocks * 512 >= HELD, "it is not sparse"
+
+
+MIB = 1 << 20
+DEFAULT = 384 * MIB
+
+
+def held_mib(disk: Disk, reserve: DiskReserve, merge_mib: int, free_bytes: int = 100 * DEFAULT) -> int:
+    reserve.expect_merge(merge_mib * MIB)
+    return held_after(disk, reserve, free_bytes) // MIB
+
+
+def test_it_grows_with_the_need_at_once_and_shrinks_when_writes_stop(disk: Disk) -> None:
+    reserve = DiskReserve(str(disk.path), DEFAULT)
+    held = [held_mib(disk, reserve, merge_mib) for merge_mib in (0, 30, 500, 20, 21, 21)]
+    assert held == [8, 40, 128, 128, 128, 32]
+
+
+def test_it_has_its_full_size_long_before_the_disk_is_full(disk: Disk) -> None:
+    reserve = DiskReserve(str(disk.path), DEFAULT)
+    assert [held_mib(disk, reserve, 0, 4 * DEFAULT) for _ in range(3)] == [128] * 3
+
+
+def test_a_small_ballast_suffices_for_the_next_start(disk: Disk) -> None:
+    disk.free_bytes = held_mib(disk, DiskReserve(str(disk.path), DEFAULT), 30) * MIB
+    reserve = DiskReserve(str(disk.path), DEFAULT)
+    reserve.open()
+    assert not disk.held() and reserve.has_space_for_start()
+    disk.free_bytes -= 1
+    assert not reserve.has_space_for_start()

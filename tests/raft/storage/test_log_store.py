@@ -18,6 +18,7 @@ from raft.storage.segment import segment_path
 from tests.support.raft.logs import (
     DIRECTORY,
     IDENTITY,
+    files,
     image,
     make_append,
     make_entries,
@@ -357,3 +358,19 @@ def test_options_are_checked():
     with pytest.raises(ConfigError) as caught:
         LogOptions(segment_bytes=1, record_bytes_target=0, prepare_bytes=0)
     assert len(caught.value.faults) == 3
+
+
+def test_segments_begin_small_and_grow_with_the_log(disk, monkeypatch):
+    monkeypatch.setattr("raft.storage.log_store.MIB", 1024)
+    monkeypatch.setattr("raft.storage.log_store.SMALL_SEGMENT_BYTES", 8 * 1024)
+    options = LogOptions(segment_bytes=32 * 1024, record_bytes_target=1024, prepare_bytes=1024)
+    log = open_log(disk, options)
+    for index in range(1, 500):
+        write(log, make_append(make_entries(index, 1, size=900)))
+        log.prepare_segment()
+        sizes = [len(content) for name, content in sorted(files(disk).items()) if ".segment" in name]
+        assert sum(sizes) <= 1.4 * sum(span.bytes for span in log.segments()) + 2 * 8 * 1024
+        if index % 100 == 0:
+            log.close()
+            log = open_log(disk, options)
+    assert sizes[0] == 8 * 1024 and max(sizes) == 32 * 1024 and log.last_index == 499
