@@ -21,7 +21,7 @@ _EXEMPT_PATHS: Final = frozenset(
     (
         "/api/dtmsvr/newGid",  # stores nothing
         *("/v1/workflows/journals", "/v1/workflows/last_restore", "/v1/unknown_ids"),  # likewise
-        *(f"/v1/workflows/{name}" for name in ("poll", "await", "leave")),  # these return only hints
+        *(f"/v1/workflows/{name}" for name in ("poll", "await", "leave")),  # hints; see `outcomes`
         JSON_RPC,  # waits at the barrier itself, since it reports errors in the body
     )
 )

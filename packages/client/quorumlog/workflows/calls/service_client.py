@@ -4,13 +4,15 @@
 
 `Results` uses long polls to wait for workflows that run elsewhere. A poll covers only the workflows that were
 awaited when it was sent, so a newly awaited workflow must wait for the next poll. To keep that delay short,
-workflows are polled with a short timeout at first and with a long timeout later.
+workflows are polled with a short timeout at first and with a long timeout later. The early polls also return
+outcomes, which saves a request. Later the caller repeats its request, since after a restore the id may belong
+to another workflow.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextvars import Context
 from functools import partial
 from itertools import islice
@@ -367,7 +369,7 @@ class Results:
         while watched:
             gids = rotate_batch(watched)
             has_more = len(watched) > len(gids)
-            ended = await self._poll(gids, 0 if has_more else poll_s)
+            ended = await self._poll(gids, 0 if has_more else poll_s, is_recent=poll_s == RECENT_POLL_S)
             # Back off if the poll reported only workflows that now run here or are no longer watched.
             all_local = bool(ended) and all(gid not in watched or self._runs_here(gid) for gid in ended)
             self._wake_all(ended)
@@ -376,22 +378,22 @@ class Results:
                     self._watch(POLL_S, gid, watched.pop(gid))
             await asyncio.sleep(RECENT_POLL_S if has_more or all_local else POLL_INTERVAL_S)
 
-    async def _poll(self, gids: list[str], wait_s: float) -> Sequence[str]:
-        """Return the workflows whose status should be queried."""
+    async def _poll(self, gids: list[str], wait_s: float, *, is_recent: bool) -> Mapping[str, Answer | None]:
+        """Return the workflows that may have ended, each with its outcome, or None to query its status."""
+        request = {"awaited": gids, "wait_ms": round(wait_s * 1000), "outcomes": is_recent}
         try:
-            answer = await self._connection.request(
-                "await", {"awaited": gids, "wait_ms": round(wait_s * 1000)}
-            )
+            answer = await self._connection.request("await", request)
         except TransactionError as error:  # callers wait out an outage, but are notified of a rejection
             await asyncio.sleep(POLL_S)
-            return gids if isinstance(error, Rejected) else ()
-        ended: list[str] = answer["ended"]
-        return ended
+            return dict.fromkeys(gids if isinstance(error, Rejected) else ())
+        return {gid: answer.get("outcomes", {}).get(gid) for gid in answer["ended"]}
 
-    def _wake_all(self, ended: Sequence[str]) -> None:
-        for gid in ended:
+    def _wake_all(self, ended: Mapping[str, Answer | None]) -> None:
+        recent_s = asyncio.get_running_loop().time() - RECENT_S
+        for gid, outcome in ended.items():
             if not self._runs_here(gid):
-                self.wake(gid, None)
+                is_recent = self._watched[RECENT_POLL_S].get(gid, -inf) >= recent_s
+                self.wake(gid, Ended.of(outcome) if outcome and is_recent else None)
             for watched in self._watched.values():
                 watched.pop(gid, None)
 
