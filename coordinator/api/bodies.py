@@ -29,12 +29,12 @@ from quorumlog._protocol.commands import read_tags
 from quorumlog._protocol.grpc_calls import method_of
 from quorumlog._protocol.headers import check_headers
 from quorumlog._protocol.limits import REQUEST_BYTES_MAX as REQUEST_BYTES_MAX
+from quorumlog._protocol.limits import URL_CHARACTERS_MAX as URL_CHARACTERS_MAX
 from quorumlog._protocol.payload_digests import calls_of_steps, read_digests
 from quorumlog._protocol.payloads import Payload, read_payload, write_payload
 from quorumlog._text.words import plain
 
 STEPS_MAX: Final = 1_000
-URL_CHARACTERS_MAX: Final = 2_048
 HEADERS_MAX: Final = 64
 REQUEST_TIMEOUT_S_MAX: Final = 3_600
 """Bounded because a new executor waits for the request timeout before retrying a call with an unknown

@@ -1,7 +1,7 @@
 """Admission control for calls to participants: a slow or failing participant must not delay the others.
 
 A call needs a slot at three levels: this process, the address, and the route (`target.py`). Every address and
-every route has a circuit breaker and a concurrency limit (`circuit_breaker.py`).
+every route has a circuit breaker and a concurrency limit (`quorumlog._protocol.circuit_breaker`).
 A failure to connect counts against the address. A timeout or a bad response counts against the route.
 
 The levels act as bulkheads, so that a slow route or address leaves capacity for the others. A route may start
@@ -28,18 +28,13 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
-from coordinator.participants.circuit_breaker import (
-    FAILURE_EXPIRY_S,
-    INITIAL_LIMIT,
-    CircuitBreaker,
-    Clocks,
-    ConcurrencyLimit,
-)
 from coordinator.participants.connections import calls_max
 from coordinator.participants.protocol import Answer
+from coordinator.participants.reported_breaker import FAILURE_EXPIRY_S, Clocks, ReportedBreaker
 from coordinator.participants.reports import Participant
 from coordinator.participants.target import address_and_route, address_of
 from coordinator.transaction import Result
+from quorumlog._protocol.circuit_breaker import INITIAL_LIMIT, ConcurrencyLimit
 
 THROTTLE_INTERVAL_S: Final = 0.01
 LOOP_LAG_S_MAX: Final = 0.0003
@@ -105,7 +100,7 @@ class Throttle:
 class _Address:
     def __init__(self, clocks: Clocks) -> None:
         self.limit = ConcurrencyLimit(CONCURRENT_CALLS_MAX, CONCURRENT_CALLS_MAX)
-        self.breaker = CircuitBreaker(clocks, self.limit)
+        self.breaker = ReportedBreaker(clocks, self.limit)
         self.routes: dict[str, _Route] = {}
 
 
@@ -114,7 +109,7 @@ class _Route:
         self.name = name
         self.address = address
         self.limit = ConcurrencyLimit(INITIAL_LIMIT, CONCURRENT_CALLS_MAX // 2)
-        self.breaker = CircuitBreaker(clocks, self.limit)
+        self.breaker = ReportedBreaker(clocks, self.limit)
         self.queue: dict[str, None] = {}
         """The waiting transactions, in order of arrival."""
         self.decisions: dict[str, None] = {}

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 from urllib.parse import quote, unquote, urlsplit
 
 from quorumlog._protocol import grpc_calls
+from quorumlog._protocol.circuit_breaker import without_ids
 
 type Address = IPv4Address | IPv6Address
 
@@ -42,9 +43,6 @@ NOT_A_URL: Final = (
     " TARGET/SERVICE/METHOD, where TARGET is [grpcs://]HOST:PORT, dns:///HOST:PORT, direct:///HOST:PORT,...,"
     " etcd://HOSTS/KEY, etcd:///HOSTS?key=KEY or discovery:///NAME"
 )
-
-_ID: Final = re.compile(r"(?<=/)([0-9]+|(?=[^/]*[0-9][^/]*[0-9])[^/]{8,})(?=/|$)")
-"""A path segment that looks like an id: a number, or at least eight characters with two digits or more."""
 
 
 class Origin(NamedTuple):
@@ -207,4 +205,4 @@ def address_and_route(url: str) -> tuple[str, str]:
         return "", ""
     if target.is_grpc:  # the name of a method has no ids
         return target.server, target.url
-    return target.server, target.server + _ID.sub("*", urlsplit(target.url).path)
+    return target.server, target.server + without_ids(urlsplit(target.url).path)

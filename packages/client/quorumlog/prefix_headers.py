@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Final
 from urllib.parse import unquote
 
-from ._protocol.headers import check_headers
+from ._protocol.headers import check_headers, size_problem
 from .http import split_url
 
 type Headers = Mapping[str, Mapping[str, str]]
@@ -55,6 +55,8 @@ def _validate(prefix: str, fields: Mapping[str, str]) -> None:
     if "?" in prefix or "#" in prefix:
         raise ValueError("it must not have a query or a fragment")
     check_headers(fields, "its headers")
+    if problem := size_problem(fields, "its headers"):
+        raise ValueError(problem)
 
 
 def _normalized(url: str) -> str:

@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from coordinator.errors import Unavailable
-from coordinator.participants.circuit_breaker import INITIAL_LIMIT
 from coordinator.storage import encoding, keys
 from coordinator.transaction import Status
+from quorumlog._protocol.circuit_breaker import INITIAL_LIMIT
 from tests.support.coordinator.world import World, saga, tcc, tcc_branch, virtually
 
 

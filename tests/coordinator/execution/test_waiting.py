@@ -9,9 +9,9 @@ from dataclasses import replace
 import pytest
 
 from coordinator.execution import executor
-from coordinator.participants.circuit_breaker import INITIAL_LIMIT
 from coordinator.storage.kv import Write
 from coordinator.transaction import Result, Status
+from quorumlog._protocol.circuit_breaker import INITIAL_LIMIT
 from tests.support.coordinator.world import Node, World, message, saga, saga_at, virtually
 
 

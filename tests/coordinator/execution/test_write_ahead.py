@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from coordinator.participants.circuit_breaker import INITIAL_LIMIT
 from coordinator.participants.protocol import Answer
 from coordinator.storage import encoding, keys
 from coordinator.storage.kv import KVUnavailable, Write
 from coordinator.transaction import Branch, Result, Status
+from quorumlog._protocol.circuit_breaker import INITIAL_LIMIT
 from tests.support.coordinator.world import World, message, saga, virtually
 
 

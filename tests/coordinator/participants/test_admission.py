@@ -14,9 +14,9 @@ from coordinator.participants.admission import (
     THROTTLE_INTERVAL_S,
     Admission,
 )
-from coordinator.participants.circuit_breaker import INITIAL_BACKOFF_S, INITIAL_LIMIT
 from coordinator.participants.protocol import Answer
 from coordinator.transaction import Result
+from quorumlog._protocol.circuit_breaker import INITIAL_BACKOFF_S, INITIAL_LIMIT
 from tests.support.clock import Clock
 from tests.support.virtual_loop import run_virtually, virtually
 

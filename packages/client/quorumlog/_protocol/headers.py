@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 HEADERS_BYTES_MAX: Final = 16 << 10
-"""The maximum total size of a new transaction's headers, which is the default limit of gRPC and Node.js."""
+"""The maximum total size of the headers for one call, which is the default limit of gRPC and Node.js."""
 
 _NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _VALUE: Final = re.compile(r"[^\x00-\x08\x0a-\x1f\x7f\ud800-\udfff]*")
@@ -53,10 +53,10 @@ def check_headers(headers: Mapping[Any, Any], what: str = "branch_headers") -> N
             raise ValueError(f"the {name} header contains a line break or another control character")
 
 
-def size_problem(headers: Mapping[str, str]) -> str:
-    """Return an error message if `branch_headers` are too large, or "". Stored transactions are exempt."""
+def size_problem(headers: Mapping[str, str], what: str = "branch_headers") -> str:
+    """Return an error message if headers are too large, or "". Stored transactions are exempt."""
     size = sum(len(name) + len(value.encode()) for name, value in headers.items())
-    return f"branch_headers: {size} bytes exceeds {HEADERS_BYTES_MAX}" if size > HEADERS_BYTES_MAX else ""
+    return f"{what}: {size} bytes exceeds {HEADERS_BYTES_MAX}" if size > HEADERS_BYTES_MAX else ""
 
 
 def merged(defaults: Mapping[str, str], headers: Mapping[str, str]) -> dict[str, str]:

@@ -24,6 +24,7 @@ LIMIT_MAX: Final = 1_000
 """The maximum concurrency or rate limit. Each start writes the list of workflows counted against it."""
 TIME_MAX: Final = 10**14
 
+URL_CHARACTERS_MAX: Final = 2_048
 GID_CHARACTERS_MAX: Final = 128
 NAME_CHARACTERS_MAX: Final = 64
 """Applies to the names of services, workers, functions and schedules."""

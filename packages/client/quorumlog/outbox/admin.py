@@ -12,7 +12,7 @@ from ..databases import AsyncSource, Database, Source, transact, use
 from ..databases.statements import sql_list
 from .metadata import Metadata, partition_prefix
 from .names import UNREADABLE_URL, consumer_of
-from .table import KEEP_S, display_url, insert, now_ms, run_transaction
+from .table import KEEP_S, RETRY_NOW, display_url, insert, now_ms, run_transaction
 
 STUCK_MAX: Final = 100
 """The maximum number of stuck messages in one status report."""
@@ -186,7 +186,7 @@ def retry(connection: Source, message_id: str, *, dropped: bool = False) -> bool
             await _reopen(database, message_id)
         await database.execute(
             "UPDATE quorumlog_outbox SET due_unix_ms = ? WHERE id = ? AND is_open = 1 AND lease = ''",
-            now_ms(),
+            RETRY_NOW,
             message_id,
         )
         return await _is_open(database, message_id)

@@ -7,6 +7,7 @@ import re
 from typing import Any, Final
 from urllib.parse import unquote
 
+from .._protocol.limits import URL_CHARACTERS_MAX
 from ..http import split_url
 from ..transactions import Message as Transaction
 
@@ -33,6 +34,8 @@ EXCHANGE: Final = re.compile(r"[a-zA-Z0-9_.:@#,/+ -]{0,127}")
 def check_url(url: str) -> None:
     """Raise ValueError unless a relay can deliver to this URL."""
     scheme, _, name = url.partition("://")
+    if len(url) > URL_CHARACTERS_MAX:
+        raise ValueError(f"a URL is limited to {URL_CHARACTERS_MAX} characters: put data into the payload")
     if scheme not in BROKERS:
         _ = split_url(url).port  # raises if it is not a number
     elif not name or not name.isprintable() or " " in name:

@@ -15,6 +15,8 @@ PARTITION_PREFIX: Final = f"{_MARK}partition="
 """How the column starts if it has a partition. Queries rely on `partition` and `keyless` coming first."""
 PARTITION_CHARACTERS_MAX: Final = 48
 """The length of a column prefix that is sure to contain the whole partition name."""
+REVERSIBLE_PATTERN: Final = f"%{_MARK}%reversible=1%"
+"""A pattern for SQL's LIKE that matches the column if `reversible` is set."""
 
 
 class Metadata(NamedTuple):

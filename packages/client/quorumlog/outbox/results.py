@@ -37,13 +37,15 @@ class AttemptResult(NamedTuple):
     """Whether a broker rejected the message as too large, which shows that the broker is working."""
     is_outage: bool = False
     """Whether any other message would also have failed, so none should overtake this one."""
+    is_down: bool = False
+    """Whether the destination seems to be unavailable, so that the retries of other messages should wait."""
 
 
 SUCCESS: Final = AttemptResult(ResultKind.SUCCEEDED)
 
 
-def failed(reason: str, *, was_sent: bool = True) -> AttemptResult:
-    return AttemptResult(ResultKind.FAILED, reason, was_sent)
+def failed(reason: str, *, was_sent: bool = True, is_down: bool = False) -> AttemptResult:
+    return AttemptResult(ResultKind.FAILED, reason, was_sent, is_down=is_down)
 
 
 def deferred(reason: str) -> AttemptResult:

@@ -43,6 +43,9 @@ REVERSIBLE_BRANCH: Final = ("00", "msg")
 
 REASON_CHARACTERS_MAX: Final = 300
 
+RETRY_NOW: Final = -1
+"""The due time of a message that an operator has retried. No circuit breaker holds it back."""
+
 IN_KEY_ORDER: Final = "ORDER BY is_open, message_key, number"
 """Lists every column of the index, since MySQL would otherwise sort."""
 

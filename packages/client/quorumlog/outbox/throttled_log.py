@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Hashable
-from typing import Final
 
 from .._protocol.redaction import redact
+from ..throttle import Throttle
 from .table import printable
-
-INTERVAL_S: Final = 60.0
-_SUBJECTS_MAX: Final = 100
-"""The maximum number of subjects logged per interval."""
 
 logger = logging.getLogger("quorumlog.outbox")
 
@@ -23,12 +18,8 @@ def first_line(error: Exception) -> str:
     return printable(f"{type(error).__name__}: {text}")
 
 
-class ThrottledLog:
+class ThrottledLog(Throttle):
     """Logs at most one warning a minute about each subject."""
-
-    def __init__(self) -> None:
-        self._subjects: set[Hashable] = set()
-        self._until = 0.0
 
     def warn(
         self,
@@ -38,8 +29,5 @@ class ThrottledLog:
         level: int = logging.WARNING,
         error: BaseException | None = None,
     ) -> None:
-        if (now := time.monotonic()) >= self._until:
-            self._subjects, self._until = set(), now + INTERVAL_S
-        if subject not in self._subjects and len(self._subjects) < _SUBJECTS_MAX:
-            self._subjects.add(subject)
+        if self.is_new(subject):
             logger.log(level, text, *map(printable, values), exc_info=error)

@@ -78,7 +78,7 @@ class WorkflowRequests(Transport):
         try:
             reply = await self._nodes.call_native_api(path, message.payload, trace=message.trace)
         except TransactionError as error:
-            return failed(f"{message.url}: {error}")
+            return failed(f"{message.url}: {error}", is_down=True)
         if reply.status == 409 and error_message(reply) == holds.UNKNOWN_RESTORE:
             self._has_new_restore.set()
             return deferred("")

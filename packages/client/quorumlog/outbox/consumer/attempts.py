@@ -137,7 +137,7 @@ class Series:
         try:
             result: AttemptResult = await use(self._attempt)
         except Exception as error:  # connecting failed
-            return self._function.failure(error, ResultKind.DEFERRED)._replace(is_outage=True)
+            return self._function.failure(error, ResultKind.DEFERRED)._replace(is_outage=True, is_down=True)
         return result
 
     async def _attempt(self, database: Database) -> AttemptResult:
@@ -161,7 +161,8 @@ class Series:
         if self._was_called and not is_database_fault and not isinstance(error, InvalidUsage):
             return self._function.failure(error, ResultKind.FAILED)
         result = self._function.failure(error, ResultKind.DEFERRED)
-        return result._replace(is_outage=is_database_fault and not self._was_called)
+        is_outage = is_database_fault and not self._was_called
+        return result._replace(is_outage=is_outage, is_down=is_outage)
 
     def _call(self, message: Message, handle: Any) -> Awaitable[None] | None:
         self._was_called = True

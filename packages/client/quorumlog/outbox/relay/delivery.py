@@ -17,6 +17,7 @@ from ..._protocol.trace_context import with_trace
 from ...http import HttpClient, Reply
 from ...io import LoopIo
 from ...nodes import error_message
+from ...outages import DOWN_STATUSES
 from ...prefix_headers import Headers, PrefixHeaders
 from ...tracing import resume_trace
 from ..brokers import Brokers
@@ -156,15 +157,16 @@ class HttpCalls(Transport):
             return SUCCESS
         status = f"HTTP {reply.status}: " if reply.status else ""
         detail = UNCLEAR_ADVICE if reply.verdict == UNCLEAR else error_message(reply)
-        is_outage = not reply.was_sent
+        is_outage, is_down = not reply.was_sent, reply.status in DOWN_STATUSES
         if reply.status == 503 and detail.startswith(DATABASE_FAILURE):
             # For a failure during the work, only a second attempt distinguishes an outage from a bad message.
             kind, is_outage = ResultKind.DEFERRED, message.is_new or detail.startswith(DATABASE_OUTAGE)
+            is_down = is_outage
         elif reply.status in _NO_ANSWER and _needs_participant_to_give_up(message, reply):
             kind = ResultKind.UNANSWERED
         text = redact(detail, secrets_of(self._credentials.headers_for(url), [url]))
         reason, is_outage = f"{redact_url(url)}: {status}{text}", is_outage and message.state == WAITING
-        return AttemptResult(kind, reason, reply.was_sent, refusal=text, is_outage=is_outage)
+        return AttemptResult(kind, reason, reply.was_sent, refusal=text, is_outage=is_outage, is_down=is_down)
 
 
 def _needs_participant_to_give_up(message: Message, reply: Reply) -> bool:

@@ -35,7 +35,7 @@ WAITING_PER_DELIVERY: Final = 128
 ENDPOINTS_MAX: Final = 16
 """With more endpoints than this on a host, the last segment of a path is probably also an id."""
 
-_ID: Final = re.compile(r"[^/]*\d[^/]*")
+_ID: Final = re.compile(r"(?<![^/])[^/\d]*\d[^/]*")
 
 type Route = tuple[str, ...]
 """The path from the root of the tree to a branch."""
@@ -52,6 +52,8 @@ class Candidate(NamedTuple):
     """The shares of a slot that its delivery takes."""
     is_interrupted: bool = False
     """Whether a consumer's lease on it has expired without a result."""
+    failures: int = 0
+    """How often it has failed, for `outages.py`. It is 0 if the message must not be held back."""
 
 
 class _Branch:

@@ -72,7 +72,8 @@ class Relay:
     `timeout_s`. A dedicated program calls `serve` instead. Any number of relays may share a table, inside the
     service or in separate processes.
 
-    A failed delivery is retried with exponential backoff, from one or two seconds up to five minutes.
+    A failed delivery is retried with exponential backoff, from one or two seconds up to five minutes. While
+    a destination is down, a single message probes it at least every 30 seconds, and the other retries wait.
     """
 
     def __init__(
@@ -214,7 +215,7 @@ class Relay:
             await asyncio.wait([resending], timeout=STOP_MARGIN_S)  # it may be closing a connection
 
     async def _work(self, delivery: Delivery, thread: DaemonThread, stopping: asyncio.Task[Any]) -> None:
-        poller = Poller(self._timeout_s, self._poll_s, self._keep_s, self._receiver)
+        poller = Poller(self._timeout_s, self._poll_s, self._keep_s, self._receiver, holds_retries=True)
         running: list[asyncio.Task[Attempted]] = []
         try:
             while True:

@@ -22,7 +22,7 @@ import json
 import secrets
 import time
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from heapq import nsmallest
 from itertools import takewhile
 from typing import Final, NamedTuple
@@ -34,7 +34,7 @@ from ...databases.statements import sql_list
 from ..metadata import PARTITION_PREFIX, Metadata, has_prefix, partition_prefix
 from ..names import UNREADABLE_URL, partition_name
 from ..results import AttemptResult, ResultKind
-from ..table import FINAL_STATES, MESSAGE_COLUMNS, Message, now_ms, oldest_of_key, payload_bytes
+from ..table import FINAL_STATES, MESSAGE_COLUMNS, RETRY_NOW, Message, now_ms, oldest_of_key, payload_bytes
 from . import leases
 from .fairness import SHARE_BYTES, URL_SHARES, Candidate
 from .scanner import INTERRUPTED, PAGE_ROWS
@@ -78,7 +78,9 @@ class Run(NamedTuple):
 class Partitions:
     """One process's view of the partitions of a consumer and source. Calls must not overlap."""
 
-    def __init__(self, url: str, lease_s: float) -> None:
+    def __init__(self, url: str, lease_s: float, is_down: Callable[[], bool]) -> None:
+        """`is_down` returns whether retries must wait for the consumer's circuit breaker."""
+        self._is_down = is_down
         self._url = url
         self._lease_s = lease_s
         self._due: OrderedDict[str, set[int]] = OrderedDict()
@@ -174,7 +176,7 @@ class Partitions:
             # `stop` is blocked by a skipped row. In a large table the scanner may be slow to find that row.
             chosen = (await rows.plan(stop.oldest_of_key, count, retried=stop.oldest_of_key)).chosen
         if chosen and chosen[0].has_reason:
-            if not may_retry:
+            if not may_retry or (self._is_down() and chosen[0].due_unix_ms != RETRY_NOW):
                 return Run(partition, stored)
             chosen = chosen if current else chosen[:1]  # a failing message will probably fail again
         if chosen:

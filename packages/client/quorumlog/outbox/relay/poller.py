@@ -26,6 +26,7 @@ from ..table import Message, to_ascii
 from ..throttled_log import ThrottledLog
 from . import leases
 from .fairness import SHARE_BYTES, SLOT, Candidate, FairQueue
+from .outages import Outages
 from .partitions import Partitions, Run
 from .scanner import Receiver, Scanner
 
@@ -41,16 +42,28 @@ class Poller:
     """The state that one relay keeps between its polls. Only one call may run at a time."""
 
     def __init__(
-        self, timeout_s: float, poll_s: float, keep_s: float, receiver: Receiver | None = None
+        self,
+        timeout_s: float,
+        poll_s: float,
+        keep_s: float,
+        receiver: Receiver | None = None,
+        *,
+        holds_retries: bool = False,
     ) -> None:
+        """With `holds_retries`, a destination that is down gets only probes."""
+        self._outages, self._holds_retries = Outages(), holds_retries
+        self._urls: dict[int, str] = {}
+        """The stored URL of each claimed message. A consumer delivers it to another."""
         self._lease_s = timeout_s + LEASE_MARGIN_S
         self._poll_s = poll_s
         self._keep_s = keep_s
         receiver = receiver or Receiver()
         self._queue = FairQueue(receiver.min_cost)
         self._is_free = receiver.is_free
-        self._partitions = Partitions(receiver.url, self._lease_s)
-        self._scanner = Scanner(self._queue, poll_s, receiver, self._partitions.offer)
+        self._partitions = Partitions(
+            receiver.url, self._lease_s, partial(self._outages.holds, receiver.url, 1)
+        )
+        self._scanner = Scanner(self._queue, poll_s, receiver, self._partitions.offer, self._outages.holds)
         self._results: list[tuple[Message, AttemptResult]] = []
         """The unrecorded results. Nothing is claimed until they are recorded, so the list is bounded."""
         self._reserved: list[Candidate] = []
@@ -76,6 +89,11 @@ class Poller:
         """Free a message's slot, and keep the results of its delivery for the next poll to record."""
         if not self._partitions.finish(message, results):
             self._queue.release(message.number)
+        url = self._urls.pop(message.number, message.url)
+        if not self._holds_retries:
+            self._outages.release(message.number)
+        elif self._outages.finish(message, url, results):
+            self._scanner.rescan()
         self._results += zip((message, *message.successors), results, strict=False)
 
     async def poll(self, database: Database, *, claims: bool, new_ids: Sequence[str] = ()) -> list[Message]:
@@ -98,12 +116,18 @@ class Poller:
                 self._queue.charge(candidate.number, count * candidate.cost)
         for candidate in lost:
             self._queue.release(candidate.number)
+            self._outages.release(candidate.number)
             self._scanner.ignore(candidate, self._lease_s)
         self._results, self._reserved, self._may_claim_more = [], [], bool(lost or run.has_more)
         if self._partitions.has_finished_fresh_run and run.first is None:
             self._scanner.expect_more()
         self._partitions.committed(run)
-        return [*claimed, run.first] if run.first else claimed
+        if run.first:
+            claimed = [*claimed, run.first]
+            if not run.first.is_new:
+                self._outages.begin_retry(run.first.number, run.first.url)
+        self._urls |= {message.number: message.url for message in claimed}
+        return claimed
 
     async def _poll_atomically(self, database: Database, *, claims: bool) -> tuple[list[Message], Run]:
         await self._partitions.release(database)
@@ -163,7 +187,12 @@ class Poller:
         await self._scanner.find_oldest(database, "number", list(unfinished_keys.values()))
         await self._scanner.find_oldest(database, "id", self._new_ids)
         await self._scanner.scan(database)
-        self._reserved += self._queue.take()
+        while taken := self._queue.take():
+            for candidate in taken:
+                if self._outages.admit(candidate):
+                    self._reserved.append(candidate)
+                else:
+                    self._queue.release(candidate.number)
 
     async def _record(
         self, database: Database, results: list[tuple[Message, AttemptResult]], *, escapes: bool

@@ -28,9 +28,9 @@ from typing import Final, NamedTuple
 
 from ...databases import Database
 from ...databases.statements import markers, sql_list
-from ..metadata import PARTITION_CHARACTERS_MAX, parse_partition
+from ..metadata import PARTITION_CHARACTERS_MAX, REVERSIBLE_PATTERN, parse_partition
 from ..names import CONSUMER_SCHEME, UNREADABLE_URL, consumer_of, consumer_url
-from ..table import IN_KEY_ORDER, REVERSING, now_ms, oldest_of_key, payload_bytes
+from ..table import IN_KEY_ORDER, RETRY_NOW, REVERSING, WAITING, now_ms, oldest_of_key, payload_bytes
 from ..throttled_log import ThrottledLog
 from .fairness import DELIVERIES_MAX, SHARE_BYTES, SLOT, Candidate, FairQueue, Route
 
@@ -66,6 +66,9 @@ class _Row(NamedTuple):
     """How many attempts in a row left no result, up to two. Counted only for received messages."""
     size: int
     """The payload size, or 0 for HTTP."""
+    failures: int
+    may_be_held: bool
+    """False for a check-back or a reversal, and while failures count towards giving the message up."""
 
     @property
     def is_suspect(self) -> bool:
@@ -97,9 +100,16 @@ class Receiver(NamedTuple):
 
 class Scanner:
     def __init__(
-        self, queue: FairQueue, poll_s: float, receiver: Receiver, offer: Callable[[str, int], None]
+        self,
+        queue: FairQueue,
+        poll_s: float,
+        receiver: Receiver,
+        offer: Callable[[str, int], None],
+        is_held: Callable[[str, int], bool],
     ) -> None:
-        """Create a scanner. `offer` receives the partition and number of each partition-ordered message."""
+        """Create a scanner. `offer` receives the partition and number of each partition-ordered message.
+        `is_held` is `Outages.holds`."""
+        self._is_held = is_held
         self._queue = queue
         self._offer_in_partition = offer
         self._receiver = receiver
@@ -130,6 +140,10 @@ class Scanner:
     def expect_more(self) -> None:
         """Scan more often for a while, since a new message arrived."""
         self._last_new_at = time.monotonic()
+
+    def rescan(self) -> None:
+        """Read every row once more without pauses, since messages that were held back may now start."""
+        self._expedite(None)
 
     def ignore(self, candidate: Candidate, seconds: float) -> None:
         """Ignore an unclaimable row for `seconds`, or until its due time changes."""
@@ -191,6 +205,10 @@ class Scanner:
             " ORDER BY due_unix_ms DESC LIMIT ?",
             *(now_ms(), PAGE_ROWS),
         )
+        newest += await database.select(
+            "SELECT number, due_unix_ms FROM quorumlog_outbox WHERE is_open = 1 AND due_unix_ms = ? LIMIT ?",
+            *(RETRY_NOW, PAGE_ROWS),
+        )
         rows = await self._read_unless_queued(database, [row[0] for row in newest if row not in self._newest])
         self._offer(row for row in rows if not row.has_key)
         with_keys = [row.number for row in _first_of_each_key(rows) if row.has_key]
@@ -212,9 +230,10 @@ class Scanner:
             if url == self._own_url and self._receiver.orders_partitions and not row.retries_reversal:
                 self._offer_in_partition(parse_partition(_from_hex(row.metadata)), row.number)
             elif self._may_deliver(consumer, url):
-                self._queue.put(_candidate(row, url))
+                if not self._is_held(url, (candidate := _candidate(row, url)).failures):
+                    self._queue.put(candidate)
                 self._last_new_at = self._last_new_at if row.is_retry else now
-            elif now_unix_ms - row.due_unix_ms > UNCLAIMED_WARNING_MS:
+            elif row.due_unix_ms != RETRY_NOW and now_unix_ms - row.due_unix_ms > UNCLAIMED_WARNING_MS:
                 text = "messages are waiting for a process to run consumer %s on their topic or queue"
                 self._log.warn(consumer, text, consumer)
 
@@ -234,7 +253,9 @@ def _candidate(row: _Row, url: str) -> Candidate:
         cost = SLOT
     else:
         cost = min(row.size // SHARE_BYTES + 1, SLOT)
-    return Candidate(row.number, row.due_unix_ms, url, is_retry, cost, is_interrupted)
+    may_be_held = row.is_retry and row.may_be_held and not is_interrupted and row.due_unix_ms != RETRY_NOW
+    failures = max(row.failures, 1) if may_be_held else 0
+    return Candidate(row.number, row.due_unix_ms, url, is_retry, cost, is_interrupted, failures)
 
 
 async def _read(database: Database, condition: str, *values: int) -> list[_Row]:
@@ -246,8 +267,11 @@ async def _read(database: Database, condition: str, *values: int) -> list[_Row]:
         f" state = '{REVERSING}' AND failures > 0 AS retries_reversal,"
         f" CASE WHEN lease = '' OR SUBSTR(url, 1, {len(CONSUMER_SCHEME)}) <> '{CONSUMER_SCHEME}' THEN 0"
         f" WHEN reason = '{INTERRUPTED}' THEN 2 ELSE 1 END AS interruptions,"
-        f" CASE WHEN SUBSTR(url, 1, 4) = 'http' THEN 0 ELSE {payload_bytes(database)} END AS size"
+        f" CASE WHEN SUBSTR(url, 1, 4) = 'http' THEN 0 ELSE {payload_bytes(database)} END AS size,"
+        f" failures, state = '{WAITING}' AND (failures = 0 OR reverse_url = '' AND check_back NOT LIKE ?)"
+        " AS may_be_held"
         f" FROM quorumlog_outbox WHERE {condition}",
+        REVERSIBLE_PATTERN,
         *values,
     )
     return list(map(_Row._make, rows))

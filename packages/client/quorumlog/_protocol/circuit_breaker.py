@@ -7,15 +7,16 @@
                 breaker opens again with twice the backoff
 
 Half-open needs no state of its own: opening the breaker drops the concurrency limit to one.
+
+The coordinator applies this to all its calls, and workers and relays to their retries (`quorumlog.outages`).
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from math import inf
-from typing import Final, NamedTuple
-
-from coordinator.participants.reports import Participant
+from typing import Final
 
 INITIAL_LIMIT: Final = 8
 """The limit of a new route. Small services have four or eight workers; more calls would only queue there
@@ -25,9 +26,14 @@ FAILURE_THRESHOLD: Final = 5
 """The number of consecutive failures that opens the breaker."""
 INITIAL_BACKOFF_S: Final = 1.0
 BACKOFF_S_MAX: Final = 30.0
-FAILURE_EXPIRY_S: Final = 360.0
-"""A participant stops counting as failing once its breaker has been half-open this long without a probe. The
-longest backoff between retries is 5 minutes, so by then no transaction can still be waiting for it."""
+
+_ID: Final = re.compile(r"(?<=/)([0-9]+|(?=[^/]*[0-9][^/]*[0-9])[^/]{8,})(?=/|$)")
+"""A path segment that looks like an id: a number, or at least eight characters with two digits or more."""
+
+
+def without_ids(path: str) -> str:
+    """Return the path of a route, such as /orders/*/ship. All URLs of a route share one circuit breaker."""
+    return _ID.sub("*", path)
 
 
 class ConcurrencyLimit:
@@ -101,100 +107,54 @@ class ConcurrencyLimit:
         self._baseline_s = inf
 
 
-class Clocks(NamedTuple):
-    """The sources of time and randomness, which tests and the simulator replace."""
-
-    now: Callable[[], float]
-    """Monotonic time in seconds."""
-    unix_ms: Callable[[], int]
-    jitter: Callable[[], float]
-    """A random number in [0, 1)."""
-
-
 class CircuitBreaker:
     """Tracks call results, and feeds them to the concurrency limit of the same address or route."""
 
-    def __init__(self, clocks: Clocks, limit: ConcurrencyLimit) -> None:
-        self._clocks = clocks
+    def __init__(
+        self, now: Callable[[], float], jitter: Callable[[], float], limit: ConcurrencyLimit
+    ) -> None:
+        """`now` returns monotonic seconds, and `jitter` a random number in [0, 1)."""
+        self._now, self._jitter = now, jitter
         self._limit = limit
         self.has_opened = False
         """Whether the breaker was ever open. If not, callers can skip reading the clock."""
         self._failures = 0
-        self._failing_since_unix_ms = 0
         self._open_until = 0.0
-        self._open_until_unix_ms = 0
         self._next_backoff_s = INITIAL_BACKOFF_S
         self._reason = ""
         """The error that last opened the breaker; empty while it is closed."""
-        self._is_remote = False
-        """Whether only other executors have seen the failures. This one does not report them back."""
 
     def open_for_s(self) -> float:
         """Return how much longer the breaker stays open; 0 if it is closed or half-open."""
-        return max(0.0, self._open_until - self._clocks.now())
+        return max(0.0, self._open_until - self._now())
 
     @property
-    def is_failing(self) -> bool:
-        """Whether this executor saw failures open the breaker, and no call has succeeded since."""
-        is_local = bool(self._reason) and not self._is_remote
-        return is_local and self._clocks.now() < self._open_until + FAILURE_EXPIRY_S
-
-    def describe(self, address: str, waiting: int) -> Participant:
-        """Return the state for reports. `waiting` is the length of the wait queue."""
-        limit = self._limit
-        state = (address, not self.open_for_s(), limit.in_flight, limit.share, self._failures, waiting)
-        if not self.is_failing:
-            return Participant(*state)
-        return Participant(*state, self._reason, self._failing_since_unix_ms, self._open_until_unix_ms)
+    def is_closed(self) -> bool:
+        return not self._reason
 
     def record_success(self, latency_s: float, timeout_s: float) -> None:
         """Record a valid response, which may also be a refusal."""
         self._failures = 0
         self._reason = ""
-        self._is_remote = False
         self._next_backoff_s = INITIAL_BACKOFF_S
         self._limit.adapt(latency_s, timeout_s)
 
     def record_failure(self, reason: str, retry_after_s: float = 0.0) -> None:
         """Record a failed call. `retry_after_s` is the backoff that the participant asked for, if any."""
-        if not self._failures:
-            self._failing_since_unix_ms = self._clocks.unix_ms()
-        self._is_remote = False
         self._failures += 1
         was_probe = self._limit.value == 1
         if retry_after_s:
             self._open(reason, retry_after_s)
         elif self._failures >= FAILURE_THRESHOLD or was_probe:
-            self._open(reason, self._next_backoff_s * (1 - self._clocks.jitter() / 2))
+            self._open(reason, self._next_backoff_s * (1 - self._jitter() / 2))
             self._next_backoff_s = min(2 * self._next_backoff_s, BACKOFF_S_MAX)
-
-    def inherit(self, reported: Participant) -> None:
-        """Adopt the open breaker of another executor. Its clock may be skewed, so the backoff is capped."""
-        self._failures, self._failing_since_unix_ms = reported.failures, reported.failing_since_unix_ms
-        left_s = (reported.paused_until_unix_ms - self._clocks.unix_ms()) / 1000
-        self._open(reported.reason, min(max(left_s, 0.0), BACKOFF_S_MAX))
-
-    def receive_report(self, failing: Participant | None) -> bool:
-        """Follow the other executors' breakers. `failing` is the report of one that sees failures; None if
-        none does. Return whether this closed the breaker."""
-        if failing is None:
-            was_remote, self._is_remote = self._is_remote, False
-            if was_remote:
-                self._failures, self._reason, self._limit.value = 0, "", INITIAL_LIMIT
-                self.end_backoff()
-            return was_remote
-        if self._is_remote or not self._reason:
-            self.inherit(failing)
-            self._is_remote = True
-        return False
 
     def end_backoff(self) -> None:
         """Let an open breaker become half-open now."""
-        self._open_until = min(self._open_until, self._clocks.now())
+        self._open_until = min(self._open_until, self._now())
 
     def _open(self, reason: str, backoff_s: float) -> None:
         self.has_opened = True
-        self._open_until = self._clocks.now() + backoff_s
-        self._open_until_unix_ms = self._clocks.unix_ms() + round(backoff_s * 1000)
+        self._open_until = self._now() + backoff_s
         self._reason = reason
         self._limit.restart()

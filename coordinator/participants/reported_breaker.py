@@ -1,0 +1,82 @@
+"""A circuit breaker that an executor reports to the other executors, and that follows theirs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from coordinator.participants.reports import Participant
+from quorumlog._protocol.circuit_breaker import BACKOFF_S_MAX, INITIAL_LIMIT, CircuitBreaker, ConcurrencyLimit
+
+FAILURE_EXPIRY_S: Final = 360.0
+"""A participant stops counting as failing once its breaker has been half-open this long without a probe. The
+longest backoff between retries is 5 minutes, so by then no transaction can still be waiting for it."""
+
+
+class Clocks(NamedTuple):
+    """The sources of time and randomness, which tests and the simulator replace."""
+
+    now: Callable[[], float]
+    """Monotonic time in seconds."""
+    unix_ms: Callable[[], int]
+    jitter: Callable[[], float]
+    """A random number in [0, 1)."""
+
+
+class ReportedBreaker(CircuitBreaker):
+    """The circuit breaker of one address or route in an executor."""
+
+    def __init__(self, clocks: Clocks, limit: ConcurrencyLimit) -> None:
+        super().__init__(clocks.now, clocks.jitter, limit)
+        self._unix_ms = clocks.unix_ms
+        self._failing_since_unix_ms = self._open_until_unix_ms = 0
+        self._is_remote = False
+        """Whether only other executors have seen the failures. This one does not report them back."""
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether this executor saw failures open the breaker, and no call has succeeded since."""
+        is_local = bool(self._reason) and not self._is_remote
+        return is_local and self._now() < self._open_until + FAILURE_EXPIRY_S
+
+    def describe(self, address: str, waiting: int) -> Participant:
+        """Return the state for reports. `waiting` is the length of the wait queue."""
+        limit = self._limit
+        state = (address, not self.open_for_s(), limit.in_flight, limit.share, self._failures, waiting)
+        if not self.is_failing:
+            return Participant(*state)
+        return Participant(*state, self._reason, self._failing_since_unix_ms, self._open_until_unix_ms)
+
+    def record_success(self, latency_s: float, timeout_s: float) -> None:
+        self._is_remote = False
+        super().record_success(latency_s, timeout_s)
+
+    def record_failure(self, reason: str, retry_after_s: float = 0.0) -> None:
+        if not self._failures:
+            self._failing_since_unix_ms = self._unix_ms()
+        self._is_remote = False
+        super().record_failure(reason, retry_after_s)
+
+    def inherit(self, reported: Participant) -> None:
+        """Adopt the open breaker of another executor. Its clock may be skewed, so the backoff is capped."""
+        self._failures, self._failing_since_unix_ms = reported.failures, reported.failing_since_unix_ms
+        left_s = (reported.paused_until_unix_ms - self._unix_ms()) / 1000
+        self._open(reported.reason, min(max(left_s, 0.0), BACKOFF_S_MAX))
+
+    def receive_report(self, failing: Participant | None) -> bool:
+        """Follow the other executors' breakers. `failing` is the report of one that sees failures; None if
+        none does. Return whether this closed the breaker."""
+        if failing is None:
+            was_remote, self._is_remote = self._is_remote, False
+            if was_remote:
+                self._failures, self._reason, self._limit.value = 0, "", INITIAL_LIMIT
+                self.end_backoff()
+            return was_remote
+        if self._is_remote or not self._reason:
+            self.inherit(failing)
+            self._is_remote = True
+        return False
+
+    def _open(self, reason: str, backoff_s: float) -> None:
+        self._open_until_unix_ms = self._unix_ms() + round(backoff_s * 1000)
+        super()._open(reason, backoff_s)

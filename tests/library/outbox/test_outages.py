@@ -1,0 +1,83 @@
+"""A destination that is down gets a few probes, and a message that fails by itself holds up no other."""
+
+import asyncio
+import json
+
+import pytest
+
+from quorumlog import outbox
+from quorumlog._protocol.answers import DATABASE_OUTAGE
+from quorumlog.http import Reply
+from quorumlog.outbox.relay.fairness import Candidate, FairQueue
+from tests.library.outbox.virtual import URL, Relaying
+from tests.support.virtual_loop import virtually
+
+OK = Reply(200, "")
+UNREACHABLE = Reply(0, "refused", was_sent=False)
+OUTAGES = {
+    "unreachable": UNREACHABLE,
+    "proxy": Reply(503, "no upstream"),
+    "database": Reply(503, json.dumps({"error": DATABASE_OUTAGE})),
+}
+
+
+@pytest.mark.parametrize("failure", OUTAGES)
+@virtually
+async def test_a_backlog_costs_a_few_probes_and_drains_at_once(monkeypatch, tmp_path, failure):
+    world = Relaying(monkeypatch, tmp_path / "db", lambda _: OUTAGES[failure])
+    world.producer.add(URL, range(40))
+    async with world.running():
+        assert await world.calls_within(20) < 40 + 20
+        assert 1 <= await world.calls_within(45) <= 5
+        world.answer = lambda _: OK
+        assert await world.until_waiting() < 33
+    assert world.in_flight_max <= 16  # of first attempts, and of retries
+    assert world.producer.states() == ["sent"] * 40
+
+
+@virtually
+async def test_a_single_deferred_message_backs_off_too(monkeypatch, tmp_path):
+    world = Relaying(monkeypatch, tmp_path / "db", lambda _: OUTAGES["database"])
+    world.producer.add(URL, [1])
+    async with world.running():
+        await asyncio.sleep(30)
+        assert 1 <= await world.calls_within(30) <= 3
+
+
+@pytest.mark.parametrize("status", [500, 503])
+@virtually
+async def test_messages_that_fail_for_their_data_hold_up_no_other(monkeypatch, tmp_path, status):
+    flaky = [Reply(500, "deadlock")] * 2 if status == 500 else []
+    world = Relaying(
+        monkeypatch,
+        tmp_path / "db",
+        lambda n: Reply(status, "no") if n < 10 else flaky.pop() if flaky else OK,
+    )
+    world.producer.add(URL, range(10))
+    async with world.running():
+        await asyncio.sleep(200)
+        world.producer.add(URL, [10])
+        assert await world.until_waiting(10) < (12 if status == 500 else 2)
+
+
+@virtually
+async def test_an_operator_and_a_limit_of_failures_are_not_held(monkeypatch, tmp_path):
+    world = Relaying(monkeypatch, tmp_path / "db", lambda _: UNREACHABLE)
+    *_, last = world.producer.add(URL, range(20))
+    async with world.running():
+        await asyncio.sleep(60)
+        world.calls.clear()
+        outbox.retry(world.producer.connect, last)
+        world.producer.add(URL, [20], reverse="http://shop/undo", check_back=URL, failures_max=3)
+        await asyncio.sleep(2.5)
+        assert 19 in [payload for _, payload in world.calls]
+        await asyncio.sleep(8)
+        assert world.producer.states()[-1] == "reversing"
+
+
+def test_a_long_url_is_refused_and_a_stored_one_is_routed(producer):
+    with pytest.raises(ValueError, match="limited to 2048 characters"):
+        producer.add(f"{URL}/{'a' * 2_048}", [1])
+    queue = FairQueue()
+    queue.put(Candidate(1, 1, f"{URL}/{'a' * 1_000_000}", False))  # hours, if the search for ids backtracks
+    assert len(queue.take()) == 1
