@@ -82,7 +82,7 @@ SUITES: Final = {
         needs="browser fault-tools sql drivers mysql etcd",
     ),
     "workflows": Suite(
-        tests="library/workflows/ library/testing/",
+        tests="library/workflows/ library/testing/ library/growth/",
         sources="coordinator/ packages/",
     ),
     "workflow-seeds": simulations(tests="workflow_simulator/", sources="coordinator/ packages/"),

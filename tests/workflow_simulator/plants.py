@@ -163,13 +163,13 @@ def steps_after_loss():
 def event_lost_after_timeout():
     """An event is dropped if a wait for it has timed out before."""
 
-    def end_waits(original, replay):
+    def end_waits(original, replay, wait):
         for operation in replay.operations.values():
             if operation.entry.kind == "wait" and operation.result.done():
                 replay.inbox._events.pop(operation.entry.name, None)
-        original(replay)
+        original(replay, wait)
 
-    return _wrapped(Replay, "_resolve_waits", end_waits)
+    return _wrapped(Replay, "_resolve_wait", end_waits)
 
 
 @plant(r"timeouts_s=\(\d", faults=("pause", "cut_off"))

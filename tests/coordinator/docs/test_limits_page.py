@@ -61,6 +61,8 @@ LIMITS = [
     [schedules.ARGUMENTS_BYTES_MAX],
     [destinations.PAYLOAD_BYTES_MAX],
     [128],
+    [limits.URL_CHARACTERS_MAX],
+    [headers.HEADERS_BYTES_MAX],
     [destinations.PAYLOAD_BYTES_MAX],
     [inbox._METADATA_BYTES_MAX],
     [interface.BATCH_RECORDS_MAX, interface.BATCH_BYTES_MAX],

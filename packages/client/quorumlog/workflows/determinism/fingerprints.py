@@ -12,16 +12,17 @@ from __future__ import annotations
 import json
 import re
 from base64 import b64encode
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Container, Hashable, Iterable, Iterator, Sequence
 from copy import copy
 from datetime import timedelta
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
 from ..._protocol.entries import FINGERPRINT_ORDERED, FINGERPRINT_START, Entry
 from ..introspection.functions import literals_in
-from ..introspection.shared_state import find_shared, nonlocal_names
+from ..introspection.shared_state import SharedObjects, find_shared
+from ..introspection.snapshots import SnapshotCache
 from ..migrations.digests import Digest
 from .inputs import Description, Input, Value, bound_inputs, plain_value
 
@@ -89,18 +90,28 @@ class Inputs:
     """The inputs of a step. Compare them immediately, since the function may mutate them later."""
 
     def __init__(
-        self, journal: JournalValues, workflow: Any, digest: Digest, arguments: Sequence[Input]
+        self,
+        journal: JournalValues,
+        workflow: Any,
+        digest: Digest,
+        arguments: Sequence[Input],
+        snapshots: SnapshotCache | None = None,
     ) -> None:
-        """Collect the inputs of a call to `digest.function` from the workflow function `workflow`."""
+        """Collect the inputs of a call to `digest.function` from the workflow function `workflow`.
+
+        With `snapshots`, a large container that is unchanged since an earlier step is not described again.
+        """
         self.journal, self.digest, self.workflow = journal, digest, workflow
-        self._names: dict[int, str] | None = None
+        shared = SharedObjects(workflow, digest.function)
+        self.global_name = shared.name_of
         self._restricted: dict[str, Inputs] = {}
         bound = [*bound_inputs(digest.function)] if digest.function is not None else []
         if bound and self.global_name(digest.function):
             # A global function is identified by its name alone.
             bound = [Input("function", "function", digest.function)]
         self.arguments = [*bound, *arguments]
-        self.parts = Description(self.arguments, journal, self.global_name)
+        cache_for = partial(_cache_for, snapshots, shared) if snapshots else None
+        self.parts = Description(self.arguments, journal, self.global_name, cache_for=cache_for)
 
     def restricted_to(self, fields: str) -> Inputs:
         """Return only the inputs whose tags are in `fields`, leaving out any that a later deploy added."""
@@ -140,8 +151,12 @@ class Inputs:
         parts = self.parts
         data = self.hash(sorted(parts.data.items()))
         scalars = sorted(item for item in parts.data.items() if item[1][-1] not in "]}>)")
-        private = [value.text for value in parts.values if self.is_private(value)]
-        values = {self.hash_value(value) for value in parts.values if not self.is_private(value)}
+        private, values = list[str](), set[str]()
+        for value in parts.values:
+            if self.is_private(value):
+                private.append(value.text)
+            else:
+                values.add(self.hash_value(value))
         return Fingerprint(
             data,
             self.hash([("", data), *(("", name) for name in sorted(parts.locations))])
@@ -173,15 +188,18 @@ class Inputs:
         return self.hash([("", text) for text in sorted(texts)]) if texts else ""
 
     def hash(self, items: Iterable[tuple[str, str]]) -> str:
-        digest = sha256(self.digest.salt.encode(errors="surrogatepass"))
-        for key, text in items:
-            digest.update(f"\0{key}\0{len(text)}\0{text}".encode(errors="surrogatepass"))
-        return b64encode(digest.digest()[:6]).decode()
+        salted = "".join([self.digest.salt, *[f"\0{key}\0{len(text)}\0{text}" for key, text in items]])
+        return b64encode(sha256(salted.encode(errors="surrogatepass")).digest()[:6]).decode()
 
-    def global_name(self, value: object) -> str | None:
-        if self._names is None:
-            self._names = nonlocal_names(self.workflow, self.digest.function)
-        return self._names.get(id(value))
+
+def _cache_for(
+    snapshots: SnapshotCache, shared: SharedObjects, container: object, ancestor_ids: Sequence[int]
+) -> dict[Hashable, Any] | None:
+    """Return a cache for a large container's description, if that depends only on its contents."""
+    snapshot = snapshots.get_if_repeated(container, shared)
+    if snapshot and snapshot.is_complete and snapshot.ids.isdisjoint([*ancestor_ids, *shared.names]):
+        return snapshot.derived
+    return None
 
 
 def fingerprint_of(entry: Entry) -> Fingerprint | None:

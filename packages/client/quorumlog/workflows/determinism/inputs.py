@@ -18,7 +18,7 @@ import re
 import struct
 from base64 import b64encode
 from collections import ChainMap, UserDict, UserList, deque
-from collections.abc import Callable, Container, Iterator, Mapping, MappingView, Sequence
+from collections.abc import Callable, Container, Hashable, Iterator, Mapping, MappingView, Sequence
 from contextlib import suppress
 from datetime import date, time, timedelta
 from enum import Enum
@@ -37,6 +37,7 @@ from ...values import parameters_of
 from ...values.parts import field_names, has_default
 from ..introspection.functions import closure_of, positional_defaults, unwrap
 from ..introspection.shared_state import package_of
+from ..introspection.snapshots import SMALL_ITEMS_MAX
 
 VALUES_MAX: Final = 64
 """The limit on a step's individually described values. Beyond it, each container counts as one value."""
@@ -44,6 +45,8 @@ DEPTH_MAX: Final = 50
 """Objects nested more deeply than this are hidden."""
 REVISITS_MAX: Final = 20_000
 """The limit on visits to objects already seen. Without it, traversing a graph could take forever."""
+FORMS_MAX: Final = 8
+"""The limit on the cached descriptions of one container. They differ in its place among the inputs."""
 
 _PRIMITIVES: Final = frozenset((int, float, bool, type(None)))
 _SCALARS: Final = (
@@ -133,11 +136,13 @@ class Description:
         journal: Container[str],
         global_name: Callable[[object], str | None],
         known_fields: Container[str] | None = None,
+        cache_for: Callable[[object, Sequence[int]], dict[Hashable, Any] | None] | None = None,
     ) -> None:
         """Describe `inputs`. `journal` contains the values recorded in the journal.
 
         With `known_fields`, inputs and fields whose tags are not listed are omitted as additions by a deploy.
-        A field is omitted only if it has its default value.
+        A field is omitted only if it has its default value. `cache_for` gets a large container and the ids
+        of those around it, and may return a cache that is valid for its current contents.
         """
         self.data: dict[str, str] = {}
         """The canonical text of each input, by its key."""
@@ -153,6 +158,7 @@ class Description:
         self._ancestor_ids: list[int] = []
         self._seen: dict[int, object] = {}
         self._revisits = 0
+        self._cache_for = cache_for
         for self._input in inputs:
             self._add(self._input)
 
@@ -256,7 +262,8 @@ class Description:
             )
         items = [*value.items()] if issubclass(kind, Mapping) else [*value]
         if len(items) + len(self.values) > VALUES_MAX and len(items) > 2:
-            return self._format_large(kind, items, path, is_secret)
+            text = self._format_cached(value, items, path, is_secret) if len(items) > SMALL_ITEMS_MAX else ""
+            return text or self._format_large(kind, items, path, is_secret)
         if issubclass(kind, Mapping):
             with suppress(TypeError):  # sort, so that the same items always hit `VALUES_MAX`
                 items.sort(key=itemgetter(0))
@@ -295,6 +302,32 @@ class Description:
         return names
 
     # --- large containers -----------------------------------------------------------------------------------
+
+    def _format_cached(self, container: Any, items: list[Any], path: str, is_secret: bool) -> str:
+        """Do what `_format_large` does, but once for many steps. Return "" if the result might differ."""
+        cache = self._cache_for(container, self._ancestor_ids[:-1]) if self._cache_for else None
+        if cache is None:
+            return ""
+        key = path, is_secret, len(self.values), len(self._ancestor_ids)
+        if key not in cache and len(cache) < FORMS_MAX:
+            alone = Description((), self._journal, self._global_name)
+            alone._input, alone.values, alone._ancestor_ids = self._input, [*self.values], self._ancestor_ids
+            text = alone._format_large(type(container), items, path, is_secret)
+            if alone.hidden:  # a later step may find a credential in the journal
+                return ""
+            cache[key] = text, alone.fields, alone.locations, alone._seen, alone._revisits
+        if key not in cache:
+            return ""
+        text, fields, locations, seen, revisits = cache[key]
+        revisits += self._revisits + len(self._seen.keys() & seen.keys())
+        if revisits > REVISITS_MAX:
+            return ""
+        self.values.append(Value(text, list, self._input))
+        self.fields |= fields
+        self.locations += locations
+        self._seen |= seen
+        self._revisits = revisits
+        return str(text)
 
     def _format_large(self, kind: type, items: list[Any], path: str, is_secret: bool) -> str:
         """Describe a large container as a single value."""

@@ -21,8 +21,8 @@ from ..._protocol.entries import Entry
 from ..._protocol.hints import tx_command
 from ..._protocol.holds import ACCEPT, DIFFERS
 from ..._protocol.redaction import redact
-from ..introspection.snapshots import Snapshot
-from ..introspection.tasks import awaited_by
+from ..introspection.snapshots import Snapshot, SnapshotCache
+from ..introspection.tasks import are_still_waiting, awaited_by
 from ..replay.scopes import Operation
 from ..signals import Held
 
@@ -30,7 +30,7 @@ PAUSE_S: Final = 0.002
 PAUSE_FACTOR: Final = 4
 """A `MutationWatch` pauses whenever the workflow function runs. Each pause is longer by this factor."""
 
-type AwaitedFutures = dict[asyncio.Future[Any], object]
+type AwaitedFutures = dict[asyncio.Future[Any], asyncio.Future[Any]]
 """The future that each of the function's tasks is awaiting. If it changes, the task has run since."""
 
 MARK: Final = "withheld: "
@@ -58,15 +58,19 @@ _UNDO_WITHOUT_RESULT: Final = (
 class TaskActivity:
     """Tracks when a workflow function's tasks run, so that a `MutationWatch` can attribute changes."""
 
-    def __init__(self, tasks: Collection[asyncio.Task[Any]]) -> None:
+    def __init__(self, tasks: Collection[asyncio.Task[Any]], snapshots: SnapshotCache) -> None:
         """Track the engine's `tasks`. User tasks are registered when they request a step."""
         self.computing = 0
         """The number of threads whose workflow functions are between two steps."""
         self.watches: dict[MutationWatch, None] = {}
-        self._tasks = tasks
+        self._paused: dict[float, tuple[asyncio.TimerHandle, dict[MutationWatch, None]]] = {}
+        """The paused watches by the length of their pause. Those that resume together share comparisons."""
+        self._tasks, self._unchanging = tasks, snapshots.unchanging
         self._user_tasks: WeakSet[asyncio.Task[Any]] | None = None
         self._awaited: list[AwaitedFutures | None] = []
         """`awaited_futures`, cached for one event loop iteration, in which many steps may start."""
+        self._last_awaited: AwaitedFutures | None = None
+        """Its latest value, which is cheaper to confirm than to find again."""
 
     @property
     def has_one_task(self) -> bool:
@@ -78,16 +82,44 @@ class TaskActivity:
         if (task := asyncio.current_task()) and task not in self._tasks:
             self._user_tasks = self._user_tasks or WeakSet()
             self._user_tasks.add(task)
+            self._last_awaited = None
 
     def pause_watches(self, result: object = None) -> None:
         """Pause all watches. Call this before the function is cancelled, or woken by the future `result`."""
-        for watch in [*self.watches]:
-            watch.pause(result)
+        self._last_awaited = None
+        if self.watches:
+            with self._unchanging:
+                for watch in [*self.watches]:
+                    watch.pause(result)
+
+    def resume_later(self, watch: MutationWatch) -> None:
+        """Resume a watch after its `pause_s` at the latest."""
+        if (pause_s := watch.pause_s) not in self._paused:
+            timer = asyncio.get_running_loop().call_later(pause_s, self._resume, pause_s, context=Context())
+            self._paused[pause_s] = timer, {}
+        self._paused[pause_s][1][watch] = None
+
+    def _resume(self, pause_s: float) -> None:
+        with self._unchanging:
+            for watch in self._paused.pop(pause_s)[1]:
+                watch.resume()
+
+    def forget(self, watch: MutationWatch) -> None:
+        self.watches.pop(watch, None)
+        if watch.pause_s in self._paused:
+            timer, watches = self._paused[watch.pause_s]
+            watches.pop(watch, None)
+            if not watches:
+                timer.cancel()
+                del self._paused[watch.pause_s]
 
     def awaited_futures(self) -> AwaitedFutures | None:
         """Return the futures that the function is awaiting, or None if any part of it is running or ready."""
         if not self._awaited:
-            self._awaited.append(None if self.computing else self._find_awaited())
+            last = self._last_awaited
+            if not (last and are_still_waiting(last)):  # then no task has run, or has created another
+                self._last_awaited = None if self.computing else self._find_awaited()
+            self._awaited.append(None if self.computing else self._last_awaited)
             asyncio.get_running_loop().call_soon(self._awaited.clear, context=Context())
         return self._awaited[0]
 
@@ -120,8 +152,8 @@ class MutationWatch:
         self._activity, self._record, self._report = activity, record, report
         self._snapshots = record()
         self._awaited: AwaitedFutures | None = None
-        self._timer: asyncio.TimerHandle | None = None
-        self._pause_s = PAUSE_S
+        self.pause_s = 0.0
+        """The length of the latest pause."""
         self._begin()
 
     def pause(self, result: object) -> None:
@@ -130,9 +162,7 @@ class MutationWatch:
         self._resume_later()
 
     def end(self) -> None:
-        self._activity.watches.pop(self, None)
-        if self._timer is not None:
-            self._timer.cancel()
+        self._activity.forget(self)
         self._compare(is_last=True)
 
     def _begin(self) -> None:
@@ -143,10 +173,10 @@ class MutationWatch:
             self._activity.watches[self] = None
 
     def _resume_later(self) -> None:
-        self._awaited, self._pause_s = None, (pause_s := self._pause_s) * PAUSE_FACTOR
-        self._timer = asyncio.get_running_loop().call_later(pause_s, self._resume, context=Context())
+        self._awaited, self.pause_s = None, self.pause_s * PAUSE_FACTOR or PAUSE_S
+        self._activity.resume_later(self)
 
-    def _resume(self) -> None:
+    def resume(self) -> None:
         self._compare()
         self._begin()
 

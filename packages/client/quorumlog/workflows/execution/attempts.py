@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import Context
+from math import inf
 from pathlib import Path
 from traceback import TracebackException
 from typing import Any, Final
@@ -24,10 +25,11 @@ from ..._protocol.refusals import Refusal
 from ...contexts import adopt_context
 from ...databases import InvalidUsage
 from ...errors import Refused, RolledBack, Stopped, UnclearAnswer, find_refusals
+from ...outages import Health, Permit
 from ...tracing import has_tracer, span
 from ...values import NotStorable
 from ..determinism.mutations import LOST
-from ..introspection.tasks import start_task
+from ..introspection.tasks import places_in_traceback, start_task
 from ..journal.journal import Journal
 from ..options import SECONDS_MAX
 from ..replay.identity import is_workflow_call, workflow_method
@@ -38,6 +40,7 @@ from ..serialization.failures import failure_fields
 from ..serialization.refusals import encode_class
 from ..signals import Gone, Halted, Held, NotRecorded, ResultLost
 from .restores import check_refusal
+from .retry_queues import RetryQueue
 from .state import CALLER, ExecutionState
 
 OVERDUE_MAX: Final = 10
@@ -50,6 +53,8 @@ _ID_REUSED: Final = (
     " `tx rollback` to compensate them"
 )
 
+RETRIES_COUNTED_MAX: Final = 1_000
+"""Bounds the work of adding up the backoffs that a huge `attempts_max` allows."""
 UNTHROTTLED_MAX: Final = 5
 THROTTLE_S: Final = 1.0
 """The minimum interval between a step's reports after its first few failures, however short its backoff."""
@@ -96,6 +101,12 @@ class Attempts:
         self._reports: FailureReports | None = None
         self._is_stopped = self._is_interrupted = False
         self._backoff: asyncio.Event | None = None
+        self._queue: RetryQueue | None = None
+        """Where the retries of a `post` wait. Those of a step with a limit of attempts do not."""
+        self._permit: Permit | None = None
+        self._flag_s = inf
+        """When a step that waits in the queue begins to need attention."""
+        self._is_retry_requested = False
         context = operation.context or Context()
         self.task = start_task(self._run(), context.copy())
 
@@ -145,7 +156,24 @@ class Attempts:
         """End the backoff. A step that needs attention reports its next failure too."""
         self._failures = min(self._failures, self.execution.attempts_max - 1)
         if self._backoff is not None:
+            self._is_retry_requested = True
             self._backoff.set()
+
+    def record_health(self, url: str, health: Health, timeout_s: float) -> None:
+        """Record what the response to a `post` says about its service."""
+        queues, has_permit = self.execution.retry_queues, self._permit is not None
+        if health is not Health.UP and self._work.retry.attempts is None and not has_permit:
+            self._queue = queues.get(url)
+        elif health is Health.UP and not has_permit and (queue := queues.find(url)):
+            queue.record_success()
+            queue.serve()
+        self._release_permit(health, timeout_s)
+
+    def _release_permit(self, health: Health | None = None, timeout_s: float = 0.0) -> None:
+        if self._queue is not None and (permit := self._permit) is not None:
+            self._permit = None
+            self._queue.release(permit, health, (self.execution.gid, self.operation.id), timeout_s)
+            self._queue.serve()
 
     def count_send(self, message: str) -> int:
         """Return how many times the current attempt has sent `message`, including this time."""
@@ -185,6 +213,7 @@ class Attempts:
         try:
             return await (self._attempt_late() if self.is_late else self._retry())
         finally:
+            self._release_permit()
             CALLER.set(None)  # break the reference cycle between this object and its task
             if self._reports is not None:
                 self._reports.close()
@@ -226,11 +255,11 @@ class Attempts:
                 backoff_s = self._work.retry.backoff_s(self._failures) if is_retried else None
                 self._report(error, began, backoff_s)
                 if is_last or not self._is_stopped:
-                    self._log_failure(error)
+                    attention = self._log_failure(error)
                 if is_last:
                     return self._new_outcome(began, attempts, failure_fields(error))
                 if backoff_s is not None:
-                    await self._back_off(backoff_s)
+                    await self._back_off(backoff_s, attention)
         return None
 
     def _new_outcome(self, began: int, attempts: int, fields: dict[str, Any]) -> Entry:
@@ -351,31 +380,63 @@ class Attempts:
             )
         )
 
-    def _log_failure(self, error: Exception) -> None:
-        """Log a failed attempt. Flag the workflow after too many failures or an unclear response."""
+    def _log_failure(self, error: Exception) -> str:
+        """Log a failed attempt, and return it as a reason for attention. Flag the workflow with that after
+        too many failures or an unclear response."""
         self._failures += 1
+        execution = self.execution
         call = f"{self.operation.id}/{'compensate' if self.is_undo else 'action'}, {self._name}"
         text = f"{type(error).__name__}: {redact(text_of(error))}"
-        gid = self.execution.gid
+        origin = type(error), *places_in_traceback(error)
         logger.warning(
-            "workflow %s: %s, has failed %d times: %s", gid, call, self._failures, text, exc_info=error
+            "workflow %s: %s, has failed %d times: %s",
+            *(execution.gid, call, self._failures, text),
+            exc_info=error if execution.tracebacks.is_new(origin) else None,
         )
-        if self._failures == self.execution.attempts_max or isinstance(error, UnclearAnswer):
-            last = type(error).__name__ if self.execution.hides_values else text
-            attention = f"{call}: {self._failures} failures in a row, the last one: {last}"
-            self.execution.health.flag(self.operation.id, attention)
+        last = type(error).__name__ if execution.hides_values else text
+        attention = f"{call}: {self._failures} failures in a row, the last one: {last}"
+        if self._failures == execution.attempts_max or isinstance(error, UnclearAnswer):
+            execution.health.flag(self.operation.id, attention)
+        return attention
 
-    async def _back_off(self, backoff_s: float) -> None:
-        self._backoff = asyncio.Event()
+    async def _back_off(self, backoff_s: float, attention: str) -> None:
+        self._release_permit()
+        self._backoff, self._is_retry_requested = asyncio.Event(), False
         self.execution.notify_progress()
         try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(backoff_s):
-                    await self._backoff.wait()
+            await _wait(self._backoff, backoff_s)
+            if self._queue is not None and not self._is_retry_requested:
+                await self._wait_in_queue(self._queue, self._backoff, attention)
             if len(self._overdue) >= OVERDUE_MAX:
                 await asyncio.wait(self._overdue, return_when=asyncio.FIRST_COMPLETED)
         finally:
             self._backoff = None
+
+    async def _wait_in_queue(self, queue: RetryQueue, woken: asyncio.Event, attention: str) -> None:
+        """Wait for a permit or an operator. Flag the workflow when further failures would have done so."""
+
+        def start(permit: Permit) -> None:
+            self._permit = permit
+            woken.set()
+
+        queue.join(start, self._failures)
+        try:
+            if self._failures < self.execution.attempts_max and not woken.is_set():
+                now_s = self.execution.loop.time()
+                retries = range(self._failures, self.execution.attempts_max - 1)[:RETRIES_COUNTED_MAX]
+                self._flag_s = min(self._flag_s, now_s + sum(map(self._work.retry.backoff_s, retries)))
+                if not await _wait(woken, self._flag_s - now_s):
+                    self.execution.health.flag(self.operation.id, attention)
+            await woken.wait()
+        finally:
+            queue.leave(start)
+
+
+async def _wait(event: asyncio.Event, timeout_s: float) -> bool:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+    return event.is_set()
 
 
 class Timeout:

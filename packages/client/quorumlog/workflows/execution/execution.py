@@ -244,6 +244,7 @@ class Execution(ExecutionState):
             return
         if (error := function.exception()) and not _find_continue_request(error):
             return
+        await self.until(lambda: not replay.turns.has_waiters)
         steps = [step for step in replay.root.unfinished() if step.work and not step.work.only_waits]
         if steps:
             await self.until(lambda: all(step.is_running for step in steps if step.id in step.scope.waiting))
@@ -340,6 +341,7 @@ class Execution(ExecutionState):
         self.journal.close()
         self._stop_steps(interrupt=ended is None or not ended.succeeded)
         self._stop_function()
+        self.snapshots.close()
         if self._is_open:
             self.replay.discard()
             self.comparison.discard()

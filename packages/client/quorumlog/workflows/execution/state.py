@@ -14,9 +14,12 @@ from ..._protocol import payload_digests, step_rows
 from ..._protocol.entries import Entry
 from ..._protocol.redaction import redact
 from ...http import Reply
+from ...outages import Routes
+from ...throttle import Throttle
 from ...values import InvalidValue, NotStorable, from_json_strict, to_stored, to_stored_result
 from ..determinism.comparison import Comparison
 from ..determinism.mutations import TaskActivity, UnusableResults
+from ..introspection.snapshots import SnapshotCache
 from ..journal.connection import Answer, Cluster
 from ..journal.journal import Journal
 from ..migrations.legacy import Legacy
@@ -29,6 +32,7 @@ from .health import Health
 from .lost_steps import LostSteps
 from .operator_actions import OperatorActions
 from .redeliveries import Redelivery
+from .retry_queues import RetryQueue
 
 DATA_BYTES_MAX: Final = 400_000
 """The size limit of one result. The coordinator accepts 1 MiB requests, and escaping may double the size."""
@@ -77,6 +81,9 @@ class ExecutionState:
     replay: Replay
     legacy: Legacy
     comparison: Comparison
+    retry_queues: Routes[RetryQueue]
+    tracebacks: Throttle
+    """The worker sets these two, which all its executions share. A dry run makes no attempts."""
 
     def __init__(
         self, gid: str, claimed: Answer, journal: Journal, environment: Environment, attempts_max: int
@@ -104,7 +111,8 @@ class ExecutionState:
         self.unusable_results = UnusableResults(gid)
         self.tasks: dict[asyncio.Task[Any], None] = {}
         """The tasks of the function and of its branches."""
-        self.activity = TaskActivity(self.tasks)
+        self.snapshots = SnapshotCache()
+        self.activity = TaskActivity(self.tasks, self.snapshots)
         self.awaited_children = 0
         """The number of workflows that the function is awaiting outside steps."""
         self.children = Children(proxy(self))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial, reduce
 from types import CellType, CodeType, FunctionType
@@ -48,6 +48,13 @@ def bound_objects(function: Any) -> Sequence[Any]:
             return [function.cell_contents]
         return []
     return [function.__self__, getattr(function, "__func__", None)]
+
+
+def one_of_each_definition[Function](functions: Iterable[Function]) -> Iterable[Function]:
+    """Return only one of the functions that share their code, as the lambdas of a comprehension do."""
+    return {
+        id(each.__code__ if isinstance(each, FunctionType) else each): each for each in functions
+    }.values()
 
 
 def referenced_names(function: Any) -> tuple[str, ...]:

@@ -13,7 +13,7 @@ import sysconfig
 from collections import deque
 from collections.abc import Callable, Collection, Container, Iterable
 from contextvars import copy_context
-from functools import cache, lru_cache
+from functools import cache, cached_property, lru_cache
 from types import AsyncGeneratorType, CoroutineType, FrameType, FunctionType, GeneratorType, ModuleType
 from typing import Any, Final
 
@@ -39,13 +39,14 @@ def package_of(module: object) -> str:
     return str(module).partition(".")[0]
 
 
-def nonlocal_names(workflow: Callable[..., Any] | None, step: Callable[..., Any] | None) -> dict[int, str]:
+def _nonlocal_names(workflow: Callable[..., Any] | None, step: Callable[..., Any] | None) -> dict[int, str]:
     """Map the ids of global and closure objects to their variable names.
 
     This covers both functions' globals, the workflow's closure, and the closures of functions inside it.
     """
     names: dict[int, str] = {}
-    for variables in (globals_of(step).copy(), globals_of(workflow).copy()):
+    of_step, of_workflow = globals_of(step), globals_of(workflow)
+    for variables in map(dict.copy, [of_workflow] if of_step is of_workflow else [of_step, of_workflow]):
         names.update(zip(map(id, variables.values()), variables, strict=True))
     functions = [unwrap(workflow)]
     for function in functions:
@@ -60,18 +61,35 @@ def nonlocal_names(workflow: Callable[..., Any] | None, step: Callable[..., Any]
 class SharedObjects:
     """A cheap approximation of the shared state that a step can reach."""
 
-    def __init__(self, workflow: Callable[..., Any] | None, step: Callable[..., Any]) -> None:
-        self._workflow, self._modules = workflow, (globals_of(workflow), globals_of(step))
-        self.packages = frozenset([package_of(self._modules[0].get("__name__"))])
+    def __init__(self, workflow: Callable[..., Any] | None, step: Callable[..., Any] | None) -> None:
+        self._workflow, self._step = workflow, step
+        self._is_wide = False
+
+    @cached_property
+    def names(self) -> dict[int, str]:
+        """The names of the global and closure objects, by id."""
+        return _nonlocal_names(self._workflow, self._step)
+
+    def name_of(self, value: object) -> str | None:
+        return self.names.get(id(value))
+
+    @cached_property
+    def shared_ids(self) -> set[int]:
+        return {*self.names}
+
+    @cached_property
+    def packages(self) -> frozenset[str]:
         """The packages that count as the application's, even if it is installed like a library."""
-        self.shared_ids = {*nonlocal_names(workflow, step)}
+        return frozenset([package_of(globals_of(self._workflow).get("__name__"))])
 
     def widen(self) -> None:
         """Add the attributes of the shared objects, as in `app.catalog`."""
-        workflow = unwrap(self._workflow)
+        if self._is_wide:
+            return
+        self._is_wide, workflow = True, unwrap(self._workflow)
         level = [
             getattr(workflow, "__self__", None),
-            *(value for module in self._modules for value in module.values()),
+            *(value for each in (workflow, self._step) for value in globals_of(each).values()),
         ]
         level += gc.get_referents(*getattr(workflow, "__closure__", None) or ())
         for _ in range(ATTRIBUTE_LEVELS):

@@ -1,7 +1,7 @@
 """Records the contents of the objects passed to a step, to detect changes and to restore them for its undo.
 
 An argument may contain many thousands of objects, so objects of the same class are read together, using only
-built-in functions.
+built-in functions. A large container has a snapshot of its own, which all steps share while it is unchanged.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ import copy
 import dataclasses
 import gc
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from datetime import date, time, timedelta, tzinfo
 from enum import Enum
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from inspect import getattr_static
 from itertools import chain, compress, islice, repeat
 from numbers import Number
@@ -30,6 +30,10 @@ SCALARS: Final = frozenset((str, int, float, bool, bytes, type(None)))
 CALLABLES: Final = (FunctionType, MethodType, BuiltinMethodType, partial, CellType)
 SMALL_PARTS_MAX: Final = 1_000
 """Above this many items and attributes, a snapshot first searches harder for shared state to exclude."""
+SMALL_ITEMS_MAX: Final = 16
+"""A container with more items is *large*."""
+CACHED_MAX: Final = 32
+"""The limit on the snapshots of large containers that a workflow keeps for its later steps."""
 
 _CONSTANT: Final = (
     *(str, bytes, Number, date, time, timedelta, tzinfo, UUID, Enum, PurePath, range, frozenset),
@@ -144,6 +148,13 @@ class _Group(NamedTuple):
     def contents(self) -> Iterator[tuple[Any, dict[Any, Any]]]:
         return zip(self.objects, self.accessor.split(self.record, len(self.objects)), strict=True)
 
+    def is_identical(self) -> bool:
+        """Return whether the objects contain the very same objects as before, and not merely equal ones."""
+        accessor, count = self.accessor, len(self.objects)
+        now = accessor.read(self.objects)
+        is_same = all(map(is_, accessor.parts(now, count), accessor.parts(self.record, count), strict=False))
+        return is_same and are_equal(now, self.record)
+
     def changed(self) -> Iterator[object]:
         if self.accessor is _ASSIGNED_FIELDS or self.accessor.is_unchanged(self.objects, self.record):
             return
@@ -168,32 +179,51 @@ class Snapshot:
     """
 
     def __init__(
-        self, values: Sequence[Any], shared_objects: SharedObjects, *, is_deep: bool = False
+        self,
+        values: Sequence[Any],
+        shared: SharedObjects,
+        cache: SnapshotCache | None = None,
+        *,
+        is_deep: bool = False,
     ) -> None:
+        """Record `values`. With a `cache`, large containers get their snapshots from there."""
         self.values = values
-        self._shared_objects, self._is_deep = shared_objects, is_deep
+        self._cache, self._is_deep = cache, is_deep
         self._groups: list[_Group] = []
+        self.large: list[Snapshot] = []
+        """The snapshots of the large containers. The other attributes do not cover those."""
         self.unrecorded: dict[int, object] = {}
         """Other objects encountered, such as clients, by id. Changes to them are not detected."""
-        if not self._record(SMALL_PARTS_MAX):
-            shared_objects.widen()
-            self._record(None)
+        self._excluded: set[int] = set()
+        """The ids of the shared objects encountered."""
+        if not self._record(shared, SMALL_PARTS_MAX):
+            shared.widen()
+            self._record(shared, None)
 
-    def _record(self, parts_max: int | None) -> bool:
-        """Record the values level by level. Return False if they have more than `parts_max` parts."""
-        self._groups, self.unrecorded = [], {}
-        level, seen, parts = [*_group_by_class(self.values)], {*self._shared_objects.shared_ids}, 0
+    def _record(self, shared: SharedObjects, parts_max: int | None) -> bool:
+        """Record the values level by level. Return False if they have more than `parts_max` new parts."""
+        self._groups, self.large, self.unrecorded, self._excluded = [], [], {}, set()
+        level, seen, parts = [*_group_by_class(self.values)], {*shared.shared_ids}, 0
         while level:
             next_level = []
             for kind, candidates in level:
-                role, objects = _role(kind, self._shared_objects.packages), _exclude_ids(seen, candidates)
+                role, objects = _role(kind, shared.packages), _exclude_ids(seen, candidates)
+                if objects is not candidates:
+                    self._excluded |= shared.shared_ids.intersection(map(id, candidates))
                 if role == "opaque" or not (role == "data" or self._is_deep):
                     self.unrecorded.update(zip(map(id, objects), objects, strict=True))
                     continue
+                is_container, cache = issubclass(kind, _CONTAINERS), self._cache
                 if parts_max is not None:
-                    parts += sum(map(len, objects)) if issubclass(kind, _CONTAINERS) else len(objects)
+                    new = [value for value in objects if value not in cache] if cache else objects
+                    parts += sum(map(len, new)) if is_container else len(objects)
                     if parts > parts_max:
                         return False
+                if cache and is_container and max(map(len, objects), default=0) > SMALL_ITEMS_MAX:
+                    large = [value for value in objects if len(value) > SMALL_ITEMS_MAX]
+                    self.large += [cache.get(value, shared, is_deep=self._is_deep) for value in large]
+                    seen.update(map(id, large))
+                    objects = _exclude_ids(seen, objects)
                 if inner := self._read(kind, objects):
                     seen.update(map(id, objects))  # leaves cannot be part of a cycle
                     next_level += inner
@@ -213,7 +243,38 @@ class Snapshot:
 
     def changed(self) -> dict[int, object]:
         """Return the objects that have changed, by id."""
-        return {id(value): value for group in self._groups for value in group.changed()}
+        changed = {id(value): value for group in self._groups for value in group.changed()}
+        for snapshot in self.large:
+            assert self._cache is not None
+            changed |= self._cache.unchanging.once(Snapshot.changed, snapshot)
+        return changed
+
+    def is_identical(self) -> bool:
+        return all(group.is_identical() for group in self._groups)
+
+    def excludes_only(self, shared: SharedObjects) -> bool:
+        """Return whether all objects that were left out as shared state still count as that."""
+        if not self._excluded <= shared.shared_ids:
+            shared.widen()
+        return self._excluded <= shared.shared_ids
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether it has recorded every mutable object that it encountered."""
+        return not (self.unrecorded or self._excluded)
+
+    @cached_property
+    def ids(self) -> frozenset[int]:
+        """The ids of the recorded objects."""
+        return frozenset(map(id, chain.from_iterable(group.objects for group in self._groups)))
+
+    @cached_property
+    def derived(self) -> dict[Hashable, Any]:
+        """A cache for whatever depends only on the recorded contents."""
+        return {}
+
+    def _all_groups(self) -> Iterator[_Group]:
+        return chain(self._groups, *(snapshot._groups for snapshot in self.large))
 
     def with_ancestors(self, ids: Iterable[int]) -> set[int]:
         """Return `ids` plus the ids of all objects that directly or indirectly contained them."""
@@ -237,7 +298,7 @@ class Snapshot:
 
     def _children_by_id(self) -> dict[int, list[int]]:
         parts = defaultdict[int, list[int]](list)
-        for group in self._groups:
+        for group in self._all_groups():
             for value, contents in group.contents():
                 parts[id(value)] += map(id, contents.values())
         return parts
@@ -249,7 +310,7 @@ class Snapshot:
         stale = self.with_ancestors(changed)
         stale -= find_shared(stale)
         recorded, copies = defaultdict[int, dict[_SequenceAccessor, dict[Any, Any]]](dict), dict[int, Any]()
-        for group in self._groups:
+        for group in self._all_groups():
             for value, contents in group.contents():
                 if id(value) in stale:
                     recorded[id(value)][group.accessor] = contents
@@ -265,6 +326,70 @@ class Snapshot:
             return copies.get(key, value)
 
         return [*map(restored, self.values)]
+
+
+class Unchanging:
+    """A reentrant context manager for a block in which no user code runs, so that one check is enough."""
+
+    def __init__(self) -> None:
+        self._depth = 0
+        self._results: dict[Hashable, Any] = {}
+
+    def __enter__(self) -> None:
+        self._depth += 1
+
+    def __exit__(self, *_: object) -> None:
+        self._depth -= 1
+        if not self._depth:
+            self._results.clear()
+
+    def once[Result](self, check: Callable[[Snapshot], Result], snapshot: Snapshot) -> Result:
+        """Return `check(snapshot)`, which is computed only once within a block."""
+        with self:
+            if (check, snapshot) not in self._results:
+                self._results[check, snapshot] = check(snapshot)
+            result: Result = self._results[check, snapshot]
+            return result
+
+
+class SnapshotCache:
+    """The snapshots of the large containers that one workflow has most recently passed to steps."""
+
+    def __init__(self) -> None:
+        self.unchanging = Unchanging()
+        self._snapshots: dict[tuple[int, bool], Snapshot | None] = {}
+        """By the container's id and `is_deep`, least recently used first. None is from `get_if_repeated`."""
+        self._size_max = CACHED_MAX
+
+    def __contains__(self, container: object) -> bool:
+        return any(self._snapshots.get((id(container), is_deep)) for is_deep in (False, True))
+
+    def get(self, container: object, shared: SharedObjects, *, is_deep: bool = False) -> Snapshot:
+        """Return a snapshot of the container's current contents."""
+        plain = self._snapshots.get((id(container), False))
+        key = id(container), is_deep and not (plain and not plain.unrecorded)  # both would be the same
+        snapshot = self._snapshots.pop(key, None)
+        is_current = snapshot and self.unchanging.once(Snapshot.is_identical, snapshot)
+        if not (snapshot and is_current and snapshot.excludes_only(shared)):
+            key, snapshot = (id(container), is_deep), Snapshot([container], shared, is_deep=is_deep)
+        self._put(key, snapshot)
+        return snapshot
+
+    def get_if_repeated(self, container: object, shared: SharedObjects) -> Snapshot | None:
+        """Return a snapshot unless the container is new, since most are passed to only one step."""
+        if (id(container), False) in self._snapshots:
+            return self.get(container, shared)
+        self._put((id(container), False), None)
+        return None
+
+    def close(self) -> None:
+        """Drop all snapshots and keep no more, since their objects may refer to the execution."""
+        self._snapshots, self._size_max = {}, 0
+
+    def _put(self, key: tuple[int, bool], snapshot: Snapshot | None) -> None:
+        self._snapshots[key] = snapshot
+        if len(self._snapshots) > self._size_max:
+            del self._snapshots[next(iter(self._snapshots))]
 
 
 def are_constant(function: Callable[..., Any], arguments: Iterable[Any]) -> bool:

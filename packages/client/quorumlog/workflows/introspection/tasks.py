@@ -19,7 +19,9 @@ from contextlib import aclosing, closing, nullcontext, suppress
 from contextvars import Context
 from functools import lru_cache
 from itertools import dropwhile, islice, pairwise
+from operator import attrgetter, is_, methodcaller
 from threading import get_ident
+from traceback import walk_tb
 from types import CodeType, CoroutineType, FrameType
 from typing import Any, Final
 
@@ -51,6 +53,11 @@ def frames_of(task: asyncio.Task[Any]) -> Iterator[FrameType]:
         coroutine = coroutine.cr_await
 
 
+def places_in_traceback(error: BaseException) -> list[tuple[CodeType, int]]:
+    """Return the code and line of each frame, which is much cheaper than formatting them."""
+    return [(frame.f_code, line) for frame, line in walk_tb(error.__traceback__)]
+
+
 def is_waiting_in(task: asyncio.Task[Any], functions: Iterable[Callable[..., Any]]) -> bool:
     """Return whether a task's innermost non-asyncio coroutine is one of `functions`."""
     codes = [frame.f_code for frame in frames_of(task) if frame.f_globals.get("__package__") != "asyncio"]
@@ -59,6 +66,12 @@ def is_waiting_in(task: asyncio.Task[Any], functions: Iterable[Callable[..., Any
 
 def awaited_by(task: asyncio.Future[Any] | None) -> asyncio.Future[Any] | None:
     return getattr(task, "_fut_waiter", None)
+
+
+def are_still_waiting(awaited: Mapping[asyncio.Future[Any], asyncio.Future[Any]]) -> bool:
+    """Return whether each task still awaits its future, and that is pending. There may be thousands."""
+    is_same = all(map(is_, map(attrgetter("_fut_waiter"), awaited), awaited.values(), strict=True))
+    return is_same and not any(map(methodcaller("done"), awaited.values()))
 
 
 def gathered_by(task: asyncio.Task[Any]) -> list[asyncio.Future[Any]] | None:

@@ -38,6 +38,10 @@ class Inbox:
             self._numbers.add(entry.id)
             heappush(self._messages[entry.name], (int(entry.id), position, entry))
 
+    def has(self, kind: str, name: str) -> bool:
+        """Return whether there is an event, or an unreceived message, with this name."""
+        return name in self._events if kind == "event" else bool(self._messages.get(name))
+
     def take(self, wait: Entry, *, before: int | None) -> str | None:
         """Return the data for a wait, if it arrived before the position `before`."""
         if wait.type == "event":

@@ -24,12 +24,15 @@ _TICKS: Final = count(1)
 class LogicalClock:
     """The logical time of one branch, which advances only when the branch is woken."""
 
-    def __init__(self, changed: asyncio.Event, parent: LogicalClock | None) -> None:
-        """Create a clock that sets `changed` whenever its `earliest_end` may have changed."""
+    def __init__(self, changed: asyncio.Event, busy: set[LogicalClock], parent: LogicalClock | None) -> None:
+        """Create a clock that sets `changed` whenever its `earliest_end` may have changed.
+
+        It is in `busy` while it computes or joins, since only then can it end without being woken.
+        """
         self.time = 0
         """The time at which the branch was last woken, or 0 if it has not waited yet."""
         self.has_ended = False
-        self._changed = changed
+        self._changed, self._busy = changed, busy
         self._parent = parent
         self._is_running = self._is_computing = False
         self._joined: Sequence[LogicalClock] = ()
@@ -58,25 +61,25 @@ class LogicalClock:
         """Stop the clock during the block, while the branch's thread runs."""
         self._tick()
         self._is_computing = True
+        self._busy.add(self)
         try:
             yield
         finally:
             self._is_computing = False
-            self._resume()
-            self._notify()
+            self._end_busy()
 
     @contextmanager
     def joining(self, branches: Sequence[LogicalClock]) -> Iterator[None]:
         """Wait for inner branches during the block, and advance the clock to the latest of their times."""
         self._tick()
         self._joined = branches
+        self._busy.add(self)
         try:
             yield
         finally:
             self._joined = ()
             self.time = max(self.time, *(branch.time for branch in branches))
-            self._resume()
-            self._notify()
+            self._end_busy()
 
     @contextmanager
     def external_wait(self) -> Iterator[None]:
@@ -89,6 +92,12 @@ class LogicalClock:
             self._external_waits -= 1
             if not self.has_ended:
                 self.time = next(_TICKS)
+
+    def _end_busy(self) -> None:
+        if not (self._is_computing or self._joined):
+            self._busy.discard(self)
+        self._resume()
+        self._notify()
 
     def _resume(self) -> None:
         """Keep the clock from ticking until the task yields to the event loop, which counts as a wait."""
@@ -118,7 +127,8 @@ class CompletionQueue:
     def __init__(self, branches: int) -> None:
         self._changed = asyncio.Event()
         self._ended: list[tuple[int, int]] = []
-        self.clocks = [LogicalClock(self._changed, CLOCK.get()) for _ in range(branches)]
+        self._busy: set[LogicalClock] = set()
+        self.clocks = [LogicalClock(self._changed, self._busy, CLOCK.get()) for _ in range(branches)]
 
     def put(self, index: int) -> None:
         clock = self.clocks[index]
@@ -133,4 +143,4 @@ class CompletionQueue:
 
     def _may_end_before(self, time: int) -> bool:
         """Return whether a running branch may end before `time`, ignoring branches that never waited."""
-        return any(0 < clock.earliest_end < time for clock in self.clocks if not clock.has_ended)
+        return any(0 < clock.earliest_end < time for clock in self._busy if not clock.has_ended)

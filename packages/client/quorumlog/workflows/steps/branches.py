@@ -73,15 +73,30 @@ class Branch:
         """The `Entry.place` of a call that the current task makes now."""
         return self._current()[0].peek()
 
-    def next_id(self, matches: Callable[[Entry], bool] | None = None) -> str:
+    async def wait_for_turn(self) -> str:
+        """Before the first step of a user task, wait if many such tasks are starting (`turns.py`).
+
+        Returns the id that is reserved for the step during the wait, or "" if there was none.
+        """
+        (branch, is_new_task), replay = self._current(), self.execution.replay
+        if not is_new_task or replay.turns.take():
+            return ""
+        reserved = branch._take_id()
+        await replay.wait_for_turn()
+        return reserved
+
+    def _take_id(self) -> str:
+        self._count += 1
+        return self.peek(0)
+
+    def next_id(self, matches: Callable[[Entry], bool] | None = None, reserved: str = "") -> str:
         """Return the id of the next step. `matches` recognizes its first entry in the journal.
 
         A user task, such as one created by `asyncio.gather`, takes one id from the branch that created it.
         Its later steps are numbered separately, so their ids do not depend on how the tasks interleave.
         """
         branch, is_new_task = self._current()
-        replay, step_id = self.execution.replay, branch.peek()
-        branch._count += 1
+        replay, step_id = self.execution.replay, reserved or branch._take_id()
         if is_new_task:
             if is_in_as_completed(asyncio.current_task()):
                 self.execution.replay_risk = "asyncio.as_completed may start its tasks in a different order"

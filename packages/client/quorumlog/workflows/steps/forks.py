@@ -11,7 +11,7 @@ from typing import Any
 from ..replay.scopes import Scope
 from ..runtime.completion_order import CLOCK, CompletionQueue
 from ..serialization.refusals import reason_to_roll_back
-from ..signals import Cancelled, Halted
+from ..signals import Cancelled, Gone, Halted
 from .branches import Branch
 
 
@@ -43,6 +43,10 @@ class Fork[Result]:
     async def _run(
         self, index: int, function: Callable[[Branch], Awaitable[Result]], branch: Branch
     ) -> Result:
+        if not self._execution.replay.turns.take():
+            await self._execution.replay.wait_for_turn()
+            if self._execution.is_terminated:
+                raise Gone
         self.finished.clocks[index].start()
         try:
             return await branch.run(lambda: function(branch))

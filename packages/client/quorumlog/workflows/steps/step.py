@@ -22,6 +22,7 @@ from ...databases import Source, use
 from ...errors import Refused, UnclearAnswer
 from ...http import NO_ANSWER_IN_TIME
 from ...nodes import error_message, parse_body
+from ...outages import health_of
 from ...values import (
     UNKNOWN,
     InvalidValue,
@@ -33,7 +34,9 @@ from ...values import (
     to_stored,
 )
 from ..determinism.mutations import MutationWatch
+from ..execution.attempts import Attempts
 from ..execution.execution import Execution
+from ..execution.state import CALLER
 from ..introspection.shared_state import SharedObjects, find_shared, other_roots
 from ..introspection.snapshots import SCALARS, Snapshot, are_constant
 from ..introspection.tasks import start_task
@@ -173,6 +176,8 @@ class Step(NamedTuple):
             headers = self.execution.definition.headers.headers_for(url)
             reply = await self.execution.environment.post(url, params, content, timeout_s, headers)
             result = reply.verdict
+            if isinstance(attempts := CALLER.get(), Attempts):
+                attempts.record_health(url, health_of(reply.status, result), timeout_s)
             if result == UNCLEAR:
                 raise UnclearAnswer(f"{redact_url(url)}: {reply.status}: {UNCLEAR_ADVICE}")
             if result != "SUCCESS":
@@ -266,6 +271,8 @@ class Invocation:
         self.step, self.function = step, function
         self.opaque: dict[int, object] = {}
         """The objects that an attempt may have changed without us being able to tell, by id."""
+        self.opaque_in_large: dict[Snapshot, None] = {}
+        """The snapshots of large containers with further such objects, which many steps may share."""
         self.late_result = "null"
         """The result of an attempt that succeeded after its timeout, as JSON."""
         self._execution, self._arguments, self._attempt = execution, arguments, attempt
@@ -278,7 +285,8 @@ class Invocation:
 
     def snapshot_arguments(self) -> None:
         if not SCALARS.issuperset(map(type, self._arguments)):
-            self._snapshot = Snapshot(self._arguments, SharedObjects(self._execution.function, self.function))
+            shared = SharedObjects(self._execution.function, self.function)
+            self._snapshot = Snapshot(self._arguments, shared, self._execution.snapshots)
             self._is_snapshot_current = self._execution.activity.has_one_task
 
     def keep_result(self, returns: Any) -> None:
@@ -320,9 +328,15 @@ class Invocation:
         saved, shared_objects = self._snapshot, SharedObjects(self._execution.function, self.function)
         reused = [saved] if saved is not None and (self._is_snapshot_current or not saved.changed()) else []
         self._is_snapshot_current = False
-        unrecorded = reused[0].unrecorded.values() if reused else self._arguments
-        snapshot = Snapshot([self.function, *unrecorded], shared_objects, is_deep=True)
+        values = [self.function, *(() if reused else self._arguments)]
+        for each in reused:
+            values += [
+                *each.unrecorded.values(),
+                *(large.unrecorded for large in each.large if large.unrecorded),
+            ]
+        snapshot = Snapshot(values, shared_objects, self._execution.snapshots, is_deep=True)
         self.opaque |= snapshot.unrecorded
+        self.opaque_in_large |= dict.fromkeys(large for large in snapshot.large if large.unrecorded)
         return [*reused, snapshot]
 
     def _on_changes(self, snapshot: Snapshot, changed: dict[int, object], is_certain: bool) -> None:

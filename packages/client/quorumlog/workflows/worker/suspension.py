@@ -189,17 +189,20 @@ def suspension_risks(executions: Collection[Execution]) -> dict[Execution, str]:
 
 def _flag_opaque_objects(executions: Collection[Execution]) -> None:
     """Assume that steps changed every object that cannot be compared, unless it is shared state."""
-    steps = [(execution, step) for execution in executions for step in _invocations(execution) if step.opaque]
+    steps = [(execution, *each) for execution in executions for each in _opaque_objects(execution)]
     shared = find_shared(
-        [key for _, step in steps for key in step.opaque],
-        {execution.function for execution, _ in steps},
-        [step.function for _, step in steps],
+        [key for *_, opaque in steps for key in opaque],
+        {execution.function for execution, *_ in steps},
+        [step.function for _, step, _ in steps],
     )
-    for execution, step in steps:
-        if own := [value for key, value in step.opaque.items() if key not in shared]:
+    for execution, step, opaque in steps:
+        if own := [value for key, value in opaque.items() if key not in shared]:
             execution.replay_risk = f"the step {step.step.name} may have changed its {type(own[0]).__name__}"
 
 
-def _invocations(execution: Execution) -> list[Invocation]:
+def _opaque_objects(execution: Execution) -> list[tuple[Invocation, dict[int, object]]]:
+    """Return the objects that cannot be compared, by id, in groups with a step that got them."""
     actions = (step.work.action for step in execution.replay.operations.values() if step.work)
-    return [action for action in actions if isinstance(action, Invocation)]
+    steps = [action for action in actions if isinstance(action, Invocation)]
+    by_snapshot = {large: (step, large.unrecorded) for step in steps for large in step.opaque_in_large}
+    return [*((step, step.opaque) for step in steps if step.opaque), *by_snapshot.values()]

@@ -23,10 +23,13 @@ from ..._protocol.entries import FORMAT
 from ..._protocol.release import RELEASE
 from ..._protocol.trace_context import read_trace
 from ...errors import Rejected, TransactionError
+from ...outages import Routes
+from ...throttle import Throttle
 from ...tracing import resume_trace
 from ...values import result_type
 from ..calls.service_client import ServiceClient, rotate_batch
 from ..execution.execution import Execution
+from ..execution.retry_queues import RetryQueue
 from ..execution.rollback import CancelChild
 from ..execution.state import Environment
 from ..journal.connection import AccessDenied, Answer, Cluster, Restored, Transport
@@ -98,6 +101,8 @@ class Worker(ServiceClient):
         self.executions: dict[str, Execution] = {}
         self._settings = settings
         self._suspender = Suspender(settings.suspend_after_s)
+        self._retry_queues = Routes(RetryQueue, asyncio.get_running_loop().time)
+        self._tracebacks = Throttle()
         self._executing: dict[str, asyncio.Task[None]] = {}
         self._overdue: WeakValueDictionary[str, Execution] = WeakValueDictionary()
         """Finished executions that are kept in memory by their timed-out attempts."""
@@ -291,6 +296,7 @@ class Worker(ServiceClient):
             gid, answer, self.connection, self.environment, self._settings.attempts_max
         )
         execution.cluster, execution.on_progress = self.cluster, self._suspender.note_progress
+        execution.retry_queues, execution.tracebacks = self._retry_queues, self._tracebacks
         self._suspender.note_progress(execution)
         if self._is_stopping:
             execution.leave()
