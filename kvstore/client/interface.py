@@ -32,6 +32,7 @@ class BasicClient(Protocol):
         revision: int = ...,
         sort_target: SortTarget = ...,
         sort_order: SortOrder = ...,
+        serializable: bool = ...,
         count_only: bool = ...,
         max_create_revision: int = ...,
         timeout_s: float | None = ...,

@@ -67,6 +67,8 @@ class Transaction:
         self._reads: dict[bytes, KeyValue | None] = {}
         self._listings: dict[bytes, RangeResult] = {}
         self._writes: dict[bytes, Put | Delete] = {}
+        self._is_outdated = False
+        """Whether a key that it has read is known to have changed, so that a txn would fail."""
         self._is_compacted = False
         self._has_ended = False
 
@@ -77,8 +79,7 @@ class Transaction:
         if key in self._writes:
             return self._written(key)
         if key not in self._reads:
-            found = await self._read(key, is_prefix=False)
-            self._reads[key] = found.kvs[0] if found.kvs else None
+            self._reads[key] = await self._read_key(key)
         return self._reads[key]
 
     async def get_prefix(self, prefix: StrOrBytes) -> RangeResult:
@@ -118,6 +119,18 @@ class Transaction:
         if isinstance(write, Delete):
             return None
         return KeyValue(key, to_bytes("value", write.value), 0, 0, 0, write.lease)
+
+    async def _read_key(self, key: bytes) -> KeyValue | None:
+        """Read a key at the transaction's revision. That is usually its latest version, which a member finds
+        much faster, and without asking the leader."""
+        if self._revision:
+            latest = await self._client.range(key, serializable=True, timeout_s=self._timeout_s)
+            kv = next(iter(latest), None)
+            valid_from = kv.mod_revision if kv else latest.header.revision
+            if valid_from <= self._revision <= latest.header.revision:
+                return kv
+            self._is_outdated |= kv is not None and kv.mod_revision > self._revision
+        return next(iter(await self._read(key, is_prefix=False)), None)
 
     async def _read(self, key: bytes, *, is_prefix: bool) -> RangeResult:
         """Read at the transaction's revision. The first response determines it."""
@@ -182,6 +195,8 @@ class Attempts[Result]:
         """Send the writes of the latest run, if it has any. Return False after a conflict."""
         if not self._transaction._writes:
             return True
+        if self._transaction._is_outdated:
+            return False
         txn = self._transaction._to_txn()
         try:
             return (await self._client.txn(txn, ack=self._ack, timeout_s=self._deadline.limit_s)).succeeded

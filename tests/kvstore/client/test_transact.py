@@ -121,6 +121,22 @@ async def test_concurrent_first_reads_agree_on_a_revision(client, key, monkeypat
     assert [kv.value for kv in found] == [b"old", b"old"]
 
 
+async def test_a_member_that_is_behind_does_not_change_what_it_sees(client, key, monkeypatch):
+    await client.put(key + "a", "old")
+    read, stale = client.range, await client.range(key + "a")
+    await client.put(key + "a", "new")
+
+    async def behind(name, *, serializable=False, **options):
+        return stale if serializable else await read(name, **options)
+
+    async def function(tx):
+        await tx.get(key)
+        return (await tx.get(key + "a")).value
+
+    monkeypatch.setattr(client, "range", behind)
+    assert await client.transact(function) == b"new"
+
+
 @pytest.mark.parametrize("handling", ["none", "swallow", "replace"])
 def test_it_runs_again_after_a_compaction_whatever_it_does_with_the_error(history_endpoint, key, handling):
     runs = []
