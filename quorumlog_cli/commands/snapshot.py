@@ -417,7 +417,7 @@ async def _receive_once(client: Client, part: PartFile) -> SnapshotSummary:
         async with aclosing(client.snapshot()) as chunks:
             async for chunk in chunks:
                 size += part.file.write(chunk)
-                part.file.flush()
+                part.write_back()
                 verifier.advance(size)
                 rate = size / _MB / max(time.monotonic() - start_s, 0.001)
                 progress.update(f"{size / _MB:.0f} MB, {rate:.0f} MB/s")

@@ -16,6 +16,7 @@ from quorumlog_server.files.scratch import scratch_directory
 
 SUFFIX = ".part"
 _SCRATCH_PREFIX = "quorumlog-scratch-"
+_WRITE_BACK_BYTES = 4 << 20
 
 
 class PartFileBusy(OSError):
@@ -47,6 +48,7 @@ class PartFile:
             os.close(descriptor)
             raise
         self._is_committed = False
+        self._written_back_bytes = 0
         self._scratch = contextlib.ExitStack()
 
     def __enter__(self) -> PartFile:
@@ -68,6 +70,14 @@ class PartFile:
         """Return an empty directory next to the file. It is removed on exit."""
         parent = os.path.dirname(os.path.abspath(self.path))
         return self._scratch.enter_context(scratch_directory(parent, _SCRATCH_PREFIX))
+
+    def write_back(self) -> None:
+        """Flush `file`, and start writing it to the disk, so that `commit` need not wait for all of it."""
+        self.file.flush()
+        start, end = self._written_back_bytes, self.file.tell()
+        if end - start >= _WRITE_BACK_BYTES and hasattr(os, "posix_fadvise"):
+            os.posix_fadvise(self.file.fileno(), start, end - start, os.POSIX_FADV_DONTNEED)
+            self._written_back_bytes = end
 
     def commit(self, *, replaces: bool) -> None:
         """Make the content durable, and then the name. Raises FileExistsError if the file exists, unless
