@@ -30,3 +30,9 @@ def test_every_row_measures_both_systems(tmp_path: Path) -> None:
     points = measured("bench.interfaces", tmp_path, "--rounds=1")["points"]
     assert [point["name"] for point in points if point["ratio"]["median"] > 0] == [*interfaces.ROWS]
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.slow
+def test_transfers_are_measured_on_both_systems(tmp_path: Path) -> None:
+    report = measured("bench.workloads.transfers", tmp_path, "--rounds=1", "--duration=1")
+    assert report["ratio"]["median"] > 0 and not report["failures"]

@@ -16,6 +16,7 @@ var scenarios = map[string]func(*run) load{
 	"ycsb-a":            ycsbA,
 	"k8s-update":        kubernetesUpdates,
 	"delete":            deletes,
+	"transfers":         transfers,
 	"watch-own-keys":    watchesOfOwnKeys,
 	"watch-one-prefix":  watchesOfOnePrefix,
 	"lock":              locks,
