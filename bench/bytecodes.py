@@ -46,7 +46,7 @@ REPETITIONS: Final = 5
 """The lowest count is reported, since some requests open a connection or coincide with a tick."""
 
 OPTIONAL_MODULES: Final = (
-    *(f"raft.{name}" for name in ("_file_writer", "_frames", "_log_batch")),
+    *("raft._file_writer", "raft._frames"),
     *(f"kvstore.accelerated.{name}" for name in ("_apply", "_gather", "_known_keys")),
 )
 """The compiled modules that a count can do without. Without ngrpc's, requests would run in other threads."""

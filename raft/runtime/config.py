@@ -6,13 +6,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from math import ceil
 
-from ngrpc.extensions import load
 from raft.common.origin import ORIGIN_BYTES
 from raft.core.config import Config
 from raft.core.entry_codec import ENTRY_DATA_BYTES_MAX
 from raft.core.errors import ConfigError
 from raft.core.types import NO_NODE, NodeId
-from raft.storage import record
 from raft.storage.directory import InitialMember
 from raft.storage.log_store import LogOptions
 from raft.transport.address import address_of, without_tls_scheme
@@ -45,8 +43,6 @@ _AT_LEAST_ONE = (
     "log_bytes_max",
     "snapshot_bytes_per_s_max",
 )
-
-_batches = load("raft._log_batch", version=1) or record
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -273,7 +269,7 @@ class NodeConfig:
 
     def log_options(self) -> LogOptions:
         """Return the log's settings. Raises ConfigError."""
-        return LogOptions(segment_bytes=self.log_segment_bytes, encode_batch=_batches.encode_batch)
+        return LogOptions(segment_bytes=self.log_segment_bytes)
 
     def core_config(self, run_id: int) -> Config:
         """Return the core's settings. Raises ConfigError."""

@@ -11,7 +11,7 @@ import pytest
 from bench.bytecodes import count_requests, main
 from quorumlog_server.compiled import missing_modules
 
-RECORDED = {"put": 18_700, "get": 5_265}
+RECORDED = {"put": 20_180, "get": 5_265}
 """What `python -m bench.bytecodes` prints. Lower a figure after a cut. Raise it only for a good reason."""
 RECORDED_PYTHON = (3, 14)
 

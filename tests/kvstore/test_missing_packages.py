@@ -41,7 +41,6 @@ def test_the_test_cluster_needs_no_compiled_module() -> None:
     missing = dict.fromkeys(
         [
             "ngrpc._http2",
-            "raft._log_batch",
             "raft._file_writer",
             "raft._frames",
             "kvstore.accelerated._apply",

@@ -118,7 +118,7 @@ SUITES: Final = {
     ),
     "arm64": Suite(
         tests="arm64/",
-        sources="""ngrpc/ raft/_file_writer.pyx raft/_frames.pyx raft/_log_batch.pyx raft/storage/
+        sources="""ngrpc/ raft/_file_writer.pyx raft/_frames.pyx raft/storage/
             kvstore/accelerated/ kvstore/storage/""",
         needs="arm64",
         distribution="loadfile",

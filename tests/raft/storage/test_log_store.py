@@ -374,3 +374,9 @@ def test_segments_begin_small_and_grow_with_the_log(disk, monkeypatch):
             log.close()
             log = open_log(disk, options)
     assert sizes[0] == 8 * 1024 and max(sizes) == 32 * 1024 and log.last_index == 499
+
+
+def test_an_entry_beyond_the_limit_is_refused(disk, monkeypatch):
+    monkeypatch.setattr("raft.core.entry_codec.ENTRY_DATA_BYTES_MAX", 50)
+    with pytest.raises(InvariantViolation, match="the limit is 50"):
+        write(open_log(disk), make_append(make_entries(1, 1, size=100)))
