@@ -81,10 +81,14 @@ async def read(kv: KV, gid: str, step: CallKey | None = None) -> list[Failure]:
     ]
 
 
+def count_key(gid: str) -> str:
+    return keys.group(gid) + "failures"
+
+
 async def error_puts(kv: KV, gid: str, worker: str, entries: Iterable[Entry]) -> dict[str, bytes]:
     """Return the puts that store `error` entries. The caller must make its write conditional on a revision of
     the workflow's state that it read before this call."""
-    counter = keys.group(gid) + "failures"
+    counter = count_key(gid)
     counter_item = await kv.get(counter)
     key_count = old_key_count = encoding.decode(counter_item.value) if counter_item else 0
     puts: dict[str, bytes] = {}

@@ -46,6 +46,8 @@ class Write:
     needs_own_revision: bool = False
     """Whether the write needs a unique revision. Otherwise it may share a revision with concurrent writes,
     provided that none changes a key that another compares or changes."""
+    record_keys: Sequence[str] | None = None
+    """If the write finishes a workflow: the keys that it may have, so that packing needs no range read."""
 
     @property
     def operations(self) -> int:

@@ -20,7 +20,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from operator import attrgetter
-from typing import Any, Final, cast
+from typing import Final, cast
 
 from coordinator.errors import Unreadable
 from coordinator.storage import encoding, keys, packing, records, tombstones
@@ -162,7 +162,9 @@ class PackedKV(CheckedKV):
             return write  # already packed, under the separate key that etcd uses
         stored = None
         with suppress(Unreadable, encoding.UnknownVersion):  # stay unpacked, so that it can be repaired
-            stored = await self._records(gid, state, previous)
+            stored = await self._records(
+                gid, write.record_keys or records.derive_record_keys(gid, state, previous)
+            )
         if stored is None:
             return write
         to_pack = {item.key: item.value for item in stored if not _is_deleted(item.key, write)}
@@ -179,11 +181,11 @@ class PackedKV(CheckedKV):
             write, puts=puts, deletes=[*write.deletes, *(i.key for i in stored if i.key in to_pack)]
         )
 
-    async def _records(self, gid: str, state: Mapping[str, Any], previous: Item | None) -> list[Item] | None:
+    async def _records(self, gid: str, named: Iterable[str] | None) -> list[Item] | None:
         """Return a transaction's stored records other than its state, in write order; None if they are too
-        large. `state` is the final state that is being written, and `previous` is the stored one."""
+        large. `named` are their keys, if those are known."""
         found: list[Item] = []
-        if (named := records.derive_record_keys(gid, state, previous)) is not None:
+        if named is not None:
             for key in named:
                 if item := await super().get(key):
                     found.append(item)

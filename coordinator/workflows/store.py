@@ -35,6 +35,8 @@ EMPTY_WRITE: Final = Write()
 
 OUTCOMES_BYTES_MAX: Final = 400_000
 """The approximate limit on the child outcomes that one write appends. The owner fetches the rest itself."""
+NAMED_ENTRIES_MAX: Final = 32
+"""For a longer journal, one range read is faster than a read for each position."""
 
 
 class NotRunning(NotFound):
@@ -85,6 +87,17 @@ class Workflow:
         if len(entries) < length:
             raise Conflict("its journal has just been replaced. Try again")
         return [*map(Entry.from_json, entries)]
+
+    async def record_keys(self) -> list[str] | None:
+        """Return the keys that a short, ordinary workflow may have, apart from its state. For any other,
+        only a range read can tell, which makes the store flush its delayed writes."""
+        run, gid = self.run, self.gid
+        if run.length > NAMED_ENTRIES_MAX or run.first or run.events or run.messages or run.generation:
+            return None
+        if (await self.stored()).transaction.attempts or await self._kv.get(failures.count_key(gid)):
+            return None
+        chunks = (journals.chunk_key(gid, position) for position in range(run.length))
+        return [keys.request_key(gid), journals.progress_key(gid), journals.arguments_key(gid), *chunks]
 
     def write_for(self, decision: Decision) -> Write:
         """Return the write that stores a decision's state and journal entries. It is empty if nothing has
@@ -271,7 +284,10 @@ class WorkflowStore:
         if transaction.status.is_final:
             self._deps.finish(transaction)
         recorded = [operator.record(workflow.action, transaction, self._deps.node)] if operator else []
-        return combined([workflow.write_for(decision), stored.update(recorded)]), transaction
+        write = combined([workflow.write_for(decision), stored.update(recorded)])
+        if transaction.status.is_final:
+            write.record_keys = await workflow.record_keys()
+        return write, transaction
 
 
 async def read_child_outcomes(kv: KV, index: Index, parent: Workflow) -> list[ChildEnd]:

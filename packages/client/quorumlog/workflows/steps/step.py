@@ -102,9 +102,12 @@ class Step(NamedTuple):
         function: Callable[..., Any],
         arguments: Sequence[Any],
         undo: Callable[..., Any] | None,
-        call: Callable[[Any, Callable[[], Barrier], Any], Awaitable[Any]],
+        call: Callable[..., Awaitable[Any]],
     ) -> tuple[Entry, Work]:
-        """Build the entry and work of a step that runs user code via `call(function, barrier, returns)`."""
+        """Build the entry and work of a step that runs user code via `call(function, barrier, returns)`.
+
+        The action of a plain step has no barrier.
+        """
         options, returns = self.options, step_result_type(function)
         bind = partial if kind == "step" else _bind_trailing
         entry = Entry(
@@ -112,7 +115,8 @@ class Step(NamedTuple):
         )
 
         def action() -> Awaitable[Any]:
-            return call(bind(function, *arguments), self._barrier(entry, "action"), returns)
+            barrier = self._barrier(entry, "action") if kind != "step" else None
+            return call(bind(function, *arguments), barrier, returns)
 
         invocation = Invocation(self.execution, entry, function, arguments, action)
         if undo is not None:
