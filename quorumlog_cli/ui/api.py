@@ -41,6 +41,8 @@ EXPECTED_ERRORS: Final = (ClusterError, RequestError, TransactionError)
 _STATIC: Final = Path(__file__).parent / "static"
 _SHARED_FILES: Final = ("/page.css", "/dialog.js", "/dom.js", "/refresh.js", "/time.js")
 _NODE_COMMANDS: Final = ("isolate", "pause", "resume", "kill", "restart")
+_CHANGES: Final = ("/api/fault", "/api/policy", "/api/put")
+"""The routes whose effect a scenario's cleanup could undo."""
 
 type Route = Callable[[Json], Awaitable[Json]]
 
@@ -123,6 +125,7 @@ class Api:
         self._views: Mapping[str, Route] = {
             "/api/view": self._view,
             "/api/frame": self._frame,
+            "/api/fate": self._fate,
             "/api/scenario/renew": lambda body: scenario.renew(_field(body, "id", str)),
         }
         self._actions: Mapping[str, Route] = {
@@ -175,6 +178,8 @@ class Api:
         self._actions_in_flight += 1
         try:
             is_step = "scenario" in body and not request.path.startswith("/api/scenario/")
+            if not is_step and request.path in _CHANGES:
+                await self._scenario.wait_for_cleanup()
             async with self._scenario.step(_field(body, "scenario", str)) if is_step else nullcontext():
                 return Response(orjson.dumps(await self._actions[request.path](body)))
         finally:
@@ -189,7 +194,11 @@ class Api:
             "events": events,
             "first_event": first,
             "load": self._load.status(),
+            "is_cleaning_up": self._scenario.is_cleaning_up,
         }
+
+    async def _fate(self, body: Json) -> Json:
+        return {"fate": self._timeline.fate(_field(body, "index", int), _field(body, "term", int))}
 
     async def _frame(self, body: Json) -> Json:
         if (frame := self._timeline.get_frame(_field(body, "event", int))) is None:
@@ -227,9 +236,12 @@ class Api:
 
     async def _policy(self, body: Json) -> Json:
         flags = ["--off"]
+        change = {"replicas": ["--replicas=0"], "rules": ["--no-require"]}
         if replicas := _field(body, "replicas", int):
             on_timeout = "degrade" if _field(body, "degrades", bool) else "fail"
             flags = [f"--replicas={replicas}", f"--on-timeout={on_timeout}"]
+            change = {"replicas": flags[:1], "on_timeout": flags[1:]}
+        self._scenario.policy.expect(change)
         if (leader := self._timeline.present()["leader"]) is not None:
             flags.append(f"--endpoints={self._node(leader).endpoint}")
         return await commands.run(self._cluster, ["ctl", "ack", "set", *flags])

@@ -66,6 +66,7 @@ class Load:
         return {
             "is_running": self.is_running,
             "calls": calls,
+            "is_full": calls >= CALLS_MAX,
             "writes": self._writes,
             "verdict": self._verdict,
         }
@@ -101,13 +102,17 @@ class Load:
             while len(recording.history.operations) < CALLS_MAX:
                 await asyncio.sleep(POLL_INTERVAL_S)
                 clients.raise_if_failed()
-                self._writes.update(answer.outcome for answer in recording.answers if answer.kind == "write")
-                recording.answers.clear()
-                recording.samples.clear()
+                self._count_writes(recording)
                 if clients.now_s() - login_s > LOGIN_INTERVAL_S:
                     clients.token, login_s = await self._token() or clients.token, clients.now_s()
         finally:
             await clients.abandon()
+            self._count_writes(recording)
+
+    def _count_writes(self, recording: Recording) -> None:
+        self._writes.update(answer.outcome for answer in recording.answers if answer.kind == "write")
+        recording.answers.clear()
+        recording.samples.clear()
 
     async def _token(self) -> str:
         """Return an auth token, or "" if there is no user or no node issues a token."""

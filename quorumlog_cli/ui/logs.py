@@ -23,6 +23,7 @@ NODE_ROWS_MAX: Final = 3
 """The number of a node's last rows that are shown even if the other logs are far ahead."""
 
 
+type Fate = Literal["committed", "replaced"]
 type Fold = Literal["", "bookkeeping", "load"]
 """The kind of a folded run, or "" for an ordinary entry. A run that mixes both kinds counts as "load"."""
 
@@ -84,6 +85,15 @@ class LogTail:
         self.commit_index = max(self.commit_index, state.commit_index)
         self._uncommitted = [entry for entry in entries if entry.index > self.commit_index]
         return lost
+
+    def fate(self, index: int, term: int) -> Fate | None:
+        """Return what has become of an entry; None if this log's committed part does not tell."""
+        for span in self._committed:
+            if span.first <= index <= span.last:
+                return "committed" if span.term == term else "replaced"
+            if span.last < index and span.term > term:  # the terms of a log never decrease
+                return "replaced"
+        return None
 
     def spans(self) -> list[Span]:
         spans = list(self._committed)

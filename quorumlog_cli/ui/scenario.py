@@ -8,9 +8,9 @@ by its page. A scenario ends
 * when the page stops renewing its lease, for example after a browser crash;
 * when another scenario starts, or this process is interrupted.
 
-The cleanup waits for a running command, but not for the saga. Any later steps are rejected. A failed cleanup
-is retried before the next scenario and on exit. No cleanup runs if this process is killed, so before it
-changes the ack policy, it prints the command that restores the old one.
+The cleanup waits for a running command, but not for the saga. Any later steps are rejected, and the user's
+own commands wait for it. A failed cleanup is retried before the next scenario and on exit. No cleanup runs if
+this process is killed, so before it changes the ack policy, it prints the command that restores the old one.
 """
 
 from __future__ import annotations
@@ -57,20 +57,27 @@ class TemporaryPolicy:
         """Every attempted change, since even a failed command may have taken effect."""
 
     async def turn_off(self) -> bool:
-        """Turn the policy off, and return whether it was on."""
-        if is_on := (await self._read()).is_on:
+        """Remember the policy and turn it off. Return whether it was on."""
+        settings = await self._read()
+        self._original = _flags(settings)
+        if settings.is_on:
             await self.require(0)
-        return is_on
+        return settings.is_on
 
-    async def require(self, replicas: int) -> Json:
-        """Require acks from `replicas` replicas, degrading on timeout. Return the command's result."""
-        if not self._original:
-            self._original = _flags(await self._read())
+    def expect(self, change: Flags) -> None:
+        """Record a change that is about to be made. If a scenario runs, its cleanup undoes the change."""
+        if not self._original or change in self._changes:
+            return
+        if not self._changes:
             line = commands.command_line(self._cluster, _command(self._original))
             complain(
                 self._cluster.name,
                 f"a scenario changes the ack policy until it ends. If it is not restored, run: {line}",
             )
+        self._changes.append(change)
+
+    async def require(self, replicas: int) -> Json:
+        """Require acks from `replicas` replicas, degrading on timeout. Return the command's result."""
         requested = _flags(
             AckSettings(
                 replicas,
@@ -79,19 +86,16 @@ class TemporaryPolicy:
                 recover_hold_ms=RECOVER_HOLD_MS,
             )
         )
-        if requested not in self._changes:
-            self._changes.append(requested)
+        self.expect(requested)
         return await commands.run_checked(self._cluster, _command(requested))
 
     async def restore(self) -> None:
-        """Restore the settings that the user has not changed since. Safe to retry after a failure."""
-        if not self._original:
-            return
-        current = _flags(await self._read())
+        """Restore the settings that no other program has changed since. Safe to retry after a failure."""
+        current = _flags(await self._read()) if self._changes else self._original
         undo = {
             name: flags
             for name, flags in self._original.items()
-            if current[name] != flags and any(current[name] == change[name] for change in self._changes)
+            if current[name] != flags and any(current[name] == change.get(name) for change in self._changes)
         }
         if undo:
             await commands.run_checked(self._cluster, _command(undo))
@@ -141,6 +145,17 @@ class Scenario:
         self._id: str | None = None
         self._intervals_left = 0
         self._needs_cleanup = False
+        self._cleanups = 0
+
+    @property
+    def is_cleaning_up(self) -> bool:
+        return self._cleanups > 0
+
+    async def wait_for_cleanup(self) -> None:
+        """Return once no cleanup is pending, so that none undoes what the user does next."""
+        while self.is_cleaning_up:
+            async with self._lock:  # which is fair, so this waits behind the cleanup
+                pass
 
     async def begin(self, scenario_id: str) -> Json:
         """Start a scenario, and return whether an ack policy was turned off for it. Raises ClusterError."""
@@ -172,10 +187,14 @@ class Scenario:
         """End the scenario and clean up, unless another scenario has started. Raises ClusterError."""
         if scenario_id == self._id:
             self.saga.abandon()
-        async with self._lock:
-            if scenario_id == self._id:
-                self._id = None
-                await self._clean_up()
+        self._cleanups += 1
+        try:
+            async with self._lock:
+                if self._id in (scenario_id, None):  # with None, this retries a cleanup that has failed
+                    self._id = None
+                    await self._clean_up()
+        finally:
+            self._cleanups -= 1
         return {}
 
     async def expire(self) -> None:

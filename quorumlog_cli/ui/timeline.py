@@ -45,6 +45,10 @@ class Timeline:
         pairs = zip(self.events, self._frames, strict=True)
         return next((event_frame for event, event_frame in pairs if event["id"] == event_id), None)
 
+    def fate(self, index: int, term: int) -> logs.Fate | None:
+        """Return what has become of an entry; None while that is open."""
+        return next(filter(None, (tail.fate(index, term) for tail in self.tails.values())), None)
+
     def interrupt(self) -> None:
         """Record that sampling stopped. The next sample becomes a new baseline."""
         self._started_s = None

@@ -5,6 +5,7 @@ import { t } from "./language.js";
 import { recall, remember } from "./memory.js";
 import { command, fillNodeChoice, onSubmit, replicasText, requirement, statusArea } from "./parts.js";
 import { call, NoAnswer } from "./server.js";
+import { showPresent } from "./timeline.js";
 
 const LOST = ["The page was reloaded, or lost its connection, before the command ended. It may have taken effect.", "页面在命令结束之前刷新了，或者连接已断开。命令可能已经生效。"];
 
@@ -15,11 +16,13 @@ let shownPolicy; // as JSON
 function showOutcome(outcome) {
   remember("fault", outcome);
   const { command: line, is_ok: isOk, output, output_zh: chinese, error } = outcome;
-  showResult(() => (error ? [urgent(t(...error))] : [command(line), isOk ? "" : make("pre", { class: "urgent" }, t(output, chinese))]));
+  const failure = () => make("pre", { class: "urgent" }, t(`The command has failed: ${output}`, `命令失败，原始输出：${chinese}`));
+  showResult(() => (error ? [urgent(t(...error))] : [command(line), isOk ? "" : failure()]));
 }
 
 /** Run the command of a route. Return whether it has succeeded. */
 export async function runCommand(route, body) {
+  showPresent();
   remember("fault", { error: LOST });
   showResult(() => [minor(t("Running…", "执行中……"))]);
   const outcome = await call(route, body).catch((error) => ({ error: error instanceof NoAnswer ? LOST : error.texts }));
@@ -49,6 +52,7 @@ function showPolicyForm({ nodes, policy }) {
 }
 
 if (recall("fault")) showOutcome(recall("fault"));
+else showResult(() => [minor(t("The command behind each fault appears here, with any error.", "每个故障对应的命令和错误会显示在这里。"))]);
 for (const button of $("node-faults").querySelectorAll("button")) {
   button.onclick = () => inject(button.id, { node: $("fault-node").value });
 }

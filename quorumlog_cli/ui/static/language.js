@@ -6,7 +6,7 @@ import { $ } from "./dom.js";
 // The states and outcomes that the server names.
 const CHINESE = {
   candidate: "候选者", "pre-vote": "预投票", silent: "无响应", paused: "已暂停", stopped: "已停止",
-  received: "已收到", stored: "已落盘", committed: "已提交", applied: "已应用", compacted: "已压缩",
+  received: "已收到", stored: "已落盘", committed: "已提交", applied: "已应用", compacted: "已压缩", replaced: "已被覆盖",
   off: "关闭", sync: "同步", degraded: "已降级", recovering: "恢复中", unmet: "未满足",
   waiting: "等待中", acknowledged: "已确认", refused: "被拒绝", unknown: "结果未知", unreached: "未送达", error: "出错",
   current: "最新", local: "本地", stale: "已过期", listed: "已列出",

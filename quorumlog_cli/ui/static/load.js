@@ -4,6 +4,7 @@ import { $, badge, counted, fill, make, minor, say, urgent } from "./dom.js";
 import { t, word } from "./language.js";
 import { reload } from "./refresh.js";
 import { call } from "./server.js";
+import { showPresent } from "./timeline.js";
 
 // A verdict: its tone, and its meaning in English and Chinese.
 const VERDICTS = {
@@ -16,13 +17,14 @@ const VERDICTS = {
 let isRunning = false;
 let notice = null; // draws what stands in place of the verdict
 
-export function showLoad({ is_running: runs, calls, writes, verdict }) {
+export function showLoad({ is_running: runs, is_full: isFull, calls, writes, verdict }) {
   isRunning = runs;
   say("load", runs ? t("Stop", "停止") : t("Start", "开始"));
   const outcomes = Object.entries(writes).map(([outcome, count]) => `${count.toLocaleString()} ${word(outcome)}`);
   const purpose = t("Clients at every node write and read keys under ui-load/, and record the answers.", "客户端在每个节点上读写 ui-load/ 下的键，并记录响应。");
   const counts = t(`${counted(calls, "call")}. Writes: ${outcomes.join(", ") || "none yet"}.`, `${calls} 次调用。写入：${outcomes.join("，") || "暂无"}。`);
-  say("load-state", calls ? counts : purpose);
+  const end = isFull ? t(" It has stopped, since it keeps every call in memory for the check.", "负载已停止，因为每次调用都要留在内存里供检查。") : "";
+  say("load-state", calls ? counts + end : purpose);
   fill("verdict", ...(notice?.() ?? (verdict ? verdictWords(verdict) : [])));
 }
 
@@ -37,6 +39,7 @@ function verdictWords({ verdict, calls, reads, writes, detail }) {
 
 /** Show `meanwhile` in place of the verdict until the server has answered. */
 async function ask(route, body, meanwhile) {
+  showPresent();
   notice = meanwhile;
   if (notice) fill("verdict", ...notice());
   notice = await call(route, body).then(

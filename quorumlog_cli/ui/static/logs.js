@@ -5,7 +5,10 @@ import { $, counted, fill, make, minor, urgent } from "./dom.js";
 import { t, word } from "./language.js";
 import { roleOf, termClass, termText } from "./parts.js";
 
-const FOLDS = { bookkeeping: ["book\u00adkeeping", "内部记录"], load: ["load", "负载"] }; // with a soft hyphen, for narrow columns
+const FOLDS = {
+  bookkeeping: (count) => t(counted(count, "internal entry", "internal entries"), `${count} 条内部记录`),
+  load: (count) => t(`${counted(count, "entry", "entries")} of the load`, `${count} 条负载记录`),
+};
 
 export function showLogs({ nodes, rows }) {
   const heads = nodes.map((node) => make("th", { scope: "col" }, make("b", {}, node.name), ` ${word(roleOf(node))}`, beginning(node)));
@@ -28,7 +31,7 @@ function tableRow({ first, last, cells }, nodes) {
 
 function entry({ term, text, fold, state, count, uncommitted, replaced }) {
   const why = state === "compacted" || state === "snapshot" ? "" : t(", not sampled", "，未采样");
-  const folded = fold ? `${count.toLocaleString()} × ${t(...FOLDS[fold])}` : t(counted(count, "entry", "entries"), `${count} 个条目`) + why;
+  const folded = fold ? FOLDS[fold](count) : t(counted(count, "entry", "entries"), `${count} 个条目`) + why;
   const stage = state === "snapshot" ? t("in snapshot", "在快照中") : word(state);
   const progress = uncommitted && uncommitted < count ? `${uncommitted.toLocaleString()} ${t("not committed", "个未提交")}` : stage;
   return make(

@@ -123,6 +123,10 @@ async function* replicaFails(stage) {
   const followers = (await stage.look()).nodes.filter(({ name, is_voter: isVoter }) => isVoter && name !== leader);
   const replica = followers.at(-1).name;
   const policyIs = (state) => stage.observed(`the ack policy to be ${state}`, "确认策略的状态变化", ({ policy }) => policy?.state === state);
+  async function requireAll() {
+    const { policy } = await stage.look(); // the user may have set another one
+    if (policy?.replicas !== followers.length || policy.on_timeout !== "degrade") await stage.command("temporary-policy", { replicas: followers.length });
+  }
   await stage.command("temporary-policy", { replicas: followers.length });
   await policyIs("sync");
   await stage.inject("slow", { node: replica, delay_ms: SLOW_MS });
@@ -131,14 +135,16 @@ async function* replicaFails(stage) {
     en: `The ack policy now waits for all ${followers.length} followers, and ${replica} is slow. The put's result shows two times: the majority came first, and the acknowledgement waited for ${replica}. Next, kill ${replica}.`,
     zh: `现在半同步策略要等待全部 ${followers.length} 个 follower，而 ${replica} 很慢。写入结果里有两个时间：先达到多数派，等 ${replica} 落盘之后才确认。下一步：杀掉 ${replica}。`,
   };
+  await requireAll();
   await stage.kill(replica);
   await stage.put(await stage.leaderBesides(replica), KEY, "on a majority", "degraded");
   await policyIs("degraded");
   yield {
-    en: `The policy cannot be met, so it has degraded: a majority is enough, and the client is told so. With “fail”, the client would get an error instead. Next, restart ${replica}.`,
-    zh: `策略无法满足，于是降级：多数派落盘即可确认，客户端也会得知已降级。如果选的是“报错”，客户端会收到错误。下一步：重启 ${replica}。`,
+    en: `The policy cannot be met, so it has degraded: a majority is enough, and the client is told so. To see an error instead, set “On timeout” to “fail”, and put. Next, restart ${replica}.`,
+    zh: `策略无法满足，于是降级：多数派落盘即可确认，客户端也会得知已降级。把“超时后”设为“报错”再写入，客户端就会收到错误。下一步：重启 ${replica}。`,
   };
   await stage.restart(replica);
+  await requireAll();
   await policyIs("sync");
   yield {
     en: `${replica} has caught up, and the policy holds again. Next, restore the earlier settings.`,

@@ -35,7 +35,7 @@ export class Stage {
   }
 
   async command(route, fields) {
-    if (!(await runCommand(route, this.#step(fields)))) throw new PageError("A command has failed. Its output is under Faults.", "有一条命令失败了，输出见“故障”一栏。");
+    if (!(await runCommand(route, this.#step(fields)))) throw new PageError("A command has failed. Its output is at the bottom.", "有一条命令失败了，输出见页面底部。");
   }
 
   inject(name, fields) {

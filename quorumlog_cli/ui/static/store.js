@@ -5,8 +5,10 @@ import { onLanguage, t, word } from "./language.js";
 import { recall, remember } from "./memory.js";
 import { command, fillNodeChoice, onSubmit } from "./parts.js";
 import { call, NoAnswer } from "./server.js";
+import { showPresent } from "./timeline.js";
 
 const RESULTS_MAX = 5;
+const FATE_INTERVAL_MS = 500;
 
 // An outcome: its tone, and its meaning in English and Chinese.
 const OUTCOMES = {
@@ -16,7 +18,7 @@ const OUTCOMES = {
   unmet: ["warn", "Committed by a majority, but not acknowledged: the ack policy was not met.", "多数派已提交，但没有确认：确认策略未满足。"],
   committed: ["warn", "The write took effect, although the answer is an error.", "虽然返回了错误，写入已经生效。"],
   refused: ["bad", "The request had no effect.", "请求没有生效。"],
-  unknown: ["warn", "The write may or may not take effect. The logs will tell.", "写入可能生效，也可能不生效。结果要看日志。"],
+  unknown: ["warn", "The client cannot know whether the write takes effect.", "客户端无法知道写入是否生效。"],
   current: ["good", "A majority has confirmed that nothing newer was committed.", "多数派已证实没有更新的提交。"],
   local: ["busy", "This is the node's own copy. It asked no other node.", "这是该节点的本地数据，它没有询问其他节点。"],
   stale: ["warn", "This is the node's own copy, and it is out of date.", "这是该节点的本地数据，已经过期。"],
@@ -25,16 +27,41 @@ const OUTCOMES = {
   error: ["bad"],
 };
 
+// What has become of the entry of a put whose outcome was unknown.
+const FATES = {
+  open: ["idle", "Its entry is neither committed nor replaced yet.", "它的条目尚未提交，也未被覆盖。"],
+  committed: ["good", "Its entry was committed after all, so the write has taken effect.", "它的条目最终被提交，写入已经生效。"],
+  replaced: ["bad", "A later leader has committed other entries, so the write will never take effect.", "之后的 leader 提交了别的条目，这次写入永远不会生效。"],
+  unseen: ["idle", "Its entry was not seen in the leader's log. Get the key to find out.", "没有在 leader 的日志里看到它的条目。请读取这个键来确认。"],
+};
+
 let results = (recall("results") ?? []).map((result) => (result.answer.outcome === "waiting" ? { ...result, answer: { outcome: "lost" } } : result));
 
 /** `action` is its name in both languages. Return the answer. Its outcome is "error" if the node could not be asked. */
 async function request(action, route, body) {
   const result = { action, node: body.node, key: shortened(body.key ?? `${body.prefix}*`), answer: { outcome: "waiting" } };
   results = [result, ...results].slice(0, RESULTS_MAX);
+  showPresent();
   showResults();
+  $("results").scrollTop = 0;
   result.answer = await call(route, body).catch((error) => (error instanceof NoAnswer ? { outcome: "lost" } : { outcome: "error", own_error: error.texts }));
   showResults();
   return result.answer;
+}
+
+/** Ask what has become of each put whose outcome is unknown, until the logs tell. */
+async function followFates() {
+  for (const { answer } of results.filter(({ answer }) => answer.outcome === "unknown" && answer.trace && !answer.fate)) {
+    ({ fate: answer.fate } = await call("fate", { index: answer.trace.index, term: answer.trace.term }).catch(() => ({})));
+    if (answer.fate) showResults();
+  }
+  setTimeout(followFates, FATE_INTERVAL_MS);
+}
+
+function fateWords({ trace, fate }) {
+  const name = fate ?? (trace ? "open" : "unseen");
+  const [tone, ...meaning] = FATES[name];
+  return [fate ? badge(tone, word(fate)) : "", " ", t(...meaning)];
 }
 
 /** With the field `isolates`, the node is cut off just before it gets the write. */
@@ -66,6 +93,7 @@ function item({ action, node, key, answer }) {
     badge(tone, word(answer.outcome)),
     make("b", {}, t(` ${action[0]} ${key} at ${node} `, ` 在 ${node} ${action[1]} ${key} `)),
     t(...meaning) ?? "",
+    answer.outcome === "unknown" ? make("div", { class: "fate" }, ...fateWords(answer)) : "",
     ...details(answer).map((line) => make("div", {}, ...line)),
     answer.command ? command(answer.command) : "",
   );
@@ -105,6 +133,7 @@ const chosen = () => [$("store-node").value, $("key").value];
 for (const id of ["key", "value"]) $(id).value = recall(id) ?? $(id).value;
 addEventListener("pagehide", () => ["key", "value", "store-node"].forEach((id) => remember(id, $(id).value)));
 onLanguage(showResults);
+followFates();
 onSubmit("store", () => put(...chosen(), $("value").value));
 $("isolate-and-put").onclick = () => put(...chosen(), $("value").value, { isolates: true });
 $("get").onclick = () => get(...chosen(), false);

@@ -40,8 +40,9 @@ function showEvents() {
     make("button", { type: "button", "data-event": event.id, "aria-pressed": event === past?.event }, minor(time(event)), ` ${describe(event)}`);
   fill("events", ...events.toReversed().map((event) => make("li", {}, button(event))));
   $("past").hidden = !past;
+  document.body.classList.toggle("in-past", Boolean(past));
   if (!past) return;
-  say("past-text", t(`Showing ${time(past.event)}: `, `正在回看 ${time(past.event)}：`) + describe(past.event));
+  say("past-text", t(`This is the past, at ${time(past.event)}: `, `正在回看 ${time(past.event)}：`) + describe(past.event));
   $("earlier").disabled = !neighbour(-1);
   $("later").disabled = !neighbour(1);
 }

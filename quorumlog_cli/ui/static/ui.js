@@ -18,7 +18,7 @@
 
 import { fill, make } from "./dom.js";
 import { showFaultControls } from "./faults.js";
-import "./guide.js";
+import { showCleanup } from "./guide.js";
 import { showLoad } from "./load.js";
 import { showLogs } from "./logs.js";
 import { showPicture } from "./picture.js";
@@ -29,7 +29,7 @@ import { addEvents, lastEventId, pastFrame } from "./timeline.js";
 
 const REFRESH_MS = 100;
 
-function show({ frame, events, first_event: firstEvent, load }) {
+function show({ frame, events, first_event: firstEvent, load, is_cleaning_up: isCleaningUp }) {
   addEvents(events, firstEvent);
   announceFrame(frame);
   showPicture(pastFrame() ?? frame);
@@ -37,6 +37,7 @@ function show({ frame, events, first_event: firstEvent, load }) {
   showFaultControls(frame);
   showStoreControls(frame);
   showLoad(load);
+  showCleanup(isCleaningUp);
   showError("");
 }
 

@@ -46,6 +46,7 @@ async def english_words(browser: Browser) -> list[str]:
 
 async def test_the_entry_of_an_isolated_leader_is_replaced(browser: Browser, script: Script) -> None:
     async with running_view(script) as view:
+        await browser.look(width=1280, height=800)  # so that the mouse reaches every node
         old = await open_view(browser, view)
         await browser.click_with_mouse(f".node[data-node={old}]")
         await browser.enter("#key", "lonely")

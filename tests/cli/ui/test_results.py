@@ -55,6 +55,10 @@ async def test_verdicts(browser: Browser, script: Script, monkeypatch) -> None:
                     await client.put(kv.key, "foreign")
         await browser.wait_for_text("no order explains", "#verdict pre")
 
+        with monkeypatch.context() as patch:
+            patch.setattr(load, "CALLS_MAX", 1)
+            await browser.wait_for_text("It has stopped, since", "#load-state")
+
         await view.call("load", is_on=False)  # as another tab does
         await asyncio.to_thread(script.ok, "kill", "1")
         await view.call("load", is_on=True)

@@ -32,6 +32,16 @@ def test_an_uncommitted_entry_is_replaced() -> None:
     assert (timeline.events[-1]["kind"], timeline.events[-1]["texts"]) == ("replaced", ["put b"])
 
 
+def test_the_fate_of_an_entry_is_known_once_any_node_has_committed_it_or_a_later_term() -> None:
+    timeline, first = Timeline(), Entry(1, 1, "put a")
+    lonely = Entry(2, 1, "put b"), Entry(3, 1, "put c")
+    add(timeline, report("n1", 1, first, *lonely), report("n2", 1, first, Entry(2, 2, "term 2 begins")))
+    assert [timeline.fate(index, 1) for index in (1, 2, 3)] == ["committed", None, None]
+    add(timeline, report("n1", 1, *lonely), report("n2", 2, Entry(2, 2, "term 2 begins")))
+    assert [timeline.fate(index, 1) for index in (1, 2, 3)] == ["committed", "replaced", "replaced"]
+    assert timeline.fate(3, 2) is None
+
+
 def test_bookkeeping_is_folded_and_a_gap_is_not_filled_in() -> None:
     timeline = Timeline()
     add(timeline, report("n1", 9, *(Entry(i, 1, "clock", True) for i in (1, 2, 3)), Entry(9, 1, "put a")))
