@@ -143,15 +143,23 @@ def committed(transaction: Transaction, steps: Sequence[Step] = ()) -> str | Non
     if transaction.status not in (Status.ABORTING, Status.FAILED):
         return None
     if transaction.may_be_committed:
-        suspects = {step.key for step, _ in uncompensated_steps(transaction, steps)}
-        names = [
-            f"{step.key} ({step.state})"
-            for step in steps
-            if step.key in suspects or (step.state == SKIPPED and step.call.attempts and not step.is_rollback)
-        ]
-        which = f", by {_listed(names)}" if names else ""
+        names = [*_suspects(transaction, steps)]
+        which = f", such as {_listed(names)}" if names else ""
         return f"some work may be committed{which}: do not repeat it under a new id"
     return "nothing: it is safe to repeat the work under a new id"
+
+
+def _suspects(transaction: Transaction, steps: Sequence[Step]) -> Iterator[str]:
+    """Name the steps whose work may remain: those not compensated, even if an operator has skipped them."""
+    uncompensated = {step.key for step, _ in uncompensated_steps(transaction, steps)}
+    skipped = {step.key.branch_id for step in steps if step.state == SKIPPED}
+    harmless = {branch.branch_id for branch in transaction.branches if branch.is_check}
+    for step in steps:
+        branch_id = step.key.branch_id
+        was_skipped = branch_id in skipped and step.call.was_made and not step.is_rollback
+        if (step.key in uncompensated or was_skipped) and branch_id not in harmless:
+            name = f"{branch_id} {step.url}" if transaction.model == "workflow" else step.key
+            yield f"{name} ({step.state})"
 
 
 def _listed(calls: Sequence[str]) -> str:

@@ -38,6 +38,8 @@ EXPORT_MAX: Final = 10**9
 YIELD_ABOVE_BRANCHES: Final = 20
 """Explaining a transaction takes time per branch, so a listing yields to the event loop after a transaction
 with more branches than this."""
+YIELD_EVERY: Final = 50
+"""It also yields after this many others, so that listing an outage does not stall the node."""
 ITEM_PATH: Final = "/v1/transactions/{gid}"
 
 PURGE_FILTERS: Final = ("tag", "status", "type", "service", "function", "since", "until")
@@ -83,7 +85,7 @@ class V1:
         summaries = []
         for transaction in page.transactions:
             summaries.append(views.summary(await for_operators(flows, transaction), context))
-            if len(transaction.branches) > YIELD_ABOVE_BRANCHES:
+            if len(transaction.branches) > YIELD_ABOVE_BRANCHES or len(summaries) % YIELD_EVERY == 0:
                 await asyncio.sleep(0)
         short = {"is_short": True} if page.is_short else {}
         return answer({"transactions": summaries, "next_cursor": page.next_cursor, **short})

@@ -233,7 +233,7 @@ def _explained_steps(
     uncompensated = explanations.uncompensated_steps(with_calls, steps)
     return {
         "progress": explanations.progress(situation, relevant),
-        "committed": explanations.committed(situation.transaction, steps) or "",
+        "committed": explanations.committed(with_calls, steps) or "",
         "steps": [*map(view, relevant)],
         "compensations": [*map(view, explanations.pending_compensations(with_calls, steps))],
         "left_standing": [view(step, state) for step, state in uncompensated],

@@ -27,6 +27,7 @@ from quorumlog._protocol.rewinds import without_void
 
 DEPTH_MAX: Final = 64
 """Branches nested deeper than this are not distinguished."""
+_TYPES_WITH_EFFECTS: Final = ("step", "transaction", "post", "call")
 
 
 class State(StrEnum):
@@ -386,7 +387,9 @@ def with_steps(
             ops[step.key.op] = step.name or ("sleep" if step.type == "sleep" else "")
             calls[step.key] = _call(step, step_attempts[-1].result)
             attempts += step_attempts
-    branches = [*workflow.branches, *(Branch(branch_id, urls[branch_id]) for branch_id in sorted(urls))]
+    with_effects = {step.key.branch_id for step in steps if step.type in _TYPES_WITH_EFFECTS}
+    branches = [*workflow.branches]
+    branches += (Branch(each, urls[each], is_check=each not in with_effects) for each in sorted(urls))
     attempts.sort(key=lambda attempt: attempt.started_unix_ms)
     numbered = [replace(attempt, number=number) for number, attempt in enumerate(attempts, 1)]
     return replace(workflow, calls=calls, branches=branches), numbered

@@ -1,12 +1,13 @@
 // The cluster as this node sees it: the members in the header, and the view with the details.
 
+import { get } from "./api.js";
 import { badge, counted, fill, fillFacts, fillList, fillTable, joined, link, make, minor, urgent } from "./dom.js";
 
 export const clusterView = {
   id: "cluster",
   title: () => "Cluster",
-  load: async () => null, // `showCluster` fills this view, more often than the others are refreshed
-  show(_, { executors, unfinished, version }) {
+  load: () => get("/v1/status"), // `showCluster` fills the rest of this view, more often than the others are refreshed
+  show({ executors, unfinished, version }) {
     fillFacts("coordinator", [
       ["Executors", executors.join(", ") || (unfinished ? urgent("none") : minor("none, and no transaction needs one"))],
       ["Release", version],

@@ -8,7 +8,6 @@ import { isOver } from "./explain.js";
 import { filterOf, showFilters, submitFilters } from "./filters.js";
 import { clearTicks, showListing } from "./listing.js";
 import { act } from "./notice.js";
-import { showParticipants } from "./participants.js";
 import { reload } from "./refresh.js";
 import { showSchedules } from "./schedules.js";
 
@@ -22,7 +21,7 @@ export const overview = {
   title: () => "Transactions",
   load: (parameters) =>
     Promise.all([get(`/v1/causes?limit=${CAUSES_SHOWN}`), search(filterOf(parameters), limit), get("/v1/schedules"), get("/v1/functions")]),
-  show([causes, found, schedules, { functions }], status, parameters) {
+  show([causes, found, schedules, { functions }], parameters) {
     showCauses(causes, functions);
     fill("function-names", ...[...new Set(functions.map((load) => load.function))].map((value) => make("option", { value })));
     const filter = filterOf(parameters);
@@ -33,7 +32,6 @@ export const overview = {
     // Nobody means all transactions.
     $("act-on-all").hidden = !filter.size || isHeld || (found.transactions.every(isOver) && !found.next_cursor);
     showSchedules(schedules);
-    showParticipants(status.participants);
   },
   enter(parameters) {
     showFilters(parameters);

@@ -3,10 +3,10 @@
 // The URL fragment selects the view: #tx=ID one transaction, #view=NAME that view, anything else the overview
 // with those filters. A view has the id of its element, and these functions:
 //
-//   title(parameters)               returns the title of the window
-//   load(parameters)                fetches its data
-//   show(data, status, parameters)  renders that. `status` is the response of /v1/status
-//   enter(parameters)               optional: runs after the first `show` for a fragment
+//   title(parameters)       returns the title of the window
+//   load(parameters)        fetches its data
+//   show(data, parameters)  renders that
+//   enter(parameters)       optional: runs after the first `show` for a fragment
 
 import { showAlerts } from "./alerts.js";
 import { askToken, get, NoAnswer, signOut } from "./api.js";
@@ -15,6 +15,7 @@ import { Declined } from "./dialog.js";
 import { $, badge, fill, minor } from "./dom.js";
 import { act, notify } from "./notice.js";
 import { overview } from "./overview.js";
+import { showParticipants } from "./participants.js";
 import { onReload, repeating } from "./refresh.js";
 import { now } from "./time.js";
 import { transactionView } from "./transaction.js";
@@ -25,7 +26,7 @@ const VIEW_REFRESH_MS = 3000;
 const CLUSTER_REFRESH_MS = 1000; // an election takes about as long
 const CLUSTER_ANSWER_MS_MAX = 5000; // a node that is frozen keeps its connections open
 
-const known = { cluster: null, status: null, silentSince: null, clusterError: "", viewError: "" };
+const known = { cluster: null, status: null, silentSince: null, clusterError: "", statusError: "", viewError: "" };
 let shownHash = null;
 let overviewPlace = null; // where the reader has left the overview: its hash, and how far it was scrolled
 
@@ -38,7 +39,7 @@ function selected() {
 /** Show what is common to all views. */
 function showFrame() {
   const [view, parameters] = selected();
-  const errors = [...new Set([known.clusterError, known.viewError])].filter(Boolean);
+  const errors = [...new Set([known.clusterError, known.statusError, known.viewError])].filter(Boolean);
   const alerts = showAlerts({ ...known, errors });
   const { attention, unfinished } = known.status ?? {};
   document.title = `${alerts ? "⚠ " : ""}${attention ? `(${attention}) ` : ""}${view.title(parameters)} · quorumlog`;
@@ -65,15 +66,29 @@ const refreshCluster = repeating(CLUSTER_REFRESH_MS, {
   },
 });
 
+// No view waits for the status, which takes long for a token whose service has many unfinished transactions.
+const refreshStatus = repeating(VIEW_REFRESH_MS, {
+  load: () => get("/v1/status"),
+  show(status) {
+    Object.assign(known, { status, statusError: "" });
+    showParticipants(status.participants);
+    showFrame();
+  },
+  fail(error) {
+    known.statusError = messageOf(error);
+    showFrame();
+  },
+});
+
 const refreshView = repeating(VIEW_REFRESH_MS, {
   load() {
     const [view, parameters] = selected();
-    return Promise.all([location.hash, view, parameters, view.load(parameters), get("/v1/status")]);
+    return Promise.all([location.hash, view, parameters, view.load(parameters)]);
   },
-  show([hash, view, parameters, data, status]) {
-    Object.assign(known, { status, viewError: "" });
+  show([hash, view, parameters, data]) {
+    known.viewError = "";
     if (view !== overview && !$(overview.id).hidden) overviewPlace = [shownHash, scrollY];
-    view.show(data, status, parameters);
+    view.show(data, parameters);
     if (hash !== shownHash) enter(view, parameters);
     shownHash = hash;
     showFrame();
@@ -102,6 +117,7 @@ function enter(view, parameters) {
 
 function refresh() {
   refreshCluster();
+  refreshStatus();
   refreshView();
 }
 
@@ -115,5 +131,8 @@ $("change-token").onclick = () =>
     refreshCluster();
     return [""];
   });
-onReload(refreshView);
+onReload(() => {
+  refreshStatus();
+  return refreshView();
+});
 refresh();

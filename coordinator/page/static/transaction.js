@@ -16,7 +16,7 @@ export const transactionView = {
     const transaction = await get(pathOf(gid));
     return [transaction, transaction.type === "workflow" ? await loadStory(gid, parameters) : null];
   },
-  show([transaction, story], _, parameters) {
+  show([transaction, story], parameters) {
     say("gid", transaction.gid);
     showSummary(transaction, story);
     showActions(transaction, story);

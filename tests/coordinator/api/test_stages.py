@@ -111,7 +111,7 @@ async def test_a_rollback_that_is_stuck_is_found_as_being_rolled_back() -> None:
             assert [each["gid"] for each in found["transactions"]] == ["g"]
         shown = await look(world)
         assert "rollback" not in shown["actions"]
-        assert "committed, by 01/action (given up: timeout):" in shown["explanation"]["committed"]
+        assert "committed, such as 01/action (given up: timeout):" in shown["explanation"]["committed"]
 
 
 @virtually

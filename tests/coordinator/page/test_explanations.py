@@ -99,7 +99,7 @@ async def test_a_skipped_call_is_not_shown_as_done(browser: Browser, node: str, 
         ["01/compensate", "skipped"],
     ]
     summary = await text_of(browser, "summary")
-    assert "some work may be committed, by 01/action (skipped)" in summary and "余额不足" in summary
+    assert "some work may be committed, such as 01/action (skipped)" in summary and "余额不足" in summary
     await browser.open(f"{node}/#status=rolled-back&id=skip")
     await browser.wait_for_text("some work may be committed", "#found")
     assert browser.console == []

@@ -163,7 +163,7 @@ async def test_who_must_be_repaired(browser: Browser) -> None:
             "http://127.0.0.1:8081",
             "works, 3 of 64 concurrent calls",
         ]
-        assert await browser.run("document.querySelectorAll('#found a').length") == 2
+        await browser.wait("document.querySelectorAll('#found a').length === 2")
         assert (await browser.run("document.getElementById('attention').innerText")).endswith(
             "all that need attention"
         )

@@ -87,6 +87,19 @@ async def test_a_retry_that_hangs_does_not_hide_the_workflow(world: World) -> No
 
 
 @virtually
+async def test_a_stopped_workflow_names_the_steps_whose_work_stands(world: World, diary: Diary) -> None:
+    async def order(run: Run) -> None:
+        await run.sleep(0.1)
+        await run.step(diary.write, "a")
+        await run.event("paid")
+
+    async with running(world, order) as flow:
+        await flow.start("1")
+        await until(lambda: world.journal("1", "wait"))
+        assert "such as 02 write (done):" in (await act(world, "stop?"))["explanation"]["committed"]
+
+
+@virtually
 async def test_a_release_is_offered_while_there_is_a_hold(world: World, shop: Shop) -> None:
     await restore_after(None, world, shop.checkout)
     await assert_held(world, shop.checkout, "rollback is held")
