@@ -39,7 +39,7 @@ from kvstore.client.operations import TXN_OPERATIONS_MAX, Compare, Delete, Put, 
 from kvstore.client.results import KeyValue, RangeResult
 
 _BACKOFF_S_MIN: Final = 0.001
-_BACKOFF_DOUBLINGS_MAX: Final = 5
+_BACKOFF_DOUBLINGS_MAX: Final = 4
 """The backoff begins at the duration of the failed txn, so that it suits the link and the load. If it kept
 doubling, the callers that have waited longest would hardly ever get a turn."""
 
