@@ -16,7 +16,7 @@ from ..errors import Rejected, Unavailable
 from ..http import Reply
 from ..workflows import Workflows
 from ..workflows.calls.service_client import ServiceClient
-from ..workflows.execution.attempts import Attempts
+from ..workflows.execution.attempts import INTERRUPTED, Attempts
 from ..workflows.execution.execution import Execution, Irreversible
 from ..workflows.journal.connection import Answer, Cluster
 from ..workflows.replay.identity import is_workflow_call
@@ -40,7 +40,6 @@ ROUNDS_MAX: Final = 100
 OVERDUE_S: Final = 2.0
 """How long a hanging step overruns its timeout. This exceeds the first backoff, so the attempt finishes after
 its retry."""
-_INTERRUPTED: Final = "its worker stopped during the last attempt"
 
 
 class HaltedByFault(Exception):
@@ -55,8 +54,6 @@ class Process:
         self.workers: dict[Workflows, Worker] = {}
         self.steps: set[asyncio.Task[Any]] = set()
         """The tasks of the running attempts."""
-        self.limited: set[str] = set()
-        """The steps with an attempt limit, as GID/ID/action. They may fail any number of times."""
         self._clients: dict[object, ServiceClient] = {}
         self._coordinator = simulation.coordinator
         self.killed: asyncio.Future[None] = simulation.loop.create_future()
@@ -171,10 +168,7 @@ class Process:
         return {}
 
     def _command(self, service: str, worker: str, command: Answer) -> Answer:
-        gid, attention = command["gid"], command.get("attention", "")
-        is_limited = f"{gid}/{attention.partition(',')[0]}" in self.limited
-        if f"{FAILURES_MAX} failures in a row" in attention and not is_limited:
-            self.simulation.give_up(attention)
+        gid = command["gid"]
         if "restart" in command and self._is_endless(gid):
             self.simulation.give_up(
                 f"workflow {gid} has continued as new {ROUNDS_MAX} times. If it never ends, pass `rounds`"
@@ -226,7 +220,7 @@ class _InstrumentedExecution(Execution):
     def _is_halted_by_fault(self, reason: str) -> bool:
         """Return whether the halt is due to an injected failure or a crash in a step's last attempt."""
         return isinstance(self._halted, Irreversible) and (
-            self._simulation.injector.has_failed_a_step or _INTERRUPTED in reason
+            self._simulation.injector.has_failed_a_step or INTERRUPTED in reason
         )
 
     def _can_fail(self, attempts: Attempts) -> bool:
@@ -260,8 +254,6 @@ class _InstrumentedExecution(Execution):
         is_call = not attempts.is_undo and entry.type in ("step", "transaction", "post")
         can_fail, is_limited = is_call and self._can_fail(attempts), work.retry.attempts is not None
         step = Event(name, f"{self.gid}/{entry.id}", is_limited=is_limited and can_fail)
-        if is_limited:
-            process.limited.add(f"{step.step_id}/action")
         begins = step._replace(
             text=f"{name} begins",
             is_step=can_fail,
@@ -285,6 +277,12 @@ class _InstrumentedExecution(Execution):
             process.relay.wake()
         injector.after_step(step, process.reach(step._replace(text=f"{name} is done", is_finished=is_call)))
         return result
+
+    def flag_failing(self, attempts: Attempts, attention: str) -> None:
+        super().flag_failing(attempts, attention)
+        if attempts.is_undo or attempts._work.retry.attempts is None:
+            with suppress(Gone):
+                self._simulation.give_up(attention)
 
     def track_overdue(self, attempt: asyncio.Task[Any], name: str) -> None:
         self._simulation.injector.trace.append(f"    {name} times out")

@@ -52,6 +52,8 @@ _ID_REUSED: Final = (
     " The earlier work stands, unless it was undone. Check this workflow's steps, and run `{stop}`, or"
     " `tx rollback` to compensate them"
 )
+INTERRUPTED: Final = "its worker stopped during the last attempt"
+"""The error that is stored for a step whose last permitted attempt has no result."""
 
 RETRIES_COUNTED_MAX: Final = 1_000
 """Bounds the work of adding up the backoffs that a huge `attempts_max` allows."""
@@ -228,7 +230,7 @@ class Attempts:
         attempts = operation.attempts if limit else 0
         is_resumed = operation.id in self.execution.replay.recorded
         if limit and attempts >= limit:
-            error_on_crash = RuntimeError("its worker stopped during the last attempt")
+            error_on_crash = RuntimeError(INTERRUPTED)
             return self._new_outcome(environment.unix_ms(), attempts, failure_fields(error_on_crash))
         while not self._is_stopped:
             attempts, began = attempts + 1, environment.unix_ms()
@@ -395,7 +397,9 @@ class Attempts:
         )
         last = type(error).__name__ if execution.hides_values else text
         attention = f"{call}: {self._failures} failures in a row, the last one: {last}"
-        if self._failures == execution.attempts_max or isinstance(error, UnclearAnswer):
+        if self._failures == execution.attempts_max:
+            execution.flag_failing(self, attention)
+        elif isinstance(error, UnclearAnswer):
             execution.health.flag(self.operation.id, attention)
         return attention
 
@@ -426,7 +430,7 @@ class Attempts:
                 retries = range(self._failures, self.execution.attempts_max - 1)[:RETRIES_COUNTED_MAX]
                 self._flag_s = min(self._flag_s, now_s + sum(map(self._work.retry.backoff_s, retries)))
                 if not await _wait(woken, self._flag_s - now_s):
-                    self.execution.health.flag(self.operation.id, attention)
+                    self.execution.flag_failing(self, attention)
             await woken.wait()
         finally:
             queue.leave(start)

@@ -232,6 +232,10 @@ class ExecutionState:
         """Make one attempt for these `Attempts`. `quorumlog.testing` overrides this to inject faults."""
         return action()
 
+    def flag_failing(self, attempts: Any, attention: str) -> None:
+        """Flag the workflow because these `Attempts` have been failing for long enough."""
+        self.health.flag(attempts.operation.id, attention)
+
     # --- waiting --------------------------------------------------------------------------------------------
 
     def notify_progress(self) -> None:
