@@ -75,7 +75,8 @@ class Figures:
 
     @property
     def has_failures(self) -> bool:
-        return bool(self.tally.failed_total or self.tally.warmup_failures or not self.tally.ok_total)
+        tally = self.tally
+        return bool(tally.errors or tally.unknown or tally.warmup_failures or not tally.ok_total)
 
     def summary(self) -> dict[str, Any]:
         options, tally = self.options, self.tally

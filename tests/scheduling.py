@@ -28,7 +28,7 @@ interface, a real cluster under kills and a partition, and the house rules. They
 
 SHARDS: Final = (
     "raft/testing/ sites/ cluster_simulator/ workflow_simulator/",
-    """explorer/ mixed_programs/ raft/core/ style/ library/workflows/test_sibling coordinator/execution/
+    """explorer/ mixed_programs/ raft/core/ style/ coordinator/execution/
         coordinator/bank/ coordinator/conversion/""",
     "cli/",
     "raft/",

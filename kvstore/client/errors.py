@@ -80,6 +80,8 @@ class ClientError(Exception):
         """Whether the request may have changed something."""
         self.is_stored = False
         """Whether this is the session's stored response to the write, which applies to all attempts."""
+        self.unreached: tuple[str, ...] = ()
+        """The endpoints that were tried, if none of them could be reached."""
 
     def __str__(self) -> str:
         return self._explain(_describe_failure(self.message, self.code, self.endpoint))

@@ -557,4 +557,6 @@ def _raise_summary(
     else:
         reasons = "; ".join(f"{error.endpoint}: {error.message}" for error in errors)
         message = f"cannot reach any endpoint: {reasons}"
-    raise Unavailable(message, code="UNAVAILABLE", is_write=is_write) from errors[-1]
+    summary = Unavailable(message, code="UNAVAILABLE", is_write=is_write)
+    summary.unreached = tuple(error.endpoint for error in errors)
+    raise summary from errors[-1]

@@ -94,10 +94,6 @@ class Tally:
     def ok_total(self) -> int:
         return self.ok.total()
 
-    @property
-    def failed_total(self) -> int:
-        return self.errors.total() + self.unknown.total()
-
 
 async def run_closed(
     next_request: Callable[[], Request],

@@ -101,17 +101,13 @@ def login_hint(error: ClientError) -> str:
 
 def _hint(error: ClientError) -> str:
     """Return a hint that names a helpful command, or ""."""
-    text = error.message
-    if text.startswith("cannot reach 127.0.0.1:") and text.endswith("connection refused"):
+    text, unreached = error.message, error.unreached
+    if len(unreached) == 1 and unreached[0].startswith("127.0.0.1:") and text.endswith("connection refused"):
         return (
             " (`quorumlog cluster start` starts nodes on this machine, and `quorumlog cluster ctl` asks "
             "all of them)"
         )
-    if (
-        error.code == "DEADLINE_EXCEEDED"
-        or text == "etcdserver: no leader"
-        or text.startswith("cannot reach any endpoint")
-    ):
+    if error.code == "DEADLINE_EXCEEDED" or text == "etcdserver: no leader" or len(unreached) > 1:
         return "; `quorumlog doctor` says more"
     return ""
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 import pytest
 
-from raft.testing.simulator import Result
+from raft.testing.simulator import Result, Simulation
 from tests.support import ROOT
 from tests.support.last_hits import last_hit_first, note_hit
 
@@ -71,3 +71,7 @@ def run_until_enough(run: Callable[[int], Mapping[str, int]], case: int, **least
         if counts >= Counter(least):
             return
     pytest.fail(f"too few in {SEEDS_MAX} seeds: {counts}")
+
+
+def run_seed(seed: int, **options) -> Result:
+    return Simulation(seed, **options).run()

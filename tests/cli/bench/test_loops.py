@@ -83,6 +83,10 @@ def opened(
     return tally, run_virtually(run)
 
 
+def failures(tally):
+    return tally.errors.total() + tally.unknown.total()
+
+
 def latency(tally: Tally) -> Histogram:
     return tally.latency["put"]
 
@@ -109,7 +113,7 @@ def test_what_waits_for_a_free_place_has_its_clock_running() -> None:
     assert server.waiting_max == 10
     assert 880_000 < latency(tally).quantile(0.99) < 1_010_000
     assert tally.lag.max_us > 880_000
-    assert tally.failed_total == 0
+    assert failures(tally) == 0
 
 
 # The schedule of the open loop
@@ -143,7 +147,7 @@ def test_an_overloaded_server_is_not_flattered() -> None:
     server = Server(service_s=0.01)
     tally, _ = opened(server, rate=200, seconds=10.0, outstanding_max=1, timeout_s=3.0)
     assert tally.ok_total == pytest.approx(1000, abs=2)
-    assert latency(tally).count + tally.failed_total == 2000
+    assert latency(tally).count + failures(tally) == 2000
     (reason,) = tally.errors
     assert reason.startswith("not sent")
     assert latency(tally).max_us > 6_000_000
@@ -172,7 +176,7 @@ def test_no_request_that_was_due_is_left_out(
         timeout_s=timeout_s,
     )
     counted = latency(tally).count if tally.latency else 0
-    assert counted + tally.failed_total == round(3 * rate)
+    assert counted + failures(tally) == round(3 * rate)
     assert server.waiting_max <= outstanding_max
 
 
@@ -227,7 +231,7 @@ def test_failures_of_the_warm_up_are_told_apart() -> None:
         opened(Recovers(), seconds=1.0, warmup_s=1.0),
     ):
         assert tally.warmup_failures.total() > 10
-        assert tally.failed_total == 0
+        assert failures(tally) == 0
         assert tally.ok_total > 10
 
 

@@ -7,13 +7,13 @@ import re
 
 import pytest
 
-from raft.testing.simulator import Result, Simulation, run_seed
+from raft.testing.simulator import Result, Simulation
 from tests.raft_simulator.__main__ import main
 from tests.raft_simulator.case import Case
 from tests.raft_simulator.counters import REACHED
 from tests.raft_simulator.planted_bugs.catalog import PLANTED_BUGS
 from tests.raft_simulator.summary import COVERAGE_SEEDS_MIN, Summary, missing_coverage, never_reached
-from tests.support.seeds import SEEDS_MAX, first_violation
+from tests.support.seeds import SEEDS_MAX, first_violation, run_seed
 
 
 def test_tracing_does_not_change_a_run(capsys: pytest.CaptureFixture[str]) -> None:

@@ -18,10 +18,10 @@ from raft.runtime.proposals import shared_rounds
 from raft.testing.faults.parts import PARTS
 from raft.testing.faults.profile import Profile, with_growth_from_one
 from raft.testing.planted_bug import PlantedBug
-from raft.testing.simulator import Result, Simulation, run_seed
+from raft.testing.simulator import Result, Simulation
 from raft.testing.world.event_loop import TICK_S
 from tests.raft_simulator.planted_bugs.lost_data import disks_are_old
-from tests.support.seeds import run_until_counted, safe_runs
+from tests.support.seeds import run_seed, run_until_counted, safe_runs
 
 STEPS = 2000
 

@@ -7,8 +7,8 @@ from functools import partial
 
 import pytest
 
-from raft.testing.simulator import Simulation, run_seed
-from tests.support.seeds import safe_runs
+from raft.testing.simulator import Simulation
+from tests.support.seeds import run_seed, safe_runs
 
 
 @pytest.mark.slow

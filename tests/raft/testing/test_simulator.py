@@ -15,9 +15,9 @@ from raft.core.errors import InvariantViolation
 from raft.core.messages import Message
 from raft.core.raft import Raft
 from raft.testing.planted_bug import PlantedBug
-from raft.testing.simulator import Result, Simulation, run_seed
+from raft.testing.simulator import Result, Simulation
 from tests.raft_simulator.counters import REACHED, add_counts
-from tests.support.seeds import first_violation, run_until_counted, safe_runs
+from tests.support.seeds import first_violation, run_seed, run_until_counted, safe_runs
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2, 3))])

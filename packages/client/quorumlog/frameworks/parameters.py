@@ -11,19 +11,17 @@ override. The decorator cannot see the route, so binding happens per request.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import partial
 from inspect import Parameter
 from pathlib import PurePath
-from types import NoneType, SimpleNamespace, UnionType
-from typing import Annotated, Any, Final, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
+from types import NoneType, UnionType
+from typing import Annotated, Any, Final, Literal, NamedTuple, Union, get_args, get_origin
 from uuid import UUID
 
-from ..values import parameter_types, signature_of
+from ..values import parameter_types, resolve_annotation, signature_of
 
 _SCALARS: Final = (str, int, float, Decimal, UUID, date, time, timedelta, Enum, PurePath, NoneType)
 _VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
@@ -148,14 +146,5 @@ def _may_come_from_path(parameter: Parameter, position: int) -> bool:
 
 
 def _resolve(work: Callable[..., Any], annotation: Any, local_names: Mapping[str, Any]) -> Any:
-    if annotation is Parameter.empty:
-        return Any
-    while isinstance(work := inspect.unwrap(work), partial):
-        work = work.func
-    names = getattr(work, "__globals__", None) or getattr(type(work).__call__, "__globals__", {})
-    annotated = SimpleNamespace(__annotations__={"value": annotation})
-    try:
-        hint = get_type_hints(annotated, names, {**local_names, **names}, include_extras=True)["value"]
-        return hint.__value__ if type(hint).__name__ == "TypeAliasType" else hint
-    except AttributeError, NameError, SyntaxError, TypeError:
-        return str(annotation)
+    hint = resolve_annotation(work, annotation, local_names)
+    return hint.__value__ if type(hint).__name__ == "TypeAliasType" else hint

@@ -22,7 +22,7 @@ from ..workflows.journal.connection import Answer, Cluster
 from ..workflows.replay.identity import is_workflow_call
 from ..workflows.replay.outcomes import Ended
 from ..workflows.replay.scopes import Operation
-from ..workflows.signals import Gone
+from ..workflows.signals import Gone, Nondeterminism
 from ..workflows.steps.step import Invocation
 from ..workflows.worker.worker import Worker
 from .environment import TIMED, TimedAttempt
@@ -214,6 +214,7 @@ class _InstrumentedExecution(Execution):
         try:
             return await super().run(*arguments)
         except Exception as error:  # the workflow halted, possibly with no caller waiting
+            self._simulation.has_diverged |= isinstance(self._halted, Nondeterminism)
             self._simulation.fail(HaltedByFault() if self._is_halted_by_fault(str(error)) else error)
             raise Gone from None
 

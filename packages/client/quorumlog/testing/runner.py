@@ -18,7 +18,6 @@ from .._protocol.fields import Fields
 from .._protocol.state import Run as State
 from .._protocol.state import Status
 from ..databases import Source
-from ..errors import NeedsAttention
 from ..outbox import Relay
 from ..transactions import Saga
 from ..values import split_stored, to_json
@@ -209,11 +208,7 @@ class Runner:
         if simulation.clocks.calls_outside_steps:
             names = ", ".join(simulation.clocks.calls_outside_steps)
             trace.append(f"It reads {names} outside a step. That gives a different value on replay.")
-        if (
-            isinstance(error, NeedsAttention)
-            and "nondeterminism:" in str(error)
-            and not self._setup.successor
-        ):
+        if error and simulation.has_diverged and not self._setup.successor:
             trace.append("It diverged on replay. Only the results of steps are the same after a crash.")
         return RunResult(simulation.injector.events, "\n".join(trace), error, outcome, record)
 

@@ -77,6 +77,8 @@ class Simulation:
         """The id of the workflow under test, once it has started."""
         self.undeliverable: set[str] = set()
         """The reasons why messages were undeliverable, if the test allows that."""
+        self.has_diverged = False
+        """Whether a workflow has halted because its replay differed from its journal."""
         self.outboxes_written: set[str] = set()
         self.outboxes_polled: set[str] = set()
         """The names of the databases whose outboxes were written to and polled."""

@@ -13,7 +13,7 @@ from .adapters import has_model, is_converted
 from .codec import UNKNOWN, from_json, from_json_strict, to_exact_json, to_json
 from .errors import InvalidValue, NotStorable
 from .parts import is_model
-from .signatures import parameter_types, parameters_of, result_type, signature_of
+from .signatures import parameter_types, parameters_of, resolve_annotation, result_type, signature_of
 from .stored import check_models, from_stored, to_stored, to_stored_input, to_stored_result
 
 __all__ = [
@@ -29,6 +29,7 @@ __all__ = [
     "is_model",
     "parameter_types",
     "parameters_of",
+    "resolve_annotation",
     "result_type",
     "signature_of",
     "split_stored",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from annotationlib import Format
 from collections import abc
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from functools import partial
@@ -102,12 +102,14 @@ def _get_cache(function: object, caches: WeakKeyDictionary[FunctionType, dict[An
 def parameter_types(function: Callable[..., Any]) -> dict[str, Any]:
     """Return the annotation of each parameter, in order. It is Any if there is none at run time."""
     parameters = signature_of(function).parameters
-    return {name: _resolve(function, parameter.annotation) for name, parameter in parameters.items()}
+    return {
+        name: resolve_annotation(function, parameter.annotation) for name, parameter in parameters.items()
+    }
 
 
 def result_type(function: Callable[..., Any]) -> Any:
     """Return the annotation of a function's result, once awaited, or Any if there is none at run time."""
-    annotation = _resolve(function, signature_of(function).return_annotation)
+    annotation = resolve_annotation(function, signature_of(function).return_annotation)
     if type(annotation) is type:
         return annotation
     return (
@@ -115,24 +117,30 @@ def result_type(function: Callable[..., Any]) -> Any:
     )
 
 
-def _resolve(function: Callable[..., Any], annotation: Any) -> Any:
-    """Resolve one annotation on its own, so that a name missing at run time affects no other."""
+def resolve_annotation(
+    function: Callable[..., Any], annotation: Any, local_names: Mapping[str, Any] | None = None
+) -> Any:
+    """Resolve one annotation on its own, so that a name missing at run time affects no other.
+
+    If a name is missing, return Any. With `local_names`, which supply more names, return its text.
+    """
     if annotation is inspect.Signature.empty:
         return Any
     if annotation is None or type(annotation) is type:
         return annotation
     while isinstance(function := inspect.unwrap(function), partial):
         function = function.func
-    cache = _get_cache(getattr(function, "__func__", function), _RESOLVED)
+    cache = {} if local_names else _get_cache(getattr(function, "__func__", function), _RESOLVED)
     if type(annotation) is str and annotation in cache:
         return cache[annotation]
     names = getattr(function, "__globals__", None) or getattr(type(function).__call__, "__globals__", {})
-    fallback = {name: kind for name, kind in _STANDARD_NAMES.items() if name not in names}
+    known = {**_STANDARD_NAMES, **(local_names or {})}
+    fallback = {name: value for name, value in known.items() if name not in names}
     annotated = SimpleNamespace(__annotations__={"value": annotation})
     try:
         resolved = get_type_hints(annotated, names, fallback, include_extras=True)["value"]
     except AttributeError, NameError, SyntaxError, TypeError:
-        return Any  # not cached: its module may define the name later
+        return Any if local_names is None else str(annotation)  # not cached: it may be defined later
     if type(annotation) is str:
         cache[annotation] = resolved
     return resolved

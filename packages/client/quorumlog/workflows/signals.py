@@ -31,11 +31,19 @@ class NotRecorded(BaseException):
 
 
 class Halted(Exception):
-    """The workflow cannot continue, for example because of nondeterminism. Never raised into its function."""
+    """The workflow cannot continue. Never raised into its function."""
+
+
+class Nondeterminism(Halted):
+    """The function does not do what its journal has recorded."""
 
 
 class Held(Halted):
     """A halt that only an operator can end: after a restore, or if the workflow's id was used before."""
+
+
+class Mutated(Held, Nondeterminism):
+    """A step has changed an object that the function uses, which a replay would not repeat."""
 
 
 class ResultLost(Halted):

@@ -24,7 +24,7 @@ from ..introspection.functions import globals_of
 from ..introspection.shared_state import is_library, package_of
 from ..introspection.snapshots import are_equal
 from ..replay.identity import step_name
-from ..signals import Halted
+from ..signals import Nondeterminism
 from .fingerprints import Fingerprint, Inputs, fingerprint_of
 from .inputs import Description, Input
 
@@ -90,7 +90,7 @@ class AmbiguousSteps:
                     self._ordered.add(_key(entry, fingerprint))
 
     def add(self, step: Entry, recorded_id: str, inputs: Inputs, *, is_new: bool) -> str:
-        """Register a step that has hidden inputs, and return its fingerprint as text. Raises Halted."""
+        """Register a step with hidden inputs, and return its fingerprint as text. Raises Nondeterminism."""
         hidden, key = inputs.parts.hidden, _key(step, inputs.fingerprint)
         group = self._groups.get(key)
         # A client that is used again counts as the same, whatever it has noted since.
@@ -99,13 +99,13 @@ class AmbiguousSteps:
         twin = group.rest_by_contents.setdefault(contents, opened.rest)
         for name, rest in opened.rest.items() if is_new and twin is not opened.rest else ():
             if not are_equal(twin.get(name), rest):
-                raise Halted(_AMBIGUOUS.format(name=redact(step.name), input=name))
+                raise Nondeterminism(_AMBIGUOUS.format(name=redact(step.name), input=name))
         recorded, is_ordered = self._recorded.get(recorded_id, ()), len(group.rest_by_contents) > 1
         group.has_changed |= any(earlier != contents for _, earlier in recorded)
         if group.has_changed and (
             (is_new and is_ordered) or any(key in self._ordered for key, _ in recorded)
         ):
-            raise Halted(_MOVED.format(name=redact(step.name), input=next(iter(hidden))))
+            raise Nondeterminism(_MOVED.format(name=redact(step.name), input=next(iter(hidden))))
         return inputs.fingerprint._replace(contents=contents).encode(is_ordered=is_ordered)
 
 

@@ -28,7 +28,7 @@ from ..._protocol.hints import tx_command
 from ..._protocol.holds import ACCEPT, DIFFERS
 from ..._protocol.payload_digests import parse_without_credentials
 from ..serialization.arguments import blank_credentials, canonical_arguments
-from ..signals import Halted
+from ..signals import Nondeterminism
 
 _NEW_ID_MESSAGE: Final = (
     "it has {recorded} here, and would now make that call {requested}, perhaps for the same work. Derive ids"
@@ -86,7 +86,7 @@ class ChildIds:
                     self._to_compare[key] = entry
 
     def check(self, call: Entry, key: str) -> Entry | None:
-        """Return the recorded call to compare with, if any. Raises Halted if `call` may repeat another."""
+        """Return the recorded call to compare with, if any. Raises if `call` may repeat another."""
         self._replayed.add(key)
         if key in self._keys:
             return self._to_compare.pop(key, None)
@@ -102,13 +102,13 @@ class ChildIds:
     def is_new(self, key: str) -> bool:
         return key not in self._keys
 
-    def _mismatch_error(self, recorded: Entry, call: Entry) -> Halted:
+    def _mismatch_error(self, recorded: Entry, call: Entry) -> Nondeterminism:
         text = _NEW_ID_MESSAGE.format(
             recorded=f"{_PAST_TENSE[recorded.type]} the workflow {recorded.name}",
             requested="with another id or name" if call.name == recorded.name else f"for {call.name}",
             accept=tx_command("accept", self._gid, options="--reason TEXT"),
         )
-        return Halted(f"{DIFFERS}: {text}")
+        return Nondeterminism(f"{DIFFERS}: {text}")
 
 
 def _recorded_key(entry: Entry) -> str | None:

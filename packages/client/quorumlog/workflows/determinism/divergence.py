@@ -31,7 +31,7 @@ from ..migrations.digests import OldSteps
 from ..replay.identity import describe_step, step_name
 from ..replay.replay import Replay
 from ..replay.scopes import Operation
-from ..signals import Halted
+from ..signals import Nondeterminism
 from .fingerprints import Fingerprint, Inputs, fingerprint_of, iter_json_scalars
 from .inputs import Value, plain_value
 from .taints import Difference, Taints
@@ -119,7 +119,7 @@ class Divergence:
         return matches
 
     def check(self, step: Operation, inputs: Inputs, replay: Replay, *, is_ending: bool) -> None:
-        """Match a step to a recorded step, which becomes its `twin` if their positions differ. Raises Halted.
+        """Match a step to a recorded step, which becomes its `twin` if their positions differ.
 
         `is_ending` means that no further steps will run, so a difference only matters for compensations.
         """
@@ -140,7 +140,7 @@ class Divergence:
                 self._borrow(step, entry, inputs, replay.patches)
                 for early, early_inputs in self._early_steps:
                     self._check_unmatched(early, early_inputs, will_run=not is_ending)
-        except Halted:
+        except Nondeterminism:
             if not (is_ending or (outcome is not None and step.id in self._exempt)):
                 raise
             self._changed_steps[step.id] = None
@@ -200,7 +200,7 @@ class Divergence:
         self._assign(step, lender or entry, is_borrowed=True)
 
     def _check_unmatched(self, step: Operation, inputs: Inputs, *, will_run: bool) -> None:
-        """Raise Halted if another step borrowed this step's outcome, or it will run with a tainted value."""
+        """Raise if another step borrowed this step's outcome, or it will run with a tainted value."""
         for lender in self._recorded.find_lenders(step_name(step.entry), inputs):
             raise self._reorder_error(lender)
         self._check_lost(step.entry, inputs)
@@ -208,7 +208,7 @@ class Divergence:
             self._check_tainted([*_path_values(step.entry), *inputs.all_values], describe_step(step.entry))
 
     def check_compensation(self, step: Entry) -> None:
-        """Raise Halted if a compensation's inputs would differ from its step's, apart from shared state."""
+        """Raise if a compensation's inputs would differ from its step's, apart from shared state."""
         if not self.has_changed(step.id):
             return
         if (inputs := self._changed_steps[step.id]) is not None:
@@ -221,26 +221,26 @@ class Divergence:
             others = [argument for argument in inputs.arguments if not inputs.is_scalar(argument)]
             if has_same_scalars and others and inputs.are_shared(others):
                 return
-        raise Halted(_UNDO_CHANGED.format(id=step.id, name=redact(step.name), undo=redact(step.undo)))
+        raise Nondeterminism(_UNDO_CHANGED.format(id=step.id, name=redact(step.name), undo=redact(step.undo)))
 
     # --- calls to other workflows, and the result -----------------------------------------------------------
 
     def check_call(self, recorded: Entry, inputs: Inputs) -> None:
-        """Compare a call with the recorded call that has the same id. Raises Halted."""
+        """Compare a call with the recorded call that has the same id. Raises Nondeterminism."""
         fingerprint = fingerprint_of(recorded)
         if fingerprint and fingerprint.data != inputs.fingerprint.data:
             if recorded.id not in self._finished:
-                raise Halted(_CALL_CHANGED.format(name=recorded.name))
+                raise Nondeterminism(_CALL_CHANGED.format(name=recorded.name))
             self._check_lost(recorded, inputs)
             self._note_difference(recorded, fingerprint, inputs)
 
     def check_new_call(self, call: Entry, inputs: Inputs) -> None:
-        """Raise Halted if a call has a tainted value, or a value that a recorded call no longer passes."""
+        """Raise if a call has a tainted value, or a value that a recorded call no longer passes."""
         self._check_lost(call, inputs)
         self._check_tainted([plain_value(call.name), *inputs.all_values], f"the workflow {call.name}")
 
     def check_output(self, data: str, target: str) -> None:
-        """Raise Halted if outgoing JSON contains a tainted value. `target` names its destination."""
+        """Raise if outgoing JSON contains a tainted value. `target` names its destination."""
         if self._taints:
             self._check_tainted([*map(plain_value, iter_json_scalars(data))], target)
 
@@ -265,12 +265,14 @@ class Divergence:
         if taint := self._taints.find(values):
             step, had = taint.step, "had" if taint.is_certain else "may have had"
             name, argument = redact(step.name), taint.value.input.name
-            raise Halted(_TAINTED.format(id=step.id, name=name, had=had, input=argument, target=target))
+            raise Nondeterminism(
+                _TAINTED.format(id=step.id, name=name, had=had, input=argument, target=target)
+            )
 
-    def _reorder_error(self, step: Entry) -> Halted:
+    def _reorder_error(self, step: Entry) -> Nondeterminism:
         """Return the error for a reordered recorded step, and block its compensation."""
         self._changed_steps[step.id] = None
-        return Halted(_REORDERED.format(name=redact(step.name), id=step.id))
+        return Nondeterminism(_REORDERED.format(name=redact(step.name), id=step.id))
 
 
 def _path_values(step: Entry) -> list[Value]:
@@ -278,10 +280,12 @@ def _path_values(step: Entry) -> list[Value]:
 
 
 def _check_patches(recorded: Entry, inputs: Inputs, patches: Collection[str]) -> None:
-    """Raise Halted if a step was recorded under a patch that this code lacks, and its data now differs."""
+    """Raise if a step was recorded under a patch that this code lacks, and its data now differs."""
     missing = [name for name in recorded.patches.split() if name not in patches and name[0] != ELSEWHERE]
     if missing and recorded.arguments and not inputs.digest.matches(recorded.arguments, recorded.fields):
-        raise Halted(_MISSING_PATCH.format(id=recorded.id, name=redact(recorded.name), patch=missing[0]))
+        raise Nondeterminism(
+            _MISSING_PATCH.format(id=recorded.id, name=redact(recorded.name), patch=missing[0])
+        )
 
 
 class _Key(NamedTuple):

@@ -24,7 +24,7 @@ from ..._protocol.redaction import redact
 from ..introspection.snapshots import Snapshot, SnapshotCache
 from ..introspection.tasks import are_still_waiting, awaited_by
 from ..replay.scopes import Operation
-from ..signals import Held
+from ..signals import Held, Mutated
 
 PAUSE_S: Final = 0.002
 PAUSE_FACTOR: Final = 4
@@ -223,7 +223,7 @@ class UnusableResults:
     def mutation_error(self, step: Entry, what: str = "an object", *, is_done: bool = True) -> Held:
         if is_done:
             rerun = tx_command("rerun", self._gid, options=f"--from {step.id} --reason TEXT")
-            return Held(f"{DIFFERS}: {_describe(step, what)}{_DONE_HINT.format(rerun=rerun)}")
+            return Mutated(f"{DIFFERS}: {_describe(step, what)}{_DONE_HINT.format(rerun=rerun)}")
         return Held(_describe(step, what) + _UNFINISHED_HINT.format(retry=tx_command("retry", self._gid)))
 
     def check_undo(self, operation: Operation, data: str, *, is_done: bool) -> None:
@@ -231,7 +231,7 @@ class UnusableResults:
         step, takes_result = operation.entry, operation.undo_needs_result
         if step.id in self.changed and not (takes_result and data != "null"):
             accept = tx_command("accept", self._gid, options="--reason TEXT")
-            raise Held(f"{DIFFERS}: {_describe(step, 'an object')}{_UNDO_HINT.format(accept=accept)}")
+            raise Mutated(f"{DIFFERS}: {_describe(step, 'an object')}{_UNDO_HINT.format(accept=accept)}")
         # All other step types keep their result in the barrier.
         if step.id in self.lost and takes_result and not is_done and step.type == "step":
             done = tx_command("done", self._gid, f"{step.id}/compensate", options="--reason TEXT")

@@ -11,7 +11,7 @@ from ..._protocol.entries import Entry
 from ..replay.identity import is_workflow_call, workflow_method
 from ..replay.outcomes import Ended
 from ..replay.scopes import Operation, Work
-from ..signals import Halted
+from ..signals import Nondeterminism
 from .attempts import Attempts
 from .state import ExecutionState
 
@@ -95,7 +95,7 @@ class Rollback:
                     ((position, number), operation, outcome.data if outcome and is_done else "null", is_done)
                 )
             elif recorded.undo:
-                raise Halted(
+                raise Nondeterminism(
                     f"nondeterminism: step {operation.id} had the compensation {recorded.undo}, and now it"
                     " has none. A worker with the old code can roll it back"
                 )

@@ -25,7 +25,7 @@ from ...errors import StepFailed
 from ...values import NotStorable, from_stored, to_stored
 from ...values.classes import class_name, find_class
 from ..introspection.functions import look_up
-from ..signals import Halted
+from ..signals import Nondeterminism
 from .exceptions import (
     TEXT_CHARACTERS_MAX,
     attributes_of,
@@ -153,7 +153,7 @@ def _decode(step: Entry, details: dict[str, Any]) -> BaseException:
 
 def _find(step: Entry, name: str) -> Any:
     if (kind := find_class(name)) is None:
-        raise Halted(
+        raise Nondeterminism(
             f"nondeterminism: step {step.id} raised {name}, which this code cannot import. A worker with the"
             " old code can resume it"
         )

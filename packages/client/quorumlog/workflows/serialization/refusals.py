@@ -17,7 +17,7 @@ from ...errors import Refused, RolledBack, StepFailed, find_refusals
 from ...values import NotStorable, from_stored, to_stored
 from ...values.classes import find_class
 from ...values.migrations import STANDARD_TYPES
-from ..signals import Cancelled, Halted
+from ..signals import Cancelled, Halted, Nondeterminism
 from .exceptions import (
     TEXT_CHARACTERS_MAX,
     attributes_of,
@@ -93,7 +93,7 @@ def decode_refusal(entry: Entry) -> Refused:
     module, name, fields = json.loads(entry.error)
     kind = _find_nearest([(module, name), *fields.pop(_BASES, ())])
     if kind is None:
-        raise Halted(
+        raise Nondeterminism(
             f"nondeterminism: step {entry.id} raised {name}, and this code has no such subclass of Refused."
             " A worker with the old code can resume it"
         )
