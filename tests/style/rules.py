@@ -267,18 +267,33 @@ _INSPECTING_NAME = re.compile(
 )
 
 
-def introspection_in_one_folder(source: Source) -> Iterator[str]:
-    """The workflow engine inspects frames, closures, source and the garbage collector only in one folder."""
-    is_exempt = source.path.startswith(f"{_WORKFLOWS}introspection/")
-    if is_exempt or not (source.is_python and source.path.startswith(_WORKFLOWS)):
-        return
+_ASYNCIO_INTERNAL = re.compile(r"asyncio\.((\w+\.)*_[a-z]\w*|\w+_events\b.*)")
+_PRIVATE_IN_ASYNCIO = {"_args", "_callback", "_callbacks", "_ready", "_scheduled", "_selector", "_when"}
+
+
+def python_internals(source: Source) -> Iterator[tuple[int, str]]:
+    """Yield each use of frames, closures, source, the garbage collector or asyncio's private names."""
     for line, module, name in _imports(source):
-        if module in _INSPECTING_MODULES or _INSPECTING_NAME.fullmatch(name or ""):
-            yield f"{source.path}:{line}: imports {name or module}, which belongs in introspection/"
-    for node in _nodes(source, ast.Attribute, ast.Constant):
-        used = node.attr if isinstance(node, ast.Attribute) else str(node.value)  # as given to `getattr`
-        if _INSPECTING_NAME.fullmatch(used):
-            yield f"{source.path}:{node.lineno}: uses {used}, which belongs in introspection/"
+        is_private = _ASYNCIO_INTERNAL.fullmatch(f"{module}.{name}" if name else module)
+        if is_private or module in _INSPECTING_MODULES or _INSPECTING_NAME.fullmatch(name or ""):
+            yield line, name or module
+    for node in _nodes(source, ast.Constant):
+        if _INSPECTING_NAME.fullmatch(str(node.value)):  # as given to `getattr`
+            yield node.lineno, node.value
+    for node in _nodes(source, ast.Attribute):
+        is_private = node.attr in _PRIVATE_IN_ASYNCIO and _dotted(node.value) != "self"
+        if is_private or _INSPECTING_NAME.fullmatch(node.attr) or _ASYNCIO_INTERNAL.fullmatch(_dotted(node)):
+            yield node.lineno, node.attr
+    for node in _nodes(source, ast.ClassDef):
+        yield from ((node.lineno, name) for name in map(_dotted, node.bases) if name.endswith("EventLoop"))
+
+
+def introspection_in_one_folder(source: Source) -> Iterator[str]:
+    """The workflow engine uses Python's internals only in one folder."""
+    is_exempt = source.path.startswith(f"{_WORKFLOWS}introspection/")
+    if source.is_python and source.path.startswith(_WORKFLOWS) and not is_exempt:
+        for line, name in python_internals(source):
+            yield f"{source.path}:{line}: uses {name}, which belongs in introspection/"
 
 
 def no_print_in_libraries(source: Source) -> Iterator[str]:
