@@ -99,7 +99,24 @@ class _Range(NamedTuple):
 
 class Sweeper:
     """Schedules the background work for one database. The store that owns it calls `wake` when there is work,
-    and `stop` before it closes LevelDB."""
+    and `stop` before it closes LevelDB.
+
+    The sweep is in one of three states. `wake` leaves the first, and `_run_turn` chooses the next one:
+
+        idle        `_timer` is None, and nothing is left to sweep
+        scheduled   `_timer` will run the next turn
+        suspended   `_is_suspended`: there is no timer until the running *merge* ends
+
+    * A merge is a flush, or a compaction of the backlog or the index. At most one runs, and `_is_merging` is
+      true while it does. `_is_suspended` implies `_is_merging`, but slices may also run beside a merge.
+    * A *reclaim* is independent of both. While `_is_reclaiming`, exactly one of its flush, its pieces or its
+      pauses is in progress. Otherwise `_pieces` is empty, and `_reclaiming_bytes` is 0.
+    * A removed byte counts in `_removed_bytes` or in `_reclaiming_bytes`, and never in both.
+    * `_is_reclaim_requested` stays true until the sweep is done and no other reclaim runs.
+    * No work starts before `_loop` is set, or after `_stopped` is. `_is_abandoned` implies `_stopped`.
+    * After an error, the flags stay as they are, since the store has failed.
+    * Threads only read these fields, except that a merge may set `_has_index_markers`.
+    """
 
     def __init__(
         self,

@@ -85,7 +85,22 @@ NONDETERMINISM_ADVICE: Final = (
 
 
 class Comparison(StateCheck):
-    """Runs this protocol for one member. All methods run on the event loop's thread."""
+    """Runs this protocol for one member. All methods run on the event loop's thread.
+
+    * The vote passes through three fields: `_replica.vote` is current, `_saved_vote` is in the page cache,
+      and `_synced_vote` is on its way to the disk or there. Only the saved vote is counted or reported.
+      At most one write of it is in flight (`_is_saving`).
+    * `confirmed_index` is at most the decided index, lies before the first outcome that contradicts the vote,
+      and is 0 without a state. No result, read or reader of the log is released beyond it.
+    * `_divergence` implies that the state is lost, and only `on_restored` clears it. With it,
+      `_rebuild_ticks` is None if the member must be restarted.
+    * `refusal` is derived from the other fields on each tick. Proposals are paused exactly while
+      `_version_max` is None.
+    * `_matching_peers`, `_outvoted_peers`, `mismatched` and `_is_trusted` concern the current state, and are
+      cleared when a snapshot replaces it.
+    * `_suspect_ticks`, `_deadlock_ticks` and `_dispute_ticks` say how long their condition has lasted.
+      `_rebuild_ticks`, `_restored_ticks`, `_idle_ticks` and `_next_handover_ticks` are values of `_ticks`.
+    """
 
     is_active = True
 

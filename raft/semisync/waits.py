@@ -122,7 +122,18 @@ class _Waiter:
 class AckWaits:
     """The applied writes that wait for acknowledgements. Owned by the driver; all methods run on the event
     loop's thread. `want(applied)` asks the leader for progress reports, optionally with applied indexes. It
-    is repeated every `want_ticks`."""
+    is repeated every `want_ticks`.
+
+    * Each of `_waiters` is in exactly one of `_groups`, and no group is empty. `count` and `bytes` are their
+      sums. `_overdue` has those with `is_overdue`.
+    * `_new_waiters` have not been evaluated, and have no deadline for their timeout yet. `_deadlines` may
+      name waiters that are gone.
+    * `is_on` and `wait_s` follow from `settings`. `is_on` implies `is_needed`, which is never reset.
+    * `_thresholds` are valid for the current `settings`, `view` and `_term`, and for `_applied_index` if a
+      request or the policy has the APPLIED stage. Clearing them sets `needs_evaluation` if anybody waits.
+    * `_request_count` covers a proposal from `request_began` to `request_ended`, and again while it waits.
+      `_applied_request_count` is a part of it.
+    """
 
     def __init__(
         self,

@@ -67,7 +67,16 @@ logger = logging.getLogger("quorumlog.workflows")
 
 
 class Attempts:
-    """The task that executes a step. Its result is the entry to append, or None if it was stopped first."""
+    """The task that executes a step. Its result is the entry to append, or None if it was stopped first.
+
+    * The task is either in an attempt or between two, and `_backoff` is not None exactly while it waits for
+      the next one. Timed-out attempts may still run beside either, in `_overdue`.
+    * `_is_interrupted` implies `_is_stopped`, and that the task was cancelled once. Neither is ever reset,
+      and a stopped step begins no further attempt. `completion` implies `_is_stopped`.
+    * `_permit` belongs to `_queue`. It is held for one attempt, and released before the next backoff.
+    * `_failures` counts only this task's attempts, and decides the backoff and the need for attention. The
+      count for `Retry.attempts` is in the journal, and survives the worker.
+    """
 
     def __init__(
         self,

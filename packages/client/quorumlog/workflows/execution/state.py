@@ -76,7 +76,15 @@ class Rewind(BaseException):
 
 
 class ExecutionState:
-    """The state of an `Execution` that its steps, calls and rollback share. It starts no tasks."""
+    """The state of an `Execution` that its steps, calls and rollback share. It starts no tasks.
+
+    * `is_terminated` is final: the journal is closed, or `_halted` is set. Steps may still be running then,
+      and a halted execution still stores their outcomes.
+    * `is_suspending` implies that the replay is paused. Once `may_suspend` is false, it stays false.
+    * `_waiters` are checked only by `notify_progress`, so whatever changes their conditions must call that.
+    * `_result_bytes` counts the results in the journal, and those that are on their way there.
+    * An attempt is in `overdue` from its timeout until it ends. No compensation begins before that.
+    """
 
     replay: Replay
     legacy: Legacy

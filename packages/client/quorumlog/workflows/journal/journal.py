@@ -46,7 +46,18 @@ class Reader(Protocol):
 
 
 class Journal:
-    """A workflow's journal. At most one command is in flight, and it is retried until it is answered."""
+    """A workflow's journal. At most one command is in flight, and it is retried until it is answered.
+
+    * An entry is in `_entries`, then in the command in flight, and reaches the reader only in a response.
+      The reader has seen exactly the journal's first `_seen` entries.
+    * `_is_sending` is true while `_sender` has a command to build or in flight. While the journal is open,
+      anything in `_entries`, `_fields` or `_is_stale` implies it, except after a rejected command.
+    * `_fields` leave with or after the last of `_entries`, so a status never overtakes a step. Only
+      `progress` may leave earlier.
+    * `_append_number` is that of the last write that was sent and not rejected. A retry repeats its number,
+      by which the coordinator applies each write once.
+    * `is_closed` is final. `ended` is set only if the workflow has ended, and not if it has another owner.
+    """
 
     def __init__(self, connection: Connection, gid: str, claimed: Answer, reader: Reader) -> None:
         self.ended: Ended | None = None
