@@ -2,6 +2,7 @@
 
 import { actOnAll } from "./bulk.js";
 import { counted, fillList, link, make, minor, urgent } from "./dom.js";
+import { attentionReason } from "./explain.js";
 import { act } from "./notice.js";
 import { duration, now } from "./time.js";
 
@@ -17,7 +18,8 @@ export function showCauses({ causes, more, is_complete: isComplete }, functions)
 function causeItem({ cause, kind, count, since, summary, example, reason }) {
   const headline = link(count === 1 ? { tx: example } : { cause }, urgent(summary));
   const lasted = `, for ${duration(Math.max(now - Date.parse(since), 1000))}`;
-  const detail = make("div", { class: "minor brief", title: reason }, count === 1 ? "" : "such as ", link({ tx: example }, example), `: ${reason}`);
+  const why = attentionReason({ attention: reason, runs_in: kind !== "participant" });
+  const detail = make("div", { class: "minor brief", title: why }, count === 1 ? "" : "such as ", link({ tx: example }, example), `: ${why}`);
   const button = make("button", { type: "button", "data-cause": cause }, "Act on these");
   button.onclick = () => act(() => actOnAll(new URLSearchParams({ cause })));
   const action = kind === "hold" ? minor("decide one by one") : button;

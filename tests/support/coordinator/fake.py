@@ -430,7 +430,7 @@ class FakeCoordinator:
     async def _causes(self, request: web.Request) -> web.Response:
         stuck = [each for each in self.transactions.values() if each["attention"]]
         causes = [
-            {"cause": gid, "kind": "error", "count": 1, "since": at(5), "summary": "1 saga is stuck"}
+            {"cause": gid, "kind": "participant", "count": 1, "since": at(5), "summary": "1 saga is stuck"}
             | {"example": gid, "reason": each["attention"]}
             for each in stuck
             if (gid := each["gid"])
