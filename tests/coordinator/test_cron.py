@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import random
+import tomllib
+import zoneinfo
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from coordinator.cron import firing, parse, text_of
+from tests.support import ROOT
 
 
 def unix_s(text: str) -> int:
@@ -134,3 +137,15 @@ def test_what_is_no_schedule(cron: str, zone: str, problem: str) -> None:
 )
 def test_times_that_were_missed(missed: str, now_s: int, begins: int | None, then: int) -> None:
     assert firing(parse("@every 10m", "UTC"), 0, now_s, missed) == (begins, then)
+
+
+def test_time_zones_need_no_files_of_the_system() -> None:
+    dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    assert any(each.startswith("tzdata") and ";" not in each for each in dependencies)
+    zoneinfo.reset_tzpath([])
+    try:
+        assert following("30 3 * * *", "2027-01-01T00:00Z", zone="Asia/Calcutta")[0].startswith(
+            "2027-01-01T22:00"
+        )
+    finally:
+        zoneinfo.reset_tzpath()
