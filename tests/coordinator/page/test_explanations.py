@@ -109,7 +109,8 @@ async def test_a_rollback_offers_only_its_compensation(browser: Browser, node: s
     await submit(node, "back", (f"{shop}/500", f"{shop}/502"), retry_interval=99, timeout_to_fail=1)
     await browser.open(f"{node}/#tx=back")
     await browser.wait_for_text("retries 01/compensate in", "#summary")
-    assert "01/action" not in await text_of(browser, "summary")
+    [line] = [line for line in (await text_of(browser, "summary")).splitlines() if "01/action" in line]
+    assert line.startswith("some work may be committed")
     await browser.click("#repair")
     offered = "[...document.querySelector('#question [name=step]').options].map((each) => each.value)"
     assert await browser.run(offered) == ["01/compensate"]

@@ -38,6 +38,7 @@ async def test_an_operator_finds_a_failing_step_and_repairs_it(browser: Browser,
         await browser.wait_for_text("undone first, in this order: 01 (reserve_stock)", "#question")
         await browser.click("#question-yes")
         await browser.wait_for_text("wrong warehouse", "#interventions")
+        await browser.wait_for_text("suspended", "#summary")  # until then it moves on, and a send is refused
         await browser.click("#send")
         await confirm(browser, "approved by phone", name="approval", value="true")
         await browser.wait_for_text("succeeded", "#summary")
