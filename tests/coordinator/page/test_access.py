@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from quorumlog import Coordinator, Saga
-from tests.coordinator.page.dialogs import confirm
 from tests.support.browser import Browser
 from tests.support.certificates import make_authority, make_certificate
+from tests.support.coordinator.page import confirm
 from tests.support.members import config_for, running
 from tests.support.ports import free_port
 

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.coordinator.page.dialogs import confirm
 from tests.support.browser import Browser
 from tests.support.coordinator.fake import ABORTING, FakeCoordinator, explanation, story, transaction
+from tests.support.coordinator.page import confirm
 
 pytestmark = pytest.mark.slow
 

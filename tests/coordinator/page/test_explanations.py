@@ -13,10 +13,10 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from quorumlog import Retry, Run, Workflows
-from tests.coordinator.page.dialogs import confirm
 from tests.support.browser import Browser
 from tests.support.cluster.cluster import HANG_S
 from tests.support.cluster.coordinators import Coordinators
+from tests.support.coordinator.page import confirm
 
 pytestmark = pytest.mark.slow
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.coordinator.page.dialogs import confirm
 from tests.coordinator.page.running_shop import running_shop
 from tests.support.browser import Browser
 from tests.support.cluster import cuts, links
+from tests.support.coordinator.page import confirm
 
 pytestmark = pytest.mark.slow
 
@@ -47,8 +47,7 @@ async def test_an_operator_finds_a_failing_step_and_repairs_it(browser: Browser,
         await browser.wait_for_text("web-1", "#live")
         await browser.click("#functions a[href$='function=subscription']")
         await browser.click("#act-on-all")
-        action = "document.querySelector('#question [name=action]')"
-        await browser.run(f"{action}.value = 'Roll back'; {action}.dispatchEvent(new Event('change'))")
+        await browser.choose("#question [name=action]", "Roll back")
         await confirm(browser, "plan withdrawn")
         await browser.wait_for_text("Roll back: 3 transactions?", "#question")
         await browser.click("#question-yes")
