@@ -1,11 +1,12 @@
 """The circuit breakers of a worker or a relay: a service that is down gets probes, and not a retry per call.
 
-They follow the coordinator's rule (`_protocol/circuit_breaker.py`), with three limits. These keep calls that
-fail for their own data from holding up others:
+They follow the coordinator's rule (`_protocol/circuit_breaker.py`), with four additions. These keep calls
+that fail for their own data from holding up others:
 
 * Only retries are held. A first attempt always passes, and its success closes the breaker.
 * The failures that open a breaker must come from different calls.
 * While the service responds with an error such as 500, only calls with `ERRORS_MIN` failures are held.
+* The probe is the call that has failed least often, and the newest of those.
 """
 
 from __future__ import annotations
@@ -63,11 +64,13 @@ class Route:
         self._failed: set[Hashable] = set()
         """The calls that have failed since the last success, until they open the breaker."""
 
+    def needs_probe(self, failures: int) -> bool:
+        """Return whether a call that has failed this often may start only as a probe."""
+        return not self.breaker.is_closed and (self._is_down or failures >= ERRORS_MIN)
+
     def holds(self, failures: int) -> bool:
-        """Return whether a call that has failed this often must wait for a probe."""
-        if self.breaker.is_closed or not (self._is_down or failures >= ERRORS_MIN):
-            return False
-        return bool(self.breaker.open_for_s()) or not self.limit.has_capacity()
+        """Return whether such a call must wait, since no probe may start now."""
+        return self.needs_probe(failures) and bool(self.breaker.open_for_s() or not self.limit.has_capacity())
 
     def acquire(self) -> Permit:
         return Permit(self.limit.acquire(), self._now())

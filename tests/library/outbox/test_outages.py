@@ -61,6 +61,20 @@ async def test_messages_that_fail_for_their_data_hold_up_no_other(monkeypatch, t
 
 
 @virtually
+async def test_such_messages_do_not_take_every_probe(monkeypatch, tmp_path):
+    flaky = [Reply(500, "deadlock")]
+    world = Relaying(
+        monkeypatch, tmp_path / "db", lambda n: Reply(504, "no") if n < 30 else flaky.pop() if flaky else OK
+    )
+    world.producer.add(URL, range(30))
+    async with world.running():
+        await asyncio.sleep(10)
+        world.producer.add(URL, [30])
+        async with asyncio.timeout(35):
+            await world.until_waiting(30)
+
+
+@virtually
 async def test_an_operator_and_a_limit_of_failures_are_not_held(monkeypatch, tmp_path):
     world = Relaying(monkeypatch, tmp_path / "db", lambda _: UNREACHABLE)
     *_, last = world.producer.add(URL, range(20))

@@ -82,6 +82,17 @@ async def test_calls_that_fail_for_their_data_hold_up_no_other(world):
 
 
 @virtually
+async def test_such_calls_do_not_take_every_probe(world):
+    for n in range(BACKLOG):
+        world.answers[f"{URL}/{n}"] = [Reply(504, "too large")]
+    world.answers[f"{URL}/99"] = [Reply(500, "deadlock"), Reply(200, "")]
+    async with running(world, order) as flow:
+        await asyncio.gather(*(flow.start(f"{n}", url=f"{URL}/{n}") for n in range(BACKLOG)))
+        await asyncio.sleep(30)
+        assert await seconds_for(flow.run("99", url=f"{URL}/99")) < 32
+
+
+@virtually
 async def test_compensations_wait_for_their_own_url(world):
     async def cancelled(run):
         await run.post(URL, undo=UNDO)

@@ -25,6 +25,10 @@ class Outages:
         route = self._routes.find(url) if failures else None
         return route is not None and route.holds(failures)
 
+    def needs_probe(self, candidate: Candidate) -> bool:
+        route = self._routes.find(candidate.url) if candidate.failures else None
+        return route is not None and route.needs_probe(candidate.failures)
+
     def admit(self, candidate: Candidate) -> bool:
         """Return whether a candidate may be attempted. If so, call `finish` or `release` afterwards."""
         if self.holds(candidate.url, candidate.failures):

@@ -63,7 +63,7 @@ class Poller:
         self._partitions = Partitions(
             receiver.url, self._lease_s, partial(self._outages.holds, receiver.url, 1)
         )
-        self._scanner = Scanner(self._queue, poll_s, receiver, self._partitions.offer, self._outages.holds)
+        self._scanner = Scanner(self._queue, poll_s, receiver, self._partitions.offer, self._outages)
         self._results: list[tuple[Message, AttemptResult]] = []
         """The unrecorded results. Nothing is claimed until they are recorded, so the list is bounded."""
         self._reserved: list[Candidate] = []

@@ -33,6 +33,7 @@ from ..names import CONSUMER_SCHEME, UNREADABLE_URL, consumer_of, consumer_url
 from ..table import IN_KEY_ORDER, RETRY_NOW, REVERSING, WAITING, now_ms, oldest_of_key, payload_bytes
 from ..throttled_log import ThrottledLog
 from .fairness import DELIVERIES_MAX, SHARE_BYTES, SLOT, Candidate, FairQueue, Route
+from .outages import Outages
 
 PAUSE_S_MIN: Final = 0.04
 """The pause after a new message. It grows with the time since that message, up to the poll interval."""
@@ -105,11 +106,10 @@ class Scanner:
         poll_s: float,
         receiver: Receiver,
         offer: Callable[[str, int], None],
-        is_held: Callable[[str, int], bool],
+        outages: Outages,
     ) -> None:
-        """Create a scanner. `offer` receives the partition and number of each partition-ordered message.
-        `is_held` is `Outages.holds`."""
-        self._is_held = is_held
+        """Create a scanner. `offer` receives the partition and number of each partition-ordered message."""
+        self._outages = outages
         self._queue = queue
         self._offer_in_partition = offer
         self._receiver = receiver
@@ -222,7 +222,7 @@ class Scanner:
         return await _read(database, f"number IN ({sql_list(wanted)})") if wanted else []
 
     def _offer(self, rows: Iterable[_Row]) -> None:
-        now_unix_ms, now = now_ms(), time.monotonic()
+        now_unix_ms, now, probes = now_ms(), time.monotonic(), []
         for row in sorted(rows, key=lambda row: (row.due_unix_ms if row.is_suspect else 0, row.number)):
             if row.due_unix_ms > now_unix_ms or self._ignored_until.get(row[:2], 0.0) >= now:
                 continue
@@ -230,12 +230,16 @@ class Scanner:
             if url == self._own_url and self._receiver.orders_partitions and not row.retries_reversal:
                 self._offer_in_partition(parse_partition(_from_hex(row.metadata)), row.number)
             elif self._may_deliver(consumer, url):
-                if not self._is_held(url, (candidate := _candidate(row, url)).failures):
+                if not self._outages.needs_probe(candidate := _candidate(row, url)):
                     self._queue.put(candidate)
+                elif not self._outages.holds(url, candidate.failures):
+                    probes.append(candidate)
                 self._last_new_at = self._last_new_at if row.is_retry else now
             elif row.due_unix_ms != RETRY_NOW and now_unix_ms - row.due_unix_ms > UNCLAIMED_WARNING_MS:
                 text = "messages are waiting for a process to run consumer %s on their topic or queue"
                 self._log.warn(consumer, text, consumer)
+        for candidate in sorted(probes, key=lambda probe: (probe.failures, -probe.number)):
+            self._queue.put(candidate)
 
     def _may_deliver(self, consumer: str, url: str) -> bool:
         if url.startswith(CONSUMER_SCHEME):

@@ -15,13 +15,13 @@ class RetryQueue(Route):
 
     def __init__(self, now: Callable[[], float]) -> None:
         super().__init__(now)
-        self._waiting = {count: OrderedDict[Callable[[Permit], None], None]() for count in (1, ERRORS_MIN)}
-        """The callbacks of the steps in order of arrival, by how often they have failed at least."""
+        self._waiting = {count: OrderedDict[Callable[[Permit], None], int]() for count in (1, ERRORS_MIN)}
+        """The callbacks of the steps in order of arrival, with their failures, by the least number of those."""
         self._timer: asyncio.TimerHandle | None = None
 
     def join(self, start: Callable[[Permit], None], failures: int) -> None:
         """Call `start` with a permit once there is one."""
-        self._waiting[ERRORS_MIN if failures >= ERRORS_MIN else 1][start] = None
+        self._waiting[ERRORS_MIN if failures >= ERRORS_MIN else 1][start] = failures
         self.serve()
 
     def leave(self, start: Callable[[Permit], None]) -> None:
@@ -32,7 +32,10 @@ class RetryQueue(Route):
         """Start the steps that may start. Call this after recording a result."""
         for failures, queue in self._waiting.items():
             while queue and self.limit.has_capacity() and not self.holds(failures):
-                queue.popitem(last=False)[0](self.acquire())
+                is_probe = self.needs_probe(failures)
+                start = min(reversed(queue), key=queue.__getitem__) if is_probe else next(iter(queue))
+                del queue[start]
+                start(self.acquire())
         if any(self._waiting.values()) and (open_s := self.breaker.open_for_s()):
             if self._timer is not None:
                 self._timer.cancel()
