@@ -21,7 +21,7 @@
     quorumlog/tx/model/MODEL/AGE/GID             index by model
     quorumlog/tx/models                          the epoch in which the index by model is complete
     quorumlog/tx/tag/TAG/AGE/GID                 index by tag
-    quorumlog/tx/by-service/SERVICE/AGE/GID      index by service (`coordinator.storage.service_index`)
+    quorumlog/tx/model/service-SERVICE/AGE/GID   index by service (`coordinator.storage.service_index`)
     quorumlog/tx/attention/AGE/GID               index of transactions that need an operator
     quorumlog/tx/forget/TIME/GID                 index of tombstones under `state`, by when they expire
     quorumlog/tx/removed/TIME/NUMBER             the other tombstones (`coordinator.storage.tombstones`)
@@ -66,7 +66,8 @@ MODELS_COMPLETE: Final = b"0"
 """The value of `MODELS` once the model index is complete. Any other value is an epoch in which it was
 complete."""
 TAG: Final = PREFIX + "tag/"
-BY_SERVICE: Final = PREFIX + "by-service/"
+BY_SERVICE: Final = MODEL + "service-"
+"""Inside another index, since a node of 0.13.0 reports any new kind of key as a damaged record."""
 ATTENTION: Final = PREFIX + "attention/"
 LATE: Final = PREFIX + "late/"
 FORGET: Final = PREFIX + "forget/"
@@ -197,7 +198,7 @@ def model_entry(transaction: Transaction) -> str:
 PENDING: Final = (*(status_prefix(status) for status in Status if not status.is_final), LATE)
 """The indexes of all pending work. Their values say when it is due, by the coordinator's clock."""
 _FINISHED: Final = tuple(status_prefix(status) for status in Status if status.is_final)
-SEARCH_INDEXES: Final = (*_FINISHED, MODEL, TAG, BY_SERVICE, FORGET, REMOVED, IDS)
+SEARCH_INDEXES: Final = (*_FINISHED, MODEL, TAG, FORGET, REMOVED, IDS)
 """The indexes that only serve searches and removal, and the tombstones. Nodes need not follow them."""
 
 

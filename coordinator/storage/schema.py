@@ -261,7 +261,7 @@ _KINDS: Final = (
     _essential("g/NAME/request", _REQUEST),
     _essential("service/NAME/run/NAME", _RUN, b'{"process":"","is_stopped":true}'),  # no worker gets it
     Kind(f"status/(?:succeed|failed)/{_POSITION}", int, b"%d" % keys.NEWEST_MS),  # never removed
-    Kind(f"(?:model/NAME|tag/NAME|by-service/NAME|attention|forget)/{_POSITION}", None),
+    Kind(f"(?:model/NAME|tag/NAME|attention|forget)/{_POSITION}", None),
     Kind("ids/[01]{0,64}", None, None, True, tombstones.is_bucket),
     Kind(r"removed/\d{13}/(?:0|[1-9]\d{0,6})", None, packing.pack({}), True, _is_packed),  # it still expires
     Kind("g/NAME/packed", None, None, True, _is_packed),

@@ -40,7 +40,7 @@ CONGESTION = 0.02
 AFTER_RESTORE_S = 5.0
 RESTORE_AHEAD_MS = 3 * 10**12
 """Barriers date their rows by the real clock, and the restore must come after those."""
-INDEXES = (keys.MODEL, keys.STATUS, keys.LATE, keys.TAG, keys.BY_SERVICE, keys.ATTENTION)
+INDEXES = (keys.MODEL, keys.STATUS, keys.LATE, keys.TAG, keys.ATTENTION)
 
 
 class Simulation:

@@ -102,7 +102,7 @@ async def test_a_trimmed_transaction_reads_like_its_tombstone_and_becomes_one(
         assert ("packed" in keys_of(world, "g")) == is_packed
         assert (await records.read(kv, "g")).transaction.branches == transaction.branches
         await start_full(world)
-        kept = ["by-service", "model", *["result/workflow"] * bool(result), "state", "status", "tag"]
+        kept = ["model", "model", *["result/workflow"] * bool(result), "state", "status", "tag"]
         assert keys_of(world, "g") == kept
         trimmed = await records.read(world.living.coordinator.kv, "g")
         assert trimmed.was_removed

@@ -159,7 +159,7 @@ async def test_a_transaction_that_cannot_be_packed_still_finishes(monkeypatch, w
 async def test_repairing_an_index_keeps_the_packed_records() -> None:
     async with World() as world:
         await run(world, "workflow")
-        before, (entry,) = records_of(world.disk, "g"), below(world, keys.MODEL)
+        before, (entry,) = records_of(world.disk, "g"), below(world, keys.model_prefix("workflow"))
         world.disk.write(Write(deletes=[entry]))
         world.living.coordinator._index_repair.suspect("g")
         await asyncio.sleep(2)

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from coordinator.scope import Scope
-from coordinator.storage import encoding, keys, service_index
+from coordinator.storage import encoding, keys, schema, service_index
 from coordinator.storage.index_cursors import UnfinishedIndex
 from coordinator.storage.kv import Write
 from coordinator.storage.queries import Query, find
@@ -55,6 +55,13 @@ def test_without_the_time_or_with_unowned_transactions_all_are_scanned():
     assert search(store_with_index_since(0), Query(service="shop")) == {*SHOP}
     scope = Scope("shop", reaches_unowned=True)
     assert search(store_with_index_since(NOW + 10), Query(scope=scope)) == {*SHOP, 9}
+
+
+def test_an_entry_is_of_a_kind_that_earlier_releases_know():
+    position = f"{keys.age(NOW)}/g"
+    entry = keys.service_prefix("shop/eu 1") + position
+    assert schema.kind_of(entry) is schema.kind_of(keys.model_prefix("saga") + position)
+    assert entry.startswith(keys.MODEL)
 
 
 @virtually

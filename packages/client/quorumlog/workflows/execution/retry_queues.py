@@ -16,7 +16,7 @@ class RetryQueue(Route):
     def __init__(self, now: Callable[[], float]) -> None:
         super().__init__(now)
         self._waiting = {count: OrderedDict[Callable[[Permit], None], int]() for count in (1, ERRORS_MIN)}
-        """The callbacks of the steps in order of arrival, with their failures, by the least number of those."""
+        """The callbacks of the steps in order of arrival, with their failures, by the minimum of those."""
         self._timer: asyncio.TimerHandle | None = None
 
     def join(self, start: Callable[[Permit], None], failures: int) -> None:
