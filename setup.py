@@ -4,8 +4,6 @@ The description is the README. Its links to other files of the repository would 
 get the address of the repository, which is `Source` in [project.urls], or remain plain text if there is none.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

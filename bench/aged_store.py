@@ -4,8 +4,6 @@ Running a million transactions would take an hour, so the records are built with
 functions and written directly through the store's API.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

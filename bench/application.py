@@ -4,8 +4,6 @@ The worker reads loads from standard input, one per line, and writes their figur
 needs only the standard library, because it may run where the project is not installed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """Enables authentication on a cluster of quorumlog or etcd for the duration of one measurement."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager

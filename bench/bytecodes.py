@@ -9,8 +9,6 @@ clock is frozen during a request. Each iteration of the loop waits until the dis
 come in the same order, and runs differ by less than 1 %.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -14,8 +14,6 @@ services   Runs sagas and workflows with default settings while the first node i
            leader or a follower, is killed, paused (SIGSTOP) or partitioned. quorumlog only.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil

@@ -28,8 +28,6 @@ Restate also needs a network namespace: see bench/README.md.
 Exit status: 0 for success; 1 if a transaction failed or a system did not start; 2 for a bad argument.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

@@ -5,8 +5,6 @@
 Requires DBOS. The project itself need not be installed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import uuid

@@ -5,8 +5,6 @@
 Requires DBOS and confluent-kafka. The project itself need not be installed.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

@@ -19,8 +19,6 @@ transfer   A MoveLeader request, as sent by `etcdctl move-leader`. Measured like
            members and until one second after the response.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -3,8 +3,6 @@
 bench/README.md describes the names in the JSON, which must not change.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

@@ -3,8 +3,6 @@
 Each imports only its own library, since grpclib's environment lacks the project's dependencies.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -5,8 +5,6 @@ most about 3,000 requests per second, which is less than a cluster can serve. ng
 More processes generate more load as long as cores are idle.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

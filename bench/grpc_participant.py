@@ -5,8 +5,6 @@
 It prints its port, and serves until its standard input is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Any

@@ -6,8 +6,6 @@ The project does not depend on grpclib. To include it, pass `--grpclib` the inte
 has grpclib and uvloop. It must be the same Python binary as ours.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import shutil

@@ -4,8 +4,6 @@ Measurements alternate between three-member clusters of quorumlog and etcd. The 
 aetcd, a plain grpcio stub, and etcd's gateway. A ratio above 1 means that quorumlog is faster.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -4,8 +4,6 @@ Builds of Python differ in speed even if they have the same version: distributio
 profile-guided optimization, and pyenv by default does not. A comparison across builds would measure that.
 """
 
-from __future__ import annotations
-
 import filecmp
 import os
 import subprocess

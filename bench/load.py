@@ -18,8 +18,6 @@ Exit status: 0 for success; 1 if the measurement could not be run; 2 for bad arg
 or have an unknown outcome. With status 3 the program still prints the figures.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -7,8 +7,6 @@ requests are outstanding. Further requests are queued, and the wait counts towar
 that could not be sent within the timeout after the end of the window counts as an error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 python bench/outbox_application.py ROLE DATABASE KAFKA SHOP_PORT ACCOUNT_PORT
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -23,8 +23,6 @@ The first three cases run with 64 keys and with one. Rates are measured from the
 all are complete, for at most ten seconds. Requires Java, and `tests/install-servers sql mysql kafka`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """Lets clusters take turns on one machine."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Chooses the etcd that the benchmarks compare quorumlog with."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

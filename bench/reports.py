@@ -1,7 +1,5 @@
 """Turns figures into reports: text tables, ratios between systems, and JSON files."""
 
-from __future__ import annotations
-
 import json
 import statistics
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The requests of bench/load.py: a mix of operations, a distribution of keys, and a range of value sizes."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable

@@ -6,8 +6,6 @@ Restate's server calls the function, so this process both serves the function an
 server. Requires restate-sdk[serve]. The project itself need not be installed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

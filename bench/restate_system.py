@@ -1,7 +1,5 @@
 """Restate, as one of the systems that coordinator.py compares."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

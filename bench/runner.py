@@ -3,8 +3,6 @@
 A program adds its own options to `new_parser`, and gives `run` a function that returns a `Result`.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """The part of `client_view.py` that measures how long sagas and workflows stall when a node fails."""
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import tempfile

@@ -1,7 +1,5 @@
 """The requests of each transaction model. `quorumlog bench` itself sends only sagas."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from quorumlog_cli.bench.http1 import post

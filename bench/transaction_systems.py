@@ -1,7 +1,5 @@
 """The systems that coordinator.py compares. Each runs the same steps with the same participant."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

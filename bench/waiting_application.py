@@ -3,8 +3,6 @@
 QUORUMLOG_COORDINATOR=URL,... python -m bench.waiting_application
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from quorumlog import Run, Workflows

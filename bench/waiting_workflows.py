@@ -14,8 +14,6 @@ takeover    the time from `kill -9` of the worker until a new one has finished a
 restart     the time from `kill -9` of the node until its coordinator answers again, and its memory then
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

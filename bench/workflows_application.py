@@ -3,8 +3,6 @@
 QUORUMLOG_COORDINATOR=URL,... python -m bench.workflows_application STEPS PARTICIPANT_PORT
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import uuid

@@ -6,8 +6,6 @@ barrier*, which waits until the policy is met for everything that this node has 
 also covers a retry that only found another node's write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from enum import StrEnum
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The coordinator sees the store only as keys and values, so the host process supp
 `Observer`. The view needs no quorum, because operators use it to diagnose quorum loss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal

@@ -12,8 +12,6 @@ cronsim parses the fields and finds the matching dates. It never sees a time zon
 daylight saving time differ from these (ADR 0033).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

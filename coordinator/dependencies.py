@@ -1,7 +1,5 @@
 """A node's coordinator dependencies: its store, clocks and participant client."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random

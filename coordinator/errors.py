@@ -1,7 +1,5 @@
 """The errors with which the coordinator rejects requests."""
 
-from __future__ import annotations
-
 from coordinator.transaction import TransactionOutcome
 from quorumlog._protocol.errors import Applied as Applied
 from quorumlog._protocol.errors import BadRequest as BadRequest

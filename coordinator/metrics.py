@@ -4,8 +4,6 @@ Each member counts the transactions that it has started or finished, and its own
 sums them over the members.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from typing import Final

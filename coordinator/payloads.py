@@ -11,8 +11,6 @@ compensation then receives the value, and the action receives null.
 Binary payloads cannot contain references, and the responses of gRPC methods cannot be referenced.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

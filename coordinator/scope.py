@@ -4,8 +4,6 @@ A transaction belongs to at most one service, which is set at creation and never
 check therefore stays valid, provided that the transaction existed when it was checked.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -7,8 +7,6 @@ against the state on which the action's write is conditional.
 A revision would not do, since every failed attempt changes it, and a stuck transaction fails all the time.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from enum import IntFlag

@@ -1,7 +1,5 @@
 """Translates store errors into coordinator errors."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from coordinator.errors import StoreUnavailable, TooNew

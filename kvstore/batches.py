@@ -8,8 +8,6 @@ WRITES could carry every batch, but PUTS and TXNS are cheaper to apply.
 kvstore.server.requests.write_batches collects the writes of clients, and the coordinator collects its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final

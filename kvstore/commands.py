@@ -21,8 +21,6 @@ To add a kind of command:
    logged_writes.py for the history checker.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 

@@ -7,8 +7,6 @@ An `ApiError` also reports what etcd leaves unspecified: whether the write was a
 may succeed. "unknown" never becomes "no" (known bug 46). The gRPC server sends both in trailers.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final, Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """Key ranges as given in requests: from `key` up to but excluding `range_end`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 EVERY_KEY_FROM: Final = b"\0"

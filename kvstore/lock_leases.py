@@ -5,8 +5,6 @@ considers the lease permanently lost, whatever response arrives later. A leader 
 at that point, even if the lease clock was stopped (`kvstore.tasks.lease_expiry`).
 """
 
-from __future__ import annotations
-
 from random import SystemRandom
 from typing import Final
 

@@ -8,8 +8,6 @@ Each key is attached to the lease of its most recent registration, so an address
 A service that restarts before its old lease expires takes the key over, and the expiry deletes nothing.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import re

@@ -17,8 +17,6 @@ A failed command, or a failed request in a batch, changes no keys and has an `Ap
 A caller that waits only for the leader's disk gets `LeaderAcked`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import count, repeat
 from typing import Final, NamedTuple

@@ -6,8 +6,6 @@ generator serves two callers: `run_sliced` drives a read and lets the loop run i
 drives work that must not be interrupted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Generator

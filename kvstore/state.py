@@ -15,8 +15,6 @@ When LevelDB's files turn out to be corrupt
     next start rebuilds the state (`kvstore.store.open_or_rebuild`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from abc import ABC, abstractmethod

@@ -4,8 +4,6 @@ A txn is checked as a whole, both branches and all children, since none of it ma
 invalid. The order of the checks is etcd's: it decides which of two errors the client gets.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 

@@ -3,8 +3,6 @@
 A gRPC error has no response, so the response travels in a trailer if it is small. A txn's branch always does.
 """
 
-from __future__ import annotations
-
 import binascii
 from collections.abc import Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Loads optional compiled modules, for this package and its dependents, and records why a load failed."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any, Final
 

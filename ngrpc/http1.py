@@ -3,8 +3,6 @@
 The protocol is detected from the first bytes: HTTP/2 clients start with a fixed preface.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final, Protocol, cast

@@ -40,8 +40,6 @@ Names and defaults:
                                                     client sends without waiting for the HTTP/2 handshake
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, fields
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The listening sockets of a server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Status codes, and the errors that report them."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from typing import Any

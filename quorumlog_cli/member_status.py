@@ -1,7 +1,5 @@
 """Queries the status of all cluster members, including those whose endpoints were not given."""
 
-from __future__ import annotations
-
 from urllib.parse import urlsplit
 
 from kvstore.client import AuthenticationFailed, Client, ClientError, Member, MemberStatus, PermissionDenied

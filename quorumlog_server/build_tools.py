@@ -3,8 +3,6 @@
 setup.sh runs this file before anything is installed, so it imports only the standard library.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -7,8 +7,6 @@ In a clone, the usual cause is a `git pull` that added or changed a module. The 
 which cluster.sh runs too. No `quorumlog` command compiles anything.
 """
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections.abc import Mapping

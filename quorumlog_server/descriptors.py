@@ -5,8 +5,6 @@ system allows, and neither clients nor idle peer connections may use the last de
 (ngrpc.sockets.listener).
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

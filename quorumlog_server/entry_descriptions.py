@@ -4,8 +4,6 @@ A description names keys and transactions, but never includes a value, user or p
 cost are bounded: only the first requests of a batch are read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ A `.env` file with Windows line endings leaves a carriage return at the end of e
 goes unreported. None of these may silently select a different data directory or cluster.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import unicodedata

@@ -1,7 +1,5 @@
 """Runs the main coroutine of a server process on uvloop."""
 
-from __future__ import annotations
-
 import asyncio
 import warnings
 from collections.abc import Coroutine

@@ -3,8 +3,6 @@
 Ids are stored in data directories and compared between members, so these formulas can never change.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """Writes the log of a server process to standard error."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from typing import Final

@@ -5,8 +5,6 @@ the same host, and must not suddenly move the member to another directory or por
 therefore created only in a new directory, before its identity file, and never on a restart.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The version of the program."""
 
-from __future__ import annotations
-
 from functools import cache
 from importlib import metadata
 

@@ -4,8 +4,6 @@ A unit with `Type=notify` counts as started only after `READY=1`. The protocol i
 named by the NOTIFY_SOCKET variable; see sd_notify(3). Without the variable, nothing is sent.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

@@ -1,7 +1,5 @@
 """Locates the clone that this program runs from, if any."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

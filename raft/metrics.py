@@ -6,8 +6,6 @@ apply is omitted, so that alerts on it stay silent.
 The ack policy's counters are named after MySQL's Rpl_semi_sync_source_* status variables.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future

@@ -5,8 +5,6 @@ Formats that need only a branch in the current reader are handled there: version
 versions share one reader (storage/record.py).
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 from zlib import crc32

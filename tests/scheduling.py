@@ -4,8 +4,6 @@ Each process gets a *shard* of the files, so that every file is collected only o
 divided in tests/suites/.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 BASIC_TESTS: Final = {

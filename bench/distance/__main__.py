@@ -8,8 +8,6 @@ A relay delays every link between three members. A client at each member puts, g
 shows the leader and the followers separately, and is followed by the cases in which quorumlog does worst.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

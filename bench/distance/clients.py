@@ -4,8 +4,6 @@ The load is an open loop with random intervals. With fixed ones, requests would 
 phase of a round trip, and the result would depend on how the rate divides the delay.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

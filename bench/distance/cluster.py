@@ -1,7 +1,5 @@
 """Starts a cluster of quorumlog or etcd with a delay on every link between its members."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterator

@@ -8,8 +8,6 @@ immediate. To compensate, the close of a connection is delayed by an extra round
 detected no sooner than in reality.
 """
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import sys

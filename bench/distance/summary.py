@@ -1,7 +1,5 @@
 """Turns the latencies at each member into figures, ratios, worst cases and a table."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from statistics import fmean, median

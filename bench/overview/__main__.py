@@ -10,8 +10,6 @@ Each benchmark prints its own tables. Its text and its JSON stay in --directory.
 Exit status: 0 for success; 1 if a benchmark has failed, and nothing was published; 2 for bad arguments.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """The benchmarks that the chart needs, and how each of its rows is computed from their reports."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from statistics import median
 from typing import Final, NamedTuple

@@ -7,8 +7,6 @@ Exit status: 0 for success; 1 if the measurement could not be run; 2 for bad arg
 a reply was wrong, or a member died. With status 3 the program still prints what it measured.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import sys

@@ -4,8 +4,6 @@ the replay speed, and the archiver's memory. docs/benchmarks.md describes the me
 Exit status: as for `python -m bench.workloads.steady`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """The workloads: which scenario of the generator runs on which keys, and with how many clients."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase

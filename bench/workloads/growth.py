@@ -8,8 +8,6 @@ compaction every ten seconds. Values are 256 bytes long, and the keys are writte
 Exit status: as for `python -m bench.workloads`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

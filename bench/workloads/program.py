@@ -1,7 +1,5 @@
 """Adapts the runner to the programs of this package, which need the Go generator and etcd."""
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 from collections.abc import Callable

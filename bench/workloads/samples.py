@@ -1,7 +1,5 @@
 """Derives latencies, stalls and errors from the samples that the generator records under steady load."""
 
-from __future__ import annotations
-
 import csv
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence

@@ -6,8 +6,6 @@ fixed rates, with watchers, leases and compactions. bench/README.md describes th
 Exit status: as for `python -m bench.workloads`, except that failed requests are only counted.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

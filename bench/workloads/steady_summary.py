@@ -1,7 +1,5 @@
 """Derives ratios from the phases of the steady load, and presents both in Markdown."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Iterator
 from operator import itemgetter

@@ -1,7 +1,5 @@
 """Derives ratios and their means from the rounds, and presents them in Markdown."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable
 from operator import itemgetter

@@ -1,7 +1,5 @@
 """Starts quorumlog and etcd clusters, and runs the Go load generator (`generator/`) against them."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

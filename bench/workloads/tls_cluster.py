@@ -1,7 +1,5 @@
 """A local cluster with mutual TLS."""
 
-from __future__ import annotations
-
 from tests.support.certificates import make_authority, make_certificate
 from tests.support.cluster.cluster import LocalCluster
 from tests.support.ports import free_port

@@ -4,8 +4,6 @@ Each client moves money between two random accounts, one transfer at a time. A r
 quorumlog commits more transfers a second.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,8 +1,6 @@
 """Access control: a request needs a bearer token with its route's role. Without configured tokens, the API is
 exactly as open as the store that holds its records."""
 
-from __future__ import annotations
-
 import logging
 import re
 import stat

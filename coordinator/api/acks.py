@@ -3,8 +3,6 @@
 This applies to every mutating route that is not explicitly exempted here.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Final
 

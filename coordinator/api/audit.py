@@ -3,8 +3,6 @@
 It never contains tokens, participant URLs or payloads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

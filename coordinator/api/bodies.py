@@ -5,8 +5,6 @@ a warning if a field looks misspelt (`lint`). Any mistake that would change the 
 rejected before anything is stored, with a message that names the field.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence

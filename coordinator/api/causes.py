@@ -1,7 +1,5 @@
 """The endpoint that groups the transactions that need attention by cause (`coordinator.attention.causes`)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from coordinator.api.access import Role

@@ -1,7 +1,5 @@
 """DTM's API for running transactions, as its clients in Go, Java, PHP, C#, Node and Python call it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

@@ -1,7 +1,5 @@
 """The API that DTM's admin pages and operators use: search, intervene, manage topics."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from typing import Final

@@ -8,8 +8,6 @@ A gRPC client keeps one connection for its lifetime. A node whose store is unres
 client to reconnect, so that the load balancer can choose another node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -3,8 +3,6 @@
 The web page and `quorumlog tx` only display the result, which is the OpenAPI schema `Explanation`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from copy import copy

@@ -1,7 +1,5 @@
 """Parses JSON from strings, or from bytes in common file encodings."""
 
-from __future__ import annotations
-
 from coordinator.errors import BadRequest
 from quorumlog._protocol import fields
 from quorumlog._protocol.fields import Fields as Fields

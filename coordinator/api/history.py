@@ -1,7 +1,5 @@
 """The endpoint for a workflow's history (`coordinator.workflows.history`). See also the OpenAPI file."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from itertools import islice

@@ -5,8 +5,6 @@ Only a field that resembles a known one gets a warning, since a misspelling woul
 silently. For a correct request, this costs one set comparison.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import replace

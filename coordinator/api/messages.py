@@ -1,7 +1,5 @@
 """HTTP requests and responses, as handlers see them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Lists the actions that the API accepts for a transaction now, so that the page offers exactly those."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Parses URL query parameters. An invalid value raises a BadRequest that names the parameter."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from math import ceil

@@ -1,7 +1,5 @@
 """Routes a request to its handler."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import Enum, auto
 from typing import NamedTuple, assert_never

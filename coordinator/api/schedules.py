@@ -1,7 +1,5 @@
 """Workflow schedule endpoints. Services define schedules; operators list and change them."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from coordinator import cron

@@ -1,7 +1,5 @@
 """Searches for transactions: parses the filters of a request, and iterates over all pages of the result."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The coordinator's own HTTP API, which covers everything that DTM's API does not."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncGenerator

@@ -6,8 +6,6 @@ Both formats list all calls in DTM's order, including calls not yet made. Ours l
 Both mask credentials. No client needs them, since only the coordinator makes the calls.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Endpoints for starting, signalling, cancelling, repairing and counting workflows."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Awaitable, Callable, Iterator
 from hashlib import sha256

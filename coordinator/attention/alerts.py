@@ -9,8 +9,6 @@ A notice that was not delivered is retried with exponential backoff for as long 
 are only in memory, so a new primary executor makes one attempt immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence

@@ -9,8 +9,6 @@ Notices reach people who have no token, so a cause never includes a workflow's e
 contain any value.
 """
 
-from __future__ import annotations
-
 import re
 from enum import StrEnum
 from typing import Final, NamedTuple

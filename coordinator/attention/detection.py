@@ -11,8 +11,6 @@ A transaction needs attention in two cases:
 The same background check sorts both kinds into groups by cause.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left, insort
 from collections.abc import Callable, Collection, Iterable

@@ -1,7 +1,5 @@
 """Groups the transactions that need attention by cause, in memory, so that counting them reads no record."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import NamedTuple

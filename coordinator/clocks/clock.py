@@ -12,8 +12,6 @@ A partitioned or lagging node has a stale value, so its clock may be far behind.
 `SteadyClock`, which keeps running during an outage, and catches up with the store before it sets a deadline.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 

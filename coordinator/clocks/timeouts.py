@@ -4,8 +4,6 @@
 hardly any call times out.
 """
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 from types import TracebackType

@@ -4,8 +4,6 @@ A busy coordinator makes a thousand such writes per second, on top of its other 
 combined into groups, each written as one store transaction (txn), and the groups are written concurrently.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final

@@ -3,8 +3,6 @@
 Each call owns its concurrency slot, its connection and its timeout, and releases them when it ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

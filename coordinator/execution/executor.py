@@ -3,8 +3,6 @@
 A transaction has a runner only while it has work to do. Otherwise it waits in the timer queue.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Each `asyncio.Event` allocates a deque of 600 bytes, and makes a system call to find its loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 

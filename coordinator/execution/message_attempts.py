@@ -24,8 +24,6 @@ Without a submit, the coordinator sends the sender three yes-or-no queries (chec
 A message that needs attention stays prepared, so the committed attempt can still submit it.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Final
 

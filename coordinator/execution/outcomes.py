@@ -8,8 +8,6 @@ that will follow if the current ones succeed. The executor can then make those c
 and store all the outcomes together.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from random import Random
 from typing import Final

@@ -7,8 +7,6 @@ execute nothing. If it completed them all, the transaction succeeds. Otherwise i
 crash loses both, the retried call receives the report again.
 """
 
-from __future__ import annotations
-
 from coordinator.execution import message_attempts
 from coordinator.participants.protocol import Answer, Request
 from coordinator.transaction import CallKey, CallStatus, Result, Transaction

@@ -10,8 +10,6 @@ and their buckets are unchanged. Any node may therefore remove any finished tran
 Concurrent writes use different buckets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable, Mapping, Sequence

@@ -12,8 +12,6 @@ scan therefore covers only the entries that have just passed the retention perio
 finds long-running transactions, and those whose timestamps are in the future because a wall clock was wrong.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Sequence

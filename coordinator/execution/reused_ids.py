@@ -8,8 +8,6 @@ reviewed it.
 The refusal and the flag are stored in one write. After a crash, the call is retried and refused again.
 """
 
-from __future__ import annotations
-
 from coordinator.models.message import CHECK_BACK
 from coordinator.transaction import Call, CallKey, CallStatus, Result, Status, Transaction
 from quorumlog._protocol.hints import tx_command

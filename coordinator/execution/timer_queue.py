@@ -7,8 +7,6 @@ fails, the others can take over its work without reading anything first.
 A transaction that was handed to a runner is *taken*, and is not due again until the runner releases it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections import Counter

@@ -13,8 +13,6 @@ stays in use. Deleting a `state` tombstone could affect a new transaction only i
 delete, another node deleted that tombstone, space became available, and a client reused the id.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Sequence

@@ -7,8 +7,6 @@ These keys are left in place, and the journal's first entry, `converted`, refers
 turn them into entries (`quorumlog.workflows.migrations`). It fetches them with the `history` command.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final
 

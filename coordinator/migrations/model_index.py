@@ -6,8 +6,6 @@ then sets the `models` key to mark it complete. Until then, searches by model do
 cluster goes through the same steps.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Final

@@ -1,7 +1,5 @@
 """Derives the fields that are missing from old transaction records."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

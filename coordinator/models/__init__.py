@@ -5,8 +5,6 @@ come next. The executor makes these calls, records their outcomes in the transac
 (`coordinator.execution.outcomes`), and asks again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final, Protocol
 

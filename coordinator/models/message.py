@@ -10,8 +10,6 @@ topic calls all subscribers in parallel. Actions are retried until they succeed:
 back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import groupby, pairwise
 from typing import Final

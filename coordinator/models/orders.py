@@ -4,8 +4,6 @@ With a thousand steps, half a million edges are possible, and a request may have
 others: if 2 waits for 1, and 1 waits for 0, then 2 need not name 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from functools import reduce
 from operator import or_

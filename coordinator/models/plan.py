@@ -8,8 +8,6 @@ A transaction may have a thousand steps, and its model is queried several times 
 therefore caches its plans and their progress, which keeps the cost per step constant.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache

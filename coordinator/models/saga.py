@@ -15,8 +15,6 @@ All follow-up calls (`then`) are then made concurrently, and each is retried unt
 fallback (`instead`), and refuses or fails a few times, the fallback is called in its place.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

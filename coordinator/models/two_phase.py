@@ -13,8 +13,6 @@ last one, so that none waits for a participant that is down. A nested branch, wh
 differs only in its longer id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

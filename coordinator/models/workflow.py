@@ -10,8 +10,6 @@ The callback replays the function, which then reports its own outcome. The respo
 does not decide the workflow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -11,8 +11,6 @@ The coordinator updates a transaction's state and index entries atomically, but 
 Every node repairs the inconsistencies it notices. Races are safe, as each write is conditional on the state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

@@ -9,8 +9,6 @@ the next request takes over. Registrations are idempotent, so it does not matter
 was applied.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ done        treat the call as done, because its work was done by hand. A rollbac
 redirect    send the call to another URL from now on
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

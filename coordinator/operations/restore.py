@@ -13,8 +13,6 @@ transactions are marked as possibly committed, even if they roll back.
 Only a workflow's worker can query its barriers, so workflows are put on hold (`quorumlog._protocol.holds`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The web page for operators. It uses only the /v1/ API. `static/page.js` explains its modules."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final, NamedTuple
 

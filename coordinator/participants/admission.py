@@ -19,8 +19,6 @@ Other executors call the same participants, and report their state twice a secon
 executors that call an address share its limits equally, and each respects the others' open breakers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

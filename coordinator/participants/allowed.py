@@ -6,8 +6,6 @@ the address that a name resolves to at the time of the call, and the coordinator
 address. The cluster's own ports are denied whatever the rules say, since no participant listens there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import re

@@ -11,8 +11,6 @@ it loses its connection, since its server may be down while another address of t
 channel takes no new calls, and is closed after its last call ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Calls participants over HTTP or gRPC, with a timeout and a limit on the size of the response."""
 
-from __future__ import annotations
-
 import time
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Sequence

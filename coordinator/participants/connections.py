@@ -9,8 +9,6 @@ send 408, which means that they received no request (section 15.5.9).
 httptools parses the responses. (aiohttp's client can do all this, but takes several times the CPU time.)
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

@@ -3,8 +3,6 @@
 The rules are in `quorumlog._protocol.grpc_calls`, shared with the library. The response message is ignored.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from coordinator.errors import BadRequest

@@ -6,8 +6,6 @@ participant is still working. Any other status leaves the outcome unknown, and t
 is then ignored, because an error page may contain any text.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

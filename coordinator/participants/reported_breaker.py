@@ -1,7 +1,5 @@
 """A circuit breaker that an executor reports to the other executors, and that follows theirs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 

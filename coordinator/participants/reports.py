@@ -1,7 +1,5 @@
 """The state of each participant, as the executors report it to each other in their heartbeats."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass, replace
 from math import inf

@@ -8,8 +8,6 @@ route     the address plus the path, with ids replaced by a star: http://pay:80/
 The route of a gRPC call is its method: grpc://pay:50051/bank.Bank/Pay
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from functools import lru_cache

@@ -10,8 +10,6 @@ change is delivered as a deletion. Changes under `keys.GROUP` are not validated:
 changes, and every node would have to decode them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

@@ -3,8 +3,6 @@
 This makes requests idempotent: a duplicate gets the original response, and different content is rejected.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import Final
 

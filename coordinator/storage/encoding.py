@@ -13,8 +13,6 @@ Each state record carries the lowest format version, `v`, that can represent it.
 transaction whose version is newer than its own. `coordinator.migrations.records` fills in missing fields.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64decode

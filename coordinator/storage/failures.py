@@ -9,8 +9,6 @@ coordinator numbers them in the same write as the worker's request, so a retried
 count continues across workers. Unreported failures are lost if the worker dies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Final

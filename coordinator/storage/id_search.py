@@ -1,7 +1,5 @@
 """Lists ids by their beginning. A transaction's keys begin with its id, so this needs no index."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 from coordinator.storage import keys

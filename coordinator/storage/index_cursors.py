@@ -5,8 +5,6 @@ be intersected by a leapfrog join: each cursor skips to the furthest position th
 cost depends on the shortest index, and not on how many transactions are stored.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections import deque

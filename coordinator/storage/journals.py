@@ -11,8 +11,6 @@
 Entries are immutable. `Run.length` is their count, and `Run.first` is the position of the first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import sha256
 from typing import Any

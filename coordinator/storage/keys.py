@@ -38,8 +38,6 @@ Every member writes every key, so a transaction uses few keys: a saga of two qui
 Once a transaction has finished, all its records are packed into `state` (`coordinator.storage.packed_kv`).
 """
 
-from __future__ import annotations
-
 from functools import cache, lru_cache
 from typing import Final
 from urllib.parse import quote, unquote

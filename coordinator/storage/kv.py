@@ -10,8 +10,6 @@ that it just created, or conclude that its own registration was lost. The only e
 reported lost changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol

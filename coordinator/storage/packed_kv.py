@@ -14,8 +14,6 @@ The final write is conditional on the state that this node read, so the node has
 are deleted by name, so a record that a concurrent write adds keeps its key and is read as usual.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace

@@ -5,8 +5,6 @@ and length, then the record values. Finished transactions and tombstone segments
 (`coordinator.storage.tombstones`) use this format.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping
 from functools import lru_cache

@@ -10,8 +10,6 @@ cursor is then only a timestamp, since an id could be one that the caller is not
 A search by nothing but the beginning of the id is in the order of ids instead, and its cursor is the last id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -5,8 +5,6 @@ A transaction spans several keys (`coordinator.storage.keys`) with JSON values
 was read. The same write updates the indexes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ etcd:///pay.rpc      go-zero             pay.rpc/NUMBER            HOST:PORT
 discovery:///pay     Kratos              /microservices/pay/ID     {"endpoints": ["grpc://HOST:PORT"]}
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator

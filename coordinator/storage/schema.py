@@ -5,8 +5,6 @@ Unlisted fields are ignored, since later releases may add fields. Add every new 
 coordinator will ignore it.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode
 from collections.abc import Callable, Collection, Mapping

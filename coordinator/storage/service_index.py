@@ -6,8 +6,6 @@ write entries. A node of an earlier release drops the unknown field when it regi
 through a rolling upgrade and a downgrade.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

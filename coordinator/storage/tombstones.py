@@ -12,8 +12,6 @@ An id is forgotten when its segment is deleted. Its entry remains until its buck
 is deleted with its last segment. A corrupt bucket is rebuilt from the segments on demand.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """Topics: lists of URLs that subscribe to messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final

@@ -12,8 +12,6 @@ The workflows of DTM's clients have these keys instead of a journal:
     quorumlog/tx/g/GID/outcomes                  the count and total size of the outcomes, to enforce limits
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass

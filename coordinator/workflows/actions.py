@@ -4,8 +4,6 @@ Each action is one write, which appends a journal entry and records the operator
 workflow's owner then executes the action. See design/workflows.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Final, NoReturn
 

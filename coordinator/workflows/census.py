@@ -5,8 +5,6 @@ halted workflows. There may be millions of waiting workflows, so they are never 
 function's total minus the counts of the other states.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Those clients send no heartbeats and hold no claims. A write only requires that 
 `prepared`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 
 from coordinator.dependencies import Dependencies

@@ -5,8 +5,6 @@ and a step may have no entry before its outcome. `build_history` resolves waits 
 (`replay.py` in the library), and adds the failed attempts, which are stored outside the journal.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from bisect import insort

@@ -1,7 +1,5 @@
 """Reads the operator's view of one workflow from the local copy of the store."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -4,8 +4,6 @@ Every node keeps all of them in memory. A limit rejects only new names, so exist
 working. Limits are checked against the index, so concurrent requests can exceed them slightly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from itertools import islice
 from typing import Final

@@ -1,7 +1,5 @@
 """The results of workers' requests, and the location of a workflow."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """The in-memory states of a service's unfinished workflows, with the many suspended ones stored compactly."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterator, Mapping
 

@@ -4,8 +4,6 @@ The write that claims such a workflow also updates the function's queue with a c
 writes would conflict, so a node batches its claims for one queue into a single write.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field

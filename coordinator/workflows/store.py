@@ -4,8 +4,6 @@ An update reads a workflow, asks the state machine for a `Decision`, and stores 
 conditional on every key that was read. If any of those keys has changed, the update starts over.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable

@@ -10,8 +10,6 @@ the log, and the next start replays them.
 `flush` can read it in another thread, and a snapshot can keep it, while the machine continues.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

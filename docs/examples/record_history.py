@@ -6,8 +6,6 @@ The store need not be empty, because its content is recorded first. But nobody e
 kill and pause members while this runs. Ctrl-C ends it early and leaves a valid history.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

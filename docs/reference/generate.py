@@ -7,8 +7,6 @@ Each page keeps its introduction: only what follows MARKER is generated. argpars
 since its output depends on the version of Python and on the width of the terminal.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """Turn help texts and docstrings into Markdown."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Iterable, Iterator

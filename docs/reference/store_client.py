@@ -3,8 +3,6 @@
 It reads the source, since the docstrings of fields and constants do not exist at run time.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

@@ -8,8 +8,6 @@ Commands enter only through `apply`. A new kind of command needs no change here.
 delete or txn does must be mirrored in _apply.pyx; tests/kvstore/mvcc/test_compiled_requests.py checks that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Protocol
 

@@ -3,8 +3,6 @@
 This lets a member authorize a write against its own state, however far it lags behind the log (ADR 0035).
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError

@@ -3,8 +3,6 @@
 A change that can revoke a permission must increment the auth revision: tokens.py and checked.py rely on that.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, MutableSequence
 from typing import Any, Final

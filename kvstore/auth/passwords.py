@@ -1,7 +1,5 @@
 """Password hashing and verification with bcrypt, which runs in a thread, and the queue of logins."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hmac

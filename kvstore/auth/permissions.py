@@ -1,7 +1,5 @@
 """Key-range permissions. A user's permissions are the union of those of all its roles."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass

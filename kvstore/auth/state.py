@@ -1,7 +1,5 @@
 """The users and roles at one point in the log."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from kvstore.auth.permissions import ROOT_PERMISSIONS, Permissions

@@ -11,8 +11,6 @@ the token, it counts that time from when the token was issued. Many clients neve
 this.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 import time

@@ -12,8 +12,6 @@ A write with an unknown outcome may or may not be present. A definitely rejected
 the writes in a transaction branch that was not taken.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

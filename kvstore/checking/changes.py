@@ -1,7 +1,5 @@
 """A change to one key, as reported by a watch."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

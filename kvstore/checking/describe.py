@@ -3,8 +3,6 @@
 Keys and values are untrusted, so each description is a single line of printable characters.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.checking.changes import Change

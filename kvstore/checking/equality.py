@@ -1,7 +1,5 @@
 """Checks that all members have the same data, by comparing their hashes and their keys."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

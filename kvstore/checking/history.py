@@ -15,8 +15,6 @@ Requests and results here are plain values, not protobuf messages: the checkers 
 history was obtained. docs/reference/fault-testing.md explains this for users.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from operator import attrgetter, eq, gt, lt, ne

@@ -9,8 +9,6 @@ Files are untrusted. Every size is limited, every field is validated, and errors
 Nothing is guessed, since a misread field could let a faulty store pass.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable, Iterator, Mapping

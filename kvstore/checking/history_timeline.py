@@ -1,7 +1,5 @@
 """Draws a checked history as a timeline, with a lane per client and watch, and violations highlighted."""
 
-from __future__ import annotations
-
 import heapq
 from collections import defaultdict
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Reads the fields of a JSON object from an untrusted source."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any, Final
 
@@ -20,7 +18,7 @@ class Fields:
     """A JSON object whose fields are consumed one by one. Leftover fields are errors: ignoring a misspelt
     field would silently apply the default."""
 
-    def __init__(self, value: object, path: str) -> None:
+    def __init__(self, value: Any, path: str) -> None:
         if not isinstance(value, dict):
             raise FieldError(path, "is not a JSON object")
         self._unread: dict[str, Any] = value

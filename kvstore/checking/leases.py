@@ -5,8 +5,6 @@ the store started counting later. Clients observe a lease's end when a renewal f
 receives a delete that no client requested.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple

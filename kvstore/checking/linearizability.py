@@ -13,8 +13,6 @@ linearize the first call that the register allows, backtrack when a return comes
 search is meant for short histories with few clients.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence

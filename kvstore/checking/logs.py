@@ -12,8 +12,6 @@ voters. Proving that an acknowledged write is missing takes only a majority of c
 one of them must contain it.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

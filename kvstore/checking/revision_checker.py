@@ -21,8 +21,6 @@ The checker cannot find faults that no client observed. A lost write shows only 
 ends with a linearizable read of all keys.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Reads a dump of all keys, as printed by `quorumlog get --from-key '' -o json` or by etcdctl."""
 
-from __future__ import annotations
-
 import json
 
 from kvstore.checking.acknowledged import State

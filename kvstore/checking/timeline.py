@@ -6,8 +6,6 @@ All text is untrusted: it is escaped in the page, and the script only treats it 
 Content-Security-Policy forbids loading anything, and allows only its own script, identified by hash.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

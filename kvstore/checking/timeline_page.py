@@ -1,7 +1,5 @@
 """The CSS and JavaScript for the page that timeline.py renders. The script draws on two canvases."""
 
-from __future__ import annotations
-
 from typing import Final
 
 STYLE: Final = """

@@ -4,8 +4,6 @@
 counting it as a pass would hide the fault that made the history hard to check.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple

@@ -4,8 +4,6 @@ The actual changes are reconstructed from the acknowledged writes and all watche
 names the two responses that contradict each other.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple

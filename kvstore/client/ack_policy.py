@@ -1,7 +1,5 @@
 """The cluster's ack policy (semi-sync) and its state. See `acks` for per-write acknowledgements."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple

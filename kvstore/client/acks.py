@@ -3,8 +3,6 @@
 Only quorumlog supports them (docs/raft/semi-sync.md). etcd accepts such a write and ignores the request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple

@@ -1,7 +1,5 @@
 """Argument validation and conversion for the client. Every error names the offending argument."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 type StrOrBytes = str | bytes

@@ -1,7 +1,5 @@
 """User and role management, and enabling or disabling authentication. See `login` for logging in."""
 
-from __future__ import annotations
-
 from typing import Any, Final, Literal, NamedTuple, get_args
 
 from kvstore.client.arguments import build

@@ -11,8 +11,6 @@ A watch never signals that it has nothing more to send, so the reader stops on o
   if that change is old.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncGenerator, Callable, Sequence

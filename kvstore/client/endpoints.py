@@ -1,7 +1,5 @@
 """Parsing of endpoints, the addresses that a client connects to."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from quorumlog._text.words import plain

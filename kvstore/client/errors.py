@@ -19,8 +19,6 @@ found this in jetcd in 2024). This client retries it only in a session, or if it
 `str(error)` is a human-readable explanation, which the command line also prints.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -13,8 +13,6 @@ endpoint that responded last, until a nearer one takes over (nearest.py).
 A *subscription* continues until its caller ends it: see `subscribe`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing

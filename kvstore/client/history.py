@@ -1,7 +1,5 @@
 """The uncompacted history of a key or range: its versions and deletions."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import dataclass

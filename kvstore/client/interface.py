@@ -1,7 +1,5 @@
 """The basic requests on which transactions, locks, services, history and undo are built."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Protocol
 

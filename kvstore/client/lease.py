@@ -5,8 +5,6 @@ later. The client thus considers the lease lost before another client can take o
 server, its process was paused, or its machine was suspended.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

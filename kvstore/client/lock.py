@@ -17,8 +17,6 @@ which is larger than every earlier holder's token. Send it with every write, and
 token smaller than the largest it has seen.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

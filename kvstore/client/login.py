@@ -12,8 +12,6 @@ from a snapshot, that may never happen, so a timeout also triggers a background 
 use until the login succeeds, which requires etcd to have a majority.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing

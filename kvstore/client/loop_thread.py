@@ -1,7 +1,5 @@
 """The event loop thread on which a `SyncClient` runs its `Client`."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

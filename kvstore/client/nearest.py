@@ -8,8 +8,6 @@ Calls in flight and open watches stay on the old connection, so the client may o
 member has not applied yet. A serializable read that would go back in time is thus retried on the old one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ encoded. All other validation is left to the server, whose errors are part of th
 uses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias

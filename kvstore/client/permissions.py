@@ -1,7 +1,5 @@
 """Determines which keys a client's user may read, and whether the server would accept its writes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """A local copy of the keys under a prefix, kept up to date by a watch."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Range reads that may take several requests. All pages of a read use the same revision."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Service registration and discovery. See kvstore.registry for the storage format."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator

@@ -15,8 +15,6 @@ After an attempt with an unknown outcome, only the session's stored response sho
 attempt is rejected, the earlier one may still have been applied.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable

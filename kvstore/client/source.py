@@ -1,7 +1,5 @@
 """Looks up which backup a cluster was restored from."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from kvstore.client.connection import HISTORY_SOURCE

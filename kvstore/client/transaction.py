@@ -14,8 +14,6 @@ The function runs again only after a txn is known to have failed its comparisons
 writes take effect at most once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from dataclasses import replace

@@ -7,8 +7,6 @@ value, and would delete any other keys attached to it.
 The grant precedes the write. A crash between the two leaves a lease without keys, which expires.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterable, Iterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace

@@ -21,8 +21,6 @@ on its keys being unchanged since they were classified.
 No other state is stored. After an interruption, the next run sees the finished keys as already undone.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field, replace

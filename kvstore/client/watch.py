@@ -7,8 +7,6 @@ That is right only if the cluster still has the same history. After a loss of da
 revisions again, so each new stream is checked first: see `_Continuity`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress

@@ -10,8 +10,6 @@ load balancer may lead to several members, or only the old connection may be dea
 passes replaces the old one. Each method sets how its in-flight calls are handled (`connection.OnFailover`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress

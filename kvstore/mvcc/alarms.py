@@ -1,7 +1,5 @@
 """Stores the alarms activated by clients in a single metadata record. The server enforces them."""
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import Final, NamedTuple
 

@@ -10,8 +10,6 @@ then is at least as new as the changes it received. It must be quick and must no
 the feed costs one comparison per group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, AnyStr, NamedTuple

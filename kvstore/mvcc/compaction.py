@@ -22,8 +22,6 @@ needs the deletes at C itself. So the cursor also records whether the pass has r
 history (`events_begin`), and kvstore.mvcc.kept_deletes keeps a copy of those removed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

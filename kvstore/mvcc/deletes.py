@@ -36,8 +36,6 @@ no tombstones and only removes those versions. While the disk is full, step 3 wa
 for free space. The resulting state is the same as if each tombstone had been written and removed at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from typing import Any

@@ -8,8 +8,6 @@ The index records every write from the start. So once a LevelDB range has been o
 complete for that range from then on.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from kvstore.validation import IntervalSet

@@ -7,8 +7,6 @@ tombstones of large deletes, even if they are not written yet (kvstore.mvcc.hist
 applied the same log have the same hash at every moment.
 """
 
-from __future__ import annotations
-
 from zlib_ng.zlib_ng import crc32
 
 from kvstore.mvcc.history import event_records, index_records

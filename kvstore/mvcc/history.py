@@ -11,8 +11,6 @@ Every revision after the first has an event, except those that a restore has ski
 the writes that the old cluster made after the backup, so reads inside it and watches across it are rejected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Final, NamedTuple
 

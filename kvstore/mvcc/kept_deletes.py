@@ -16,8 +16,6 @@ backups carry both. In a state that was swept without keeping the deletes, the m
 watch from the compact revision then fails as compacted instead of missing a delete (etcd #18089).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Any

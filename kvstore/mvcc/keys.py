@@ -18,8 +18,6 @@ read with one get, and history in one pass. Small values are therefore stored tw
 FORMAT_WITH_VALUE_FILES, both records point to one copy of a large value (kvstore.mvcc.stubs).
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import NamedTuple
 

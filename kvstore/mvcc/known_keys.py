@@ -22,8 +22,6 @@ must call `record_write`. The storage engine reports the stubs that it writes se
 still in a delayed batch are not reflected here.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from contextlib import suppress

@@ -32,8 +32,6 @@ Attached keys
     key's revision shows which of the two it is attached to.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from heapq import heapify, heappop, heappush
 from itertools import chain, islice

@@ -11,8 +11,6 @@ A member serves a page in one of two ways, and caches enough that the next page 
 The cached entries describe fixed revisions, so no write invalidates them.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterator, Sequence
 from itertools import chain

@@ -12,8 +12,6 @@ if a deferred delete later writes a tombstone between the two versions. In both 
 key, and the sweep never looks up the predecessor of a key's first version.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from struct import Struct

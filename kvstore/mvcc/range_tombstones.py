@@ -5,8 +5,6 @@ read of current versions checks all range tombstones. The history also needs a *
 event, for each key. A *deferred* delete writes these in the background (kvstore.mvcc.deletes).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from struct import Struct
 from typing import NamedTuple

@@ -12,8 +12,6 @@ at that size and sets `more`. Any other read that exceeds the limit fails. A pag
 other reason, since many etcd clients assume that a short page is the last one.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
 from heapq import merge

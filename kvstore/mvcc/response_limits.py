@@ -8,8 +8,6 @@ A read that exhausts the budget releases its share, waits until a larger one is 
 waiting read holds nothing, reads cannot deadlock, and memory pressure never changes what a read returns.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final

@@ -7,8 +7,6 @@ An empty list means that the scan skipped some records. It gives consumers a cha
 loop, since they otherwise pause only after a certain amount of output.
 """
 
-from __future__ import annotations
-
 import sys
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator

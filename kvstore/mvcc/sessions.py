@@ -16,8 +16,6 @@ the *floor*. An unknown session counts as expired unless its birth index is abov
 The records are written in the same batch as the writes, and are sent in snapshots. Backups leave them out.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from struct import Struct

@@ -8,8 +8,6 @@ revision, version and lease keep their offsets, so code that needs only these fi
 records alike. The pointer refers to the header and value, which together form the full `c` record.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import Final
 

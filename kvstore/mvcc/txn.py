@@ -11,8 +11,6 @@ If one command makes several changes, each has its own sub-revision: 0, 1, 2, ..
 the only ones that a TXNS command may hold.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from kvstore.errors import (

@@ -19,8 +19,6 @@ read the value from that file; `head` and `without_values` skip this read. All r
 since LevelDB would otherwise return corrupt data as valid.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager

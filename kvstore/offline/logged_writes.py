@@ -4,8 +4,6 @@ This is the checkers' only link to the code that they check: the format of comma
 the log on disk. It reads stopped members, or copies of their directories, and modifies nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple

@@ -10,8 +10,6 @@ key's current version (its `c` record) is unreadable, it is recovered from the h
 unreadable too, the key range is reported as lost. The data directory is never modified.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress

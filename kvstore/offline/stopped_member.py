@@ -4,8 +4,6 @@ The state in that directory reflects the last flush, and must not be modified. S
 copy of it, and the copy is read or saved.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

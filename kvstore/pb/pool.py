@@ -5,8 +5,6 @@ in protobuf's default pool, which accepts each name only once. So ours have a pr
 added to the default one. `proto/generate` makes the generated modules use it.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from google.protobuf.descriptor import FileDescriptor

@@ -31,8 +31,6 @@ byte each raise SnapshotDamaged with the offset of the piece in which they were 
 checked against the remaining file size before it is used.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os
@@ -187,7 +185,7 @@ def snapshot_pieces(
     yield _CHUNK.pack(0, 0) + _COUNT.pack(count)
 
 
-def snapshot_end(digest: hashlib._Hash, size_bytes: int, *, has_footer: bool = False) -> bytes:
+def snapshot_end(digest: "hashlib._Hash", size_bytes: int, *, has_footer: bool = False) -> bytes:  # noqa: UP037
     """Return the bytes that follow `snapshot_pieces`, given their SHA-256 and their size.
 
     `has_footer` adds the footer for `etcdctl snapshot save`, which discards a file whose size is not 32 more

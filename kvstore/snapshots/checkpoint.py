@@ -14,8 +14,6 @@ All numbers are big endian. The receiver is `CheckpointBuilder`. It may refuse a
 then falls back to records (source.py).
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterator

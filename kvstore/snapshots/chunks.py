@@ -15,8 +15,6 @@ The records are those of `kvstore.mvcc.keys`, in strictly ascending order. Forma
 Format 5 sends each large value once (shared_values.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from hashlib import sha256
 from struct import Struct

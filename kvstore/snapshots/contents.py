@@ -1,7 +1,5 @@
 """Selects the records of a state that go into a backup, and hashes the backup as it is sent."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Iterator
@@ -101,7 +99,7 @@ class BackgroundHash:
             self._job = asyncio.get_running_loop().run_in_executor(None, self._add, self._pieces)
             self._pieces, self._submitted_bytes = [], self.size_bytes
 
-    async def finish(self) -> hashlib._Hash:
+    async def finish(self) -> "hashlib._Hash":  # noqa: UP037 - only type checkers know this name
         if self._job is not None:
             await self._job
         self._add(self._pieces)

@@ -1,7 +1,5 @@
 """Opens a file that is either a quorumlog backup or an etcd snapshot."""
 
-from __future__ import annotations
-
 import errno
 import sqlite3
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The progress callback of long-running work on a backup."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 type OnProgress = Callable[[str, float], None]

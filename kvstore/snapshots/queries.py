@@ -14,8 +14,6 @@
 The reply to any other query is NO. These bytes are on the wire: never change them.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import Final
 

@@ -5,8 +5,6 @@ They keep a bug in the sender from installing a state that fails later in unpred
 everything that the rest of the store relies on when it reads a record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from struct import error as struct_error

@@ -3,8 +3,6 @@
 record    length of the key (4 bytes, big endian), length of the value (4), key, value
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from struct import Struct
 from typing import Final

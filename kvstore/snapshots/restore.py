@@ -11,8 +11,6 @@ If a member of a restored cluster loses its state, the log cannot rebuild it, ev
 index 1. The member waits for a snapshot from another member, which includes the `Base` (`Store.is_lost`).
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from itertools import starmap

@@ -11,8 +11,6 @@ kvstore.storage.slots describes crash recovery for each step. All steps but `tak
 runtime thread. Closing the store waits for the step in progress.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence

@@ -16,8 +16,6 @@ Where a chunk ends depends only on the records since the previous chunk, never o
 interrupted transfer can resume after any chunk, and produces exactly the same remaining chunks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator, Sequence
 
 from zlib_ng.zlib_ng import crc32

@@ -9,8 +9,6 @@ At a pressure of 1 nothing is applied until the flush ends. If it then makes no 
 stalled (raft.runtime.log_stalls).
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import suppress

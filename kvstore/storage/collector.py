@@ -20,8 +20,6 @@ runs at every startup, and finds any garbage that a crash has left behind.
 A damaged value is reported and is not moved. Its file is kept until the value is repaired or removed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

@@ -14,8 +14,6 @@ A value also leaves the list when a compaction has removed its version. The list
 crash the old stubs may be back, and the damage is found again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import OrderedDict

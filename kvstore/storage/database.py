@@ -5,8 +5,6 @@ store to a new database, while reads in progress finish on the old one. A databa
 views, and is closed only after the last one is released.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -14,8 +14,6 @@ the first event would take a second. So before `compact_range` is called, `touch
 records of the range unchanged. The resulting table spans the range, and is compacted through every level.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from typing import Any
 

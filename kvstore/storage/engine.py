@@ -5,8 +5,6 @@ resolve stubs transparently. All writes go through this module, which ensures th
 durable before its value (ADR 0039).
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import suppress

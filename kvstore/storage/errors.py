@@ -1,7 +1,5 @@
 """Errors that make this member's state on disk unusable. Clients never see them: the member stops."""
 
-from __future__ import annotations
-
 
 class StateError(Exception):
     """The state on this member's disk cannot be used."""

@@ -15,8 +15,6 @@ The effect of a crash depends on when it happens:
     in a switch to another directory, or in a wipe: see kvstore.storage.slots.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -7,8 +7,6 @@ One or more fragments make a *version edit*: a sequence of tagged fields, which 
 name the oldest WAL whose writes are in no table yet. A *version* is the result of all edits so far.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from struct import Struct
 from typing import BinaryIO, Final, NamedTuple

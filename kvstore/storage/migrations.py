@@ -27,8 +27,6 @@ Other legacy formats cannot be migrated at startup, and are read as they are:
     a slot named `damaged`                   kvstore.storage.slots
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

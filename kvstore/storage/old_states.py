@@ -5,8 +5,6 @@ closes and removes it. A *retained* state was found at startup, and may be the o
 stays until the current state is complete. kvstore.storage.slots describes crash recovery.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 See kvstore.storage.slots for crash recovery.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable

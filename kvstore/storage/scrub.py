@@ -5,8 +5,6 @@ That covers the current versions too, which share their events' values. Each sli
 latest state, so a pass pins nothing and never blocks the event loop on the disk. Progress is not persisted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -35,8 +35,6 @@ Crash recovery, by operation and last completed step. The last column is what th
 Only one process works here at a time: the data directory is locked.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -9,8 +9,6 @@ The sweeper works in *turns* of one or more slices, and pauses after each.
 * While disk space is short, writes depend on the sweep, so the sweeper pauses only for `PAUSE_S_MIN`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore.slices import Idleness

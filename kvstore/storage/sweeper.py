@@ -19,8 +19,6 @@ The sweeper also runs the garbage collector of the value files (kvstore.storage.
 (kvstore.storage.scrub). Between flushes, it syncs the value files (`write_back`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -5,8 +5,6 @@ been removed yet, and removed records that still occupy tables or value files. T
 known exactly. Tables are compressed, so their garbage is known only once they have been rewritten.
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import Final, NamedTuple
 

@@ -8,8 +8,6 @@ Errors are plyvel's, so that an unwritable file is treated like an unwritable ta
 read raises ValueDamaged (kvstore.storage.damage).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -4,8 +4,6 @@ Opening a LevelDB rewrites its manifest and deletes unlisted tables. Anything th
 that step is therefore checked first. Nothing here changes the state.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections import deque

@@ -9,8 +9,6 @@ restart loses them, so the next compaction waits for a full retention period. Co
 whereas compacting early would lose history.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable

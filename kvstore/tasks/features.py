@@ -8,8 +8,6 @@ proposes the upgrade queries the others directly, because a published result wou
 restarts with different limits (ADR 0040).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

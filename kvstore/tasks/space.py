@@ -26,8 +26,6 @@ is declared meanwhile. However, writes never wait for a member that can step asi
 aside once half of its reserve is used, even during a collection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -11,8 +11,6 @@
    next comparison, and comparisons repeat until it clears.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -12,8 +12,6 @@
 To rebuild its state, the member exits and begins a new state at its next start, as after any corruption.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

@@ -4,8 +4,6 @@ An event goes to a thousand watches as the same bytes: a serialized `WatchRespon
 Concatenating several of these gives a valid larger response, because protobuf merges messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

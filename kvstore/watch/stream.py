@@ -1,7 +1,5 @@
 """A watch stream: the watches of one client, and the send buffer of replies that it has not read yet."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable

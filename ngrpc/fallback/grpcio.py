@@ -1,7 +1,5 @@
 """The fallback for installations without the compiled extension: grpcio, adapted to behave like ngrpc."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

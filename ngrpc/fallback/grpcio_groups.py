@@ -6,8 +6,6 @@ request. As in a group commit, the calls that arrive while one group runs theref
 start in the same iteration. A call to an idle server starts immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

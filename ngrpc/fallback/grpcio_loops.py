@@ -6,8 +6,6 @@ BlockingIOError (https://github.com/grpc/grpc/issues/25364). Neither affects a c
 byte on that socket, so the remaining events are still delivered.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Abstract sockets need no writable directory, and leave nothing behind, but only 
 get socket files in a private directory.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import socket

@@ -6,8 +6,6 @@ to its real client and that client's certificate. Other local processes may be a
 so calls from all other addresses are refused.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import socket

@@ -7,8 +7,6 @@ connection answers them in order. (aiohttp's server can do more, but takes sever
 A request is admitted or refused by its headers alone. The body of a refused request is discarded.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """HTTP requests and responses, as handlers see them."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from dataclasses import dataclass, field
 from http import HTTPStatus

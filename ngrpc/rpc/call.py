@@ -1,7 +1,5 @@
 """The base class of client and server calls: message I/O with one reader and one writer at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import abstractmethod
 from collections.abc import Callable

@@ -6,8 +6,6 @@ when to retry. If the connection ends before a call is answered, the call fails 
 that the server refused before processing it is retried, as in gRPC's transparent retry.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import ssl

@@ -1,7 +1,5 @@
 """Compresses and decompresses messages, with gzip or deflate."""
 
-from __future__ import annotations
-
 import enum
 import zlib
 

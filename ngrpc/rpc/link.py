@@ -7,8 +7,6 @@ buffer fills, data queues up in the streams, and their writers block.
 Reading and writing are compiled (_link.pxi). This module handles setup, teardown and timeouts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

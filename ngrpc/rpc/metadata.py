@@ -3,8 +3,6 @@
 Values are printable ASCII text. Values of keys that end in "-bin" are bytes, and are sent as base64.
 """
 
-from __future__ import annotations
-
 import binascii
 import re
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 Only a successful response is returned. Use a channel for error details or retries.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable
 from typing import Final

@@ -8,8 +8,6 @@ When a budget is exhausted, unary responses and new streaming calls are refused.
 wait for space calls `reserve_room` before it builds its response.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from enum import Enum, auto

@@ -4,8 +4,6 @@ It accepts the same handlers and servicers as grpc.aio's server, and gives them 
 methods.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

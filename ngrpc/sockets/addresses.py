@@ -1,7 +1,5 @@
 """Addresses to listen on and to dial, written as in gRPC: "host:port", "dns:///host:port", "unix:PATH"."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

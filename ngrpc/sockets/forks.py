@@ -4,8 +4,6 @@ O_CLOEXEC does not cover a child that forks without exec. If it outlived its par
 parent's ports bound and its connections open: the parent could not restart, and peers would not see it die.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from contextlib import suppress

@@ -8,8 +8,6 @@ Event loops can also listen, but they accept every connection, and uvloop closes
 accepting fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

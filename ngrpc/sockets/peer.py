@@ -1,7 +1,5 @@
 """The address and TLS identity of a connection's client."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import abstractmethod
 

@@ -1,7 +1,5 @@
 """Races attempts with staggered starts, as Happy Eyeballs does (RFC 8305)."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 from collections import deque

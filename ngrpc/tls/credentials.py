@@ -4,8 +4,6 @@ certificates.
 Every certificate in a CA file is trusted, as in Go, even an intermediate CA without its root.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import ssl

@@ -7,8 +7,6 @@ The few fields needed are parsed here, because `cryptography` rejects some certi
 for example with trust settings or an irregular extension, and their expiry would go unnoticed.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Iterator, Sequence

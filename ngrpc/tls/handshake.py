@@ -5,8 +5,6 @@ client has sent its request by then. It could not tell a rejected certificate fr
 would not know that its request had no effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

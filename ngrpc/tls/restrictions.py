@@ -4,8 +4,6 @@ Python has no callback for verifying certificates, so names and revocation are c
 `do_handshake`, before any data is read.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import ssl

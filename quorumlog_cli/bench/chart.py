@@ -4,8 +4,6 @@ Each concurrency level gets two bar charts side by side: throughput and median l
 rounds together, and a dot a single round. Each chart has its own scale, which starts at zero.
 """
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Callable, Iterator, Sequence
 from html import escape

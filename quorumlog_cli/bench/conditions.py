@@ -3,8 +3,6 @@
 They do not identify the machine: they contain no host name, address or path.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import re

@@ -1,7 +1,5 @@
 """The CPU time of other processes."""
 
-from __future__ import annotations
-
 import psutil
 
 

@@ -3,8 +3,6 @@
 `client` is the module of the gRPC client: `ngrpc`, or `grpc.aio`, which has the same API.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager

@@ -11,8 +11,6 @@ bound, capped at the largest value seen, so it is never too small and at most 0.
 Minimum, maximum, count and sum are exact.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Mapping
 from typing import Any

@@ -4,8 +4,6 @@ A general-purpose client uses more CPU time per transaction than the coordinator
 the measurement. Every message with a body must have a Content-Length.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import cast
 

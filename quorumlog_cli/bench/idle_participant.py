@@ -5,8 +5,6 @@
 As a program, it prints its port and serves until its standard input is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import cast

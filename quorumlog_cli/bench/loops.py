@@ -12,8 +12,6 @@ A loop measures a window that follows the warm-up:
 * Failures are requests that started or failed in the window. Warm-up failures are counted separately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -6,8 +6,6 @@ every round. Steps that are compared swap places in alternate rounds, so that ne
 warmer cache or the smaller store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple, get_args

@@ -1,7 +1,5 @@
 """The output of `quorumlog bench`: a table of results and tables of differences, or one JSON object."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from itertools import groupby

@@ -6,8 +6,6 @@ difference is significant if the 99% confidence interval of its mean excludes ze
 level is not the usual 95% because a report has dozens of intervals, and one in 20 would be a false alarm.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ All measurements are closed loops from this one process. Unless a step has a tar
 leader, and sagas to all nodes except a distant replica, since each node executes the sagas it accepts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

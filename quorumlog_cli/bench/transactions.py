@@ -3,8 +3,6 @@
 All requests are prebuilt; only the transaction id changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

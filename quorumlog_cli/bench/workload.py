@@ -1,7 +1,5 @@
 """Generates the serialized key-value requests of a benchmark."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from typing import Final, NamedTuple

@@ -6,8 +6,6 @@ before the exec (grpc/grpc#43062). `subprocess` avoids them with posix_spawn, bu
 and starts the session instead.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

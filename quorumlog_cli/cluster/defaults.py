@@ -4,8 +4,6 @@ Requests go to the local cluster's first port, whatever is listening there. The 
 that port is closed. Otherwise a client could fail over from a live node, and hide the effects of a partition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from quorumlog_cli.cluster.numbering import (

@@ -5,8 +5,6 @@ process exits. After a SIGKILL, the next demo or benchmark can therefore remove 
 without a lock file are left alone.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -4,8 +4,6 @@ A cut is applied at both ends of a link, so it holds even if one end is unreacha
 its own faults.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Starts a node's process, checks that the file system is suitable, and reads the node's log."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

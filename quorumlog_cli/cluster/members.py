@@ -1,7 +1,5 @@
 """Lists and changes the members of a local cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

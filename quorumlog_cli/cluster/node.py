@@ -1,7 +1,5 @@
 """One node of a local cluster: its files, its addresses, and its process."""
 
-from __future__ import annotations
-
 import os
 import time
 from dataclasses import dataclass

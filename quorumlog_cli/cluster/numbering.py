@@ -1,7 +1,5 @@
 """Port numbering for a local cluster. Keep the imports light: `quorumlog get` loads this module."""
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The local cluster's commands. Each prints its result, and raises ClusterError on failure."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

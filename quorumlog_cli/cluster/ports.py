@@ -7,8 +7,6 @@ ip_local_port_range). A block is claimed by binding the UDP port with its first 
 hold that port, and the kernel frees it however the process exits.
 """
 
-from __future__ import annotations
-
 import random
 import socket
 from collections.abc import Iterable

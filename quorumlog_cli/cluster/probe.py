@@ -4,8 +4,6 @@ No credentials are needed: the owner of the processes can always start them and 
 requires a login is probed through its health checks and metrics, which are unauthenticated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

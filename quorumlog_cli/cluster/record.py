@@ -4,8 +4,6 @@ The environment selects the directory. The file `cluster` in it lists the ports 
 survives upgrades, so its format must not change.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -3,8 +3,6 @@
 Forked children do not inherit its sockets, or they would keep open connections that the relay closes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -6,8 +6,6 @@
 If the command is killed before the nodes move, there is no cluster yet, and the next `restore` starts over.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

@@ -5,8 +5,6 @@ need all our packages, so their path excludes the working directory (`python -P`
 that shadows a package.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from importlib.machinery import ModuleSpec, PathFinder

@@ -1,7 +1,5 @@
 """Finds the running nodes that need a restart, because their directory has moved or the code has changed."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """A temporary local cluster for a test or the benchmark. Its processes die with the parent process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

@@ -1,7 +1,5 @@
 """bench: measures the throughput and latency of temporary clusters on this machine, and compares them."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The subcommands of `quorumlog cluster`: their arguments, help and dispatch."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -3,8 +3,6 @@
 The script is self-contained, so completing a word does not start Python.
 """
 
-from __future__ import annotations
-
 import argparse
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """`quorumlog coordinator`: runs a standalone coordinator, and reports fatal errors."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

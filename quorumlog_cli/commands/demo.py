@@ -1,7 +1,5 @@
 """demo: shows what clients see during a failure."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Any, Final
 

@@ -7,8 +7,6 @@ Linux reparents orphans to this process, which becomes a *subreaper*. Other syst
 there they are identified by the environment variables that they inherited from the program.
 """
 
-from __future__ import annotations
-
 import ctypes
 import signal
 import time

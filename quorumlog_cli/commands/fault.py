@@ -3,8 +3,6 @@
 The commands talk to the member through the socket in its data directory.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping
 from typing import Any, Final

@@ -16,8 +16,6 @@ The guard sends `error` if the program cannot be run, `status` when it has exite
 the program because the lease was not renewed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

@@ -1,7 +1,5 @@
 """outbox, tables and check-deploy: these forward their arguments to the client library."""
 
-from __future__ import annotations
-
 import argparse
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ Exit statuses: 0 after SIGTERM or SIGINT; 1 after a fatal error (failed disk, un
 use) or when this member was removed; 2 for invalid settings.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

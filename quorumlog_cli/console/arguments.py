@@ -1,7 +1,5 @@
 """Command-line parsers, global options and argument types."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -1,7 +1,5 @@
 """Confirmation prompts for irreversible commands."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Formats text, times and columns for a terminal."""
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime

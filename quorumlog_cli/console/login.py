@@ -1,7 +1,5 @@
 """Login credentials for the store, taken from options, the environment or a prompt."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -1,7 +1,5 @@
 """Helpers for writing output files without damaging other files."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

@@ -1,7 +1,5 @@
 """Sets up a command's process: its standard streams and grpcio settings."""
 
-from __future__ import annotations
-
 import io
 import os
 import sys

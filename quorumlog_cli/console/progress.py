@@ -1,7 +1,5 @@
 """Shows the progress of a long command."""
 
-from __future__ import annotations
-
 import sys
 import time
 from typing import Final

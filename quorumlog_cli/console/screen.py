@@ -1,7 +1,5 @@
 """A full-screen terminal display that is redrawn in place."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Lets a long-running command clean up on a termination signal."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Suggests the intended command for a typo, or for the name that another tool uses."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

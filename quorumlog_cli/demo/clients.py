@@ -5,8 +5,6 @@ Responses go into both the recording, for the report, and the history, for the c
 a response before its next request, so a node that is slow to reject requests receives fewer of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

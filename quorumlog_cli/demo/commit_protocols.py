@@ -9,8 +9,6 @@ commit relies on such a network, and a partition breaks that assumption. No part
 refusal always leads to an abort.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Iterator, Sequence

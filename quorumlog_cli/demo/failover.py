@@ -1,7 +1,5 @@
 """`demo failover`: kills the leader under load, measures the outage, and checks that no write is lost."""
 
-from __future__ import annotations
-
 from quorumlog_cli.cluster.record import PROGRAM
 from quorumlog_cli.demo.harness import Harness, Times, check, running_harness
 from quorumlog_cli.demo.record import (

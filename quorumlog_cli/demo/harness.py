@@ -4,8 +4,6 @@ The nodes use free ports and a temporary directory, so they do not affect a `quo
 outlive the demo: the kernel kills them if this process dies.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import platform

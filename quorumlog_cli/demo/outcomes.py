@@ -4,8 +4,6 @@ Every outcome comes from an actual run. XA, TCC, sagas and messages run on quoru
 (`shop`), and textbook two-phase and three-phase commit run in a model (`commit_protocols`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator

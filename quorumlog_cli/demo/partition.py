@@ -1,7 +1,5 @@
 """`demo partition`: splits five nodes into two and three, with the leader in the minority."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field

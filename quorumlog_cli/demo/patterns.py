@@ -1,7 +1,5 @@
 """`demo patterns`: compares the state that each transaction pattern leaves behind after a fault."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from itertools import product

@@ -1,8 +1,6 @@
 """The page of `demo patterns`: a single script-free file that contains the outcomes of all faults, and
 displays them for the selected fault."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from html import escape
 from typing import Final

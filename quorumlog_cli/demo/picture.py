@@ -7,8 +7,6 @@ Outcomes differ in shape as well as colour, and the palette is colour-blind safe
 page defines the colours; this module uses only CSS class names.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from html import escape

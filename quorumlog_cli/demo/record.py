@@ -3,8 +3,6 @@
 Times are seconds since the clients started.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence

@@ -4,8 +4,6 @@ Text such as errors and names is untrusted, so everything is escaped, and the pa
 Content-Security-Policy forbids loading or running anything.
 """
 
-from __future__ import annotations
-
 import re
 from html import escape
 from typing import Final

@@ -4,8 +4,6 @@ The exit status is 0 if every guarantee held, 1 if not, 2 if the report cannot b
 141 on a broken pipe.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """`demo saga`: a service is down, the node executing the saga dies, and another node finishes it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

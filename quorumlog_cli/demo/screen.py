@@ -1,8 +1,6 @@
 """The console output of a demo. On a terminal, text scrolls above a table that updates in place. Elsewhere,
 such as in a pipe or a CI log, the table is printed once at the end of each step."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

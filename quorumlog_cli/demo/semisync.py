@@ -1,7 +1,5 @@
 """`demo semisync`: kills a replica that the ack policy requires, and compares `fail` with `degrade`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import statistics

@@ -4,8 +4,6 @@ The coordinator and the services' barriers are quorumlog's own. Time, the networ
 simulated, as are XA's locks, since SQLite has no prepared transactions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from typing import Final, Literal, NamedTuple

@@ -1,7 +1,5 @@
 """The report's stylesheet. It uses the Okabe-Ito palette, lightened in dark mode to keep the contrast."""
 
-from __future__ import annotations
-
 from typing import Final
 
 STYLE: Final = """

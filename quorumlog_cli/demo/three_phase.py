@@ -1,7 +1,5 @@
 """`demo 3pc`: steps through a model in which two-phase commit blocks and three-phase commit diverges."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

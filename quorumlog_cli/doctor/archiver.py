@@ -1,7 +1,5 @@
 """Diagnoses the continuous backup, from what its archiver has told the members."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping
 from typing import Final

@@ -1,8 +1,6 @@
 """Finds certificates and CAs that expire soon. Open connections survive expiry, so it would otherwise go
 unnoticed until a restart."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final

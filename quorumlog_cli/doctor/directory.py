@@ -1,7 +1,5 @@
 """Diagnoses a member's data directory, predicting what would happen at its next start."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Diagnoses individual members: stopped service, low space, failed reads and quarantined data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The observations that `quorumlog doctor` collects from a running cluster, and a metrics parser."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 

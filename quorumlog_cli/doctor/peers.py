@@ -4,8 +4,6 @@ Each direction of a link has its own connection. If only one direction fails, th
 leader and serve most requests, so the failure easily goes unnoticed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Diagnoses the ack policy, and the automatic removal of dead voters (`--target-voters`)."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Final

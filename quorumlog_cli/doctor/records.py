@@ -1,7 +1,5 @@
 """Finds unreadable coordinator records, and explains how to repair them."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

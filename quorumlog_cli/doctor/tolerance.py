@@ -1,8 +1,6 @@
 """Computes a running cluster's fault tolerance, and suggests better voter placement. The results are not
 reported as problems, since every cluster has limits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Set
 from dataclasses import dataclass, replace
 from itertools import islice

@@ -1,8 +1,6 @@
 """Diagnoses the distributed transactions of a running cluster, and finds workflow functions without a
 worker."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice

@@ -8,8 +8,6 @@ if access control could reject some, and it decides how to handle each lease. An
 permission or a missing lease therefore fails the import before the first write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Final, Literal
 

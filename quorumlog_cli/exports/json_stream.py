@@ -5,8 +5,6 @@ hand-edited files: UTF-8 or UTF-16, any line endings, no-break spaces, a comma b
 comments that begin with # or //, and the fences of a Markdown code block.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -13,8 +13,6 @@ A lease is *local* if it comes from the target cluster: see `quorumlog_cli.expor
 A lease is granted or renewed just before its first key is written, and expires if the import stops there.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress

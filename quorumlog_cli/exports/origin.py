@@ -17,8 +17,6 @@ restored cluster also accepts the original cluster's id. If the file has no revi
 history is searched.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 from contextlib import aclosing, suppress

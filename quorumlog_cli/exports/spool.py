@@ -4,8 +4,6 @@ A pipe can be read only once, and a file may change between two reads. With a co
 exactly what was checked.
 """
 
-from __future__ import annotations
-
 import contextlib
 import struct
 import tempfile

@@ -1,7 +1,5 @@
 """Turns etcd's protobuf messages into the requests and results of a history."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 The project's own client would retry and fail over, but a history must record single attempts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

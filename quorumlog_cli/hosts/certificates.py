@@ -1,7 +1,5 @@
 """Certificate authorities (CAs), and the certificates that they issue. All keys are ECDSA P-256."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta

@@ -4,8 +4,6 @@ Users may have edited these files, so later edits preserve all unrelated lines. 
 deploy/install.sh uses the same paths.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Sequence

@@ -19,8 +19,6 @@ either complete or unchanged, and repeating the command finishes the job. A host
 of its address, so `move` replaces the certificate last. A lock serializes concurrent runs.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """Host and client names. They appear in paths, URLs, TOML and scripts, so none may need quoting."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Faults between the application and a node. A TCP proxy injects them, so they affect every client."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Literal

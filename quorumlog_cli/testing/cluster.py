@@ -8,8 +8,6 @@ thread also starts the nodes, because Linux kills them when their starting threa
 process, even after SIGKILL. Only files remain, which the next cluster or pytest run removes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

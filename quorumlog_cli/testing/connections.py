@@ -7,8 +7,6 @@ To drop an HTTP/2 response, the proxy must also parse the server's frames. The s
 setting, a ping or part of another stream. Dropping those would break the connection before the request ran.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

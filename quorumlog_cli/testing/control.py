@@ -3,8 +3,6 @@
 Each function raises ClusterError if it fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import subprocess

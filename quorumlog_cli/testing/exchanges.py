@@ -1,7 +1,5 @@
 """Requests in transit through a client link (a proxy in front of a node), and hooks to drop or delay them."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine

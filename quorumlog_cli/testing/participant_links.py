@@ -5,8 +5,6 @@ It leaves the path, query and body unchanged, so signatures stay valid. It also 
 that a service's redirects lead back to the proxy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ The nodes inject the faults themselves, but a paused node accepts no requests, a
 faults. This module keeps the requests since the last heal, and resends them once a node is running again.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 

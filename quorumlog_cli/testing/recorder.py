@@ -3,8 +3,6 @@
 A call counts as one operation however often the client retries it, which exposes a retry applied twice.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Parses a client's request to a node, in gRPC or JSON, and a call to a participant."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Parses a node's response, in gRPC or JSON, and summarizes it."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from dataclasses import dataclass

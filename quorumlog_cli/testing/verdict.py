@@ -6,8 +6,6 @@ leases, and writes to keys that no recorded call uses. Any other change must com
 check is inconclusive: another client's write cannot be told apart from a write that was applied twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence

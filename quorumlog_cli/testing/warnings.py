@@ -1,7 +1,5 @@
 """Warnings about a test that passes without having checked what it seems to."""
 
-from __future__ import annotations
-
 import warnings
 
 

@@ -1,7 +1,5 @@
 """Hedged requests: if a node is slow, the request is also sent to the next, and either may respond first."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait

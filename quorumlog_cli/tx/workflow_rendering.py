@@ -3,8 +3,6 @@
 These are pure functions of the coordinator's JSON and its time. See `Story` in the OpenAPI file.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ nodes and pick a fixed command, but never an address, path or program. A `scenar
 scenario with that id.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Awaitable, Callable, Iterable, Mapping

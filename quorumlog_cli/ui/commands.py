@@ -1,7 +1,5 @@
 """Runs `quorumlog cluster` for the page, so that a click does exactly what the displayed command does."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

@@ -1,7 +1,5 @@
 """The live view's own messages, in English and Chinese. Node and command output is not translated."""
 
-from __future__ import annotations
-
 
 class Text(str):
     """An English message that carries its translation, even when passed to an exception."""

@@ -1,7 +1,5 @@
 """The background load: runs the demo clients against every node, and checks their history."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections import Counter

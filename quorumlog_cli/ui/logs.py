@@ -3,8 +3,6 @@
 Runs of internal (bookkeeping) entries and of the background load's writes are *folded* into a single row.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Collection, Mapping, MutableSequence, Sequence

@@ -1,7 +1,5 @@
 """Runs the `demo saga` shop step by step for the guided scenario, with both services in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Polls the nodes for the timeline, but only while a page is open."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -13,8 +13,6 @@ own commands wait for it. A failed cleanup is retried before the next scenario a
 this process is killed, so before it changes the ack policy, it prints the command that restores the old one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Serves the live view on loopback until the process is interrupted."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Node state reports (see quorumlog_server.faults.control), with names in place of member ids."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import Executor

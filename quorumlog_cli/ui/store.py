@@ -4,8 +4,6 @@ Each function returns an `outcome` and the equivalent `command`. Writes are neve
 shows that node's own response.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from contextlib import nullcontext, suppress

@@ -5,8 +5,6 @@ the order of the nodes' timestamps, then changes to the logs and the ack policy.
 changes still show the logs from the earlier sample.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace

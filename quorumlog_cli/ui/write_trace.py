@@ -4,8 +4,6 @@ Times are relative to when the write was sent. They are upper bounds, since each
 happens. Nothing is reported for a write whose entry is indistinguishable from another client's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys

@@ -8,8 +8,6 @@ If the endpoints start serving a cluster restored from the archived one, a new a
 directory. Any other cluster is rejected, so an empty cluster never displaces the archive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -12,8 +12,6 @@ If no archive supersedes all others, directly or transitively, the user must cho
 or unrelated cluster is thus never mistaken for the newest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import islice

@@ -13,8 +13,6 @@ and segment records are messages from proto/kvstore/pb/archive.proto. The length
 damage is never mistaken for a torn tail.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Generator

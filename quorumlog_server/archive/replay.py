@@ -1,7 +1,5 @@
 """Replays an archive into a scratch store up to a restore point (survey.py), and saves it as a backup."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress

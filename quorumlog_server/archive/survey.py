@@ -9,8 +9,6 @@ Log entries have no timestamps. If the archiver fetched commands late because it
 restored by revision but not by time, so a new span starts. The same happens if the clock goes back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, islice

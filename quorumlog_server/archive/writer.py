@@ -4,8 +4,6 @@ Each record is synced before the next is written, so a crash or failed write lea
 the end of the open segment and an unfinished base. `Writer.recover` removes both.
 """
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import os

@@ -17,8 +17,6 @@ the directory because the identity is missing or does not match the log, and `fi
 the old log is moved, the directory belongs to the new member.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Installs a restored member in a data directory that may have another, for `snapshot restore --replace`."""
 
-from __future__ import annotations
-
 import os
 from itertools import count
 

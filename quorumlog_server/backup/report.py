@@ -3,8 +3,6 @@
 These are pure functions. `force-new-cluster` and the restores print their results, and `doctor` repeats them.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Set
 from dataclasses import replace

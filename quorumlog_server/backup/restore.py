@@ -14,8 +14,6 @@ restored from another file, an unrestored peer, or a member of the old cluster. 
 the initial state, so all members must use the same bump (ADR 0022).
 """
 
-from __future__ import annotations
-
 import math
 import os
 import time

@@ -1,7 +1,5 @@
 """Opens the data directory of a stopped member, and replays its log to the end."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Iterator

@@ -11,8 +11,6 @@ Webhooks are signed and retried as specified by Standard Webhooks (version 1.0.0
 JSON on standard input.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -4,8 +4,6 @@ The file is polled by path and compared by content, so it does not matter whethe
 renamed into place, or swapped through a symbolic link as Kubernetes does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 This module keeps its imports light, since a command must not load a member's dependencies.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -20,8 +20,6 @@ it changes nothing. A member is identified by its name, its id (in hexadecimal) 
 `compact` drops the applied entries from the Raft log, and returns the last index as "compacted_index".
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

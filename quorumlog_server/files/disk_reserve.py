@@ -9,8 +9,6 @@ delete anything. The file follows that need, up to a third of the reserve. The m
 the space, and recreates it when it can.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

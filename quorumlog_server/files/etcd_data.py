@@ -1,7 +1,5 @@
 """Recognizes etcd's data, so that no member starts with an empty store in its place."""
 
-from __future__ import annotations
-
 import os
 from glob import escape, glob
 from typing import Final

@@ -4,8 +4,6 @@ deploy/install.sh creates it, and installs settings that never form a cluster. I
 members that lose their data also lose the permission, and wait for a restore.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """Recognizes a data directory in which force-new-cluster was interrupted. See new_cluster.py."""
 
-from __future__ import annotations
-
 import os
 from glob import escape, glob
 from typing import Final

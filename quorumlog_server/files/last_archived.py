@@ -4,8 +4,6 @@ Without it, a restart would make a member forget an archiver that has stopped. A
 retiring the archiver.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -4,8 +4,6 @@ A crash before the rename leaves NAME unchanged, and the next attempt overwrites
 NAME is complete; the name is durable once the directory is synced.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

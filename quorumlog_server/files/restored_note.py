@@ -3,8 +3,6 @@
 The backup's digest and the revision bump form the *base*, an input to the cluster id (backup/restore.py).
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

@@ -4,8 +4,6 @@ PREFIXxxxxxxxx/scratch.lock    locked for as long as its process lives
 PREFIXxxxxxxxx/work/           the directory that the process uses
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -5,8 +5,6 @@ Without the marker, a supervisor would keep restarting the member, and it would 
 time until a member of the first cluster contacted it.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

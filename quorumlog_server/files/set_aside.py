@@ -9,8 +9,6 @@ DIR itself stays in place, since it is often a mount point. Unrelated files, suc
 After a crash, the next start finishes the move and continues as an empty member.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from glob import escape, glob

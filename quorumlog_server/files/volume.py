@@ -1,7 +1,5 @@
 """Detects that a path now refers to another directory, as when a volume is mounted late."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from typing import Final

@@ -1,7 +1,5 @@
 """The certificate files in the settings, which are checked before anything else starts."""
 
-from __future__ import annotations
-
 import ngrpc
 from quorumlog_server.monitoring.certificates import Certificates, Port
 from quorumlog_server.settings.flags import ServeConfig

@@ -6,8 +6,6 @@ stored an entry. It is discarded if the peers reject its identity, so a failed s
 rejoin.py handles a directory that turns out to be unusable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -4,8 +4,6 @@ A restore is identified by its base: the backup's digest and the revision bump. 
 discard the writes since, nor give a replaced machine the identity of a member that has already run.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -14,8 +14,6 @@ A member may be empty only because its volume is not mounted yet. It therefore r
 each round of queries, before acting on the responses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -4,8 +4,6 @@ A member that *stops serving* shuts down as usual. It restarts in the same proce
 (out_of_space.py) or a new data directory (rejoin.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterator

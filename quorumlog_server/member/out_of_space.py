@@ -18,8 +18,6 @@ None of this is persisted. After a crash the member starts as usual, with its st
 serving again if necessary.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging

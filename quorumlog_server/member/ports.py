@@ -1,7 +1,5 @@
 """The ports on which a member serves clients and probes."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack

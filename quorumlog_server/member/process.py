@@ -4,8 +4,6 @@ A second signal exits immediately, which is no worse than a crash. Shutdown does
 clients get their responses where possible, the reason is reported, and the process exits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import gc

@@ -13,8 +13,6 @@ If the process crashes before step 4, the next start queries the peers again and
 then holds this position. After a later crash, it continues where it left off.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -4,8 +4,6 @@
 balancers whether clients can be served, which requires a majority.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping

@@ -1,7 +1,5 @@
 """Parses the address settings, and the certificates that https addresses need."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from ssl import TLSVersion

@@ -6,8 +6,6 @@ the default. Unlike in etcd, a file does not disable flags and variables. quorum
 catches common mistakes in variables.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import tomllib

@@ -4,8 +4,6 @@ Only the --store endpoints are queried. Some etcd releases report their status o
 restricts its alarms. For those releases, a txn that never writes detects whether etcd is full.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterator, Mapping

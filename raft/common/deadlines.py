@@ -11,8 +11,6 @@ item is still pending. A finished item stays in its slot until that slot is due:
 with a timeout of 7 s are 8 MB of integers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 

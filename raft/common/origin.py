@@ -6,8 +6,6 @@ number. After a crash the callers are gone, and the next run has another run id,
 wrong caller.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

@@ -11,8 +11,6 @@ comparison of states (state_check.py), the sampling of writes (write_times.py), 
 snapshots and the compaction of the log.
 """
 
-from __future__ import annotations
-
 from raft.core.ready import Ready
 from raft.core.types import LogIndex
 

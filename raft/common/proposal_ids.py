@@ -4,8 +4,6 @@ An id begins with an index that was committed when it was issued, so ids sort by
 forgets the oldest ones first can therefore tell a new id from one that it may have forgotten.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from typing import Final

@@ -9,8 +9,6 @@ last two must each be changed on their own. A policy that the members could not 
 strict change after which they could no longer meet the current policy (ADR 0015).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import replace
 

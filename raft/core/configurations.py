@@ -10,8 +10,6 @@ uncompacted log it is the bootstrap configuration, at index 0.
 After a crash all of this is read from the log again (known bug 21).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

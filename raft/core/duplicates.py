@@ -4,8 +4,6 @@ A gRPC stream never duplicates messages, but another transport may, and traffic 
 M6). Commands that were appended twice would be applied twice.
 """
 
-from __future__ import annotations
-
 from raft.core.messages import ChangeRequest, Propose
 from raft.core.types import NodeId
 

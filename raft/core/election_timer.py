@@ -14,8 +14,6 @@ Terms and votes work as in any election, so safety does not depend on this. A su
 restart.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from raft.core.config import Config

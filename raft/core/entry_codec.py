@@ -9,8 +9,6 @@ contiguous, terms never decrease, kinds are known, and lengths are within their 
 ValueError, since only the caller knows where the bytes came from.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Every error that can reach a caller has `retryable` and `applied`. "unknown" nev
 retries a write with an unknown outcome may apply it twice (known bug 46, Jepsen on jetcd).
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import ClassVar, Literal, Self
 

@@ -12,8 +12,6 @@ The lowest version that can represent the configuration is written. Stored confi
 bytes, so that must not change.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from itertools import pairwise

@@ -23,8 +23,6 @@ A member with priority 0 also campaigns later than the others. It can still be e
 the only surviving copy of a committed entry. None of this module's state is persisted.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from enum import IntEnum

@@ -1,7 +1,5 @@
 """Point-in-time copies of the core's state, for monitoring and tests."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -10,8 +10,6 @@ The history is not updated on each append, since the log has its own terms. Term
 compaction is about to drop them (raft/storage/past_terms.py).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from typing import Final, NamedTuple
 

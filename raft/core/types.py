@@ -7,8 +7,6 @@ Source: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorit
 version)", Figure 2; Ongaro's dissertation, chapters 3 to 6.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum

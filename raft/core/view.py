@@ -1,7 +1,5 @@
 """The read-only views of the core that a driver gets as `RawNode.view` and `RawNode.acks`."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from raft.core.acks.policy import AckView

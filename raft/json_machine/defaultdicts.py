@@ -8,8 +8,6 @@ The state consists of ordinary objects, so defaultdicts must be searched for. Th
 it is loaded, saved or hashed. Before a read, the search is limited, and prefers the newest values.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterator

@@ -9,8 +9,6 @@ Aliasing between containers is ignored, since it can differ between correct memb
 constant of the program becomes a copy after a restart.
 """
 
-from __future__ import annotations
-
 import heapq
 import json
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 state.json has a header line, and then the encoded state. It is replaced atomically.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Callable, Iterator

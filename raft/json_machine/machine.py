@@ -1,7 +1,5 @@
 """JsonMachine: a state machine made of one function and a small state of plain data."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -7,8 +7,6 @@ A state that cannot be encoded does not stop the member, because all members wou
 after each restart. The last image and the log after it are kept until a command removes the bad value.
 """
 
-from __future__ import annotations
-
 import copy
 import logging
 from collections.abc import Callable, Sequence

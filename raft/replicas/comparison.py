@@ -26,8 +26,6 @@ serves reads only if a majority shares it.
 A member votes in elections and stores the log in all of these states, so the cluster keeps its quorum.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable

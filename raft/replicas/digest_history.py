@@ -13,8 +13,6 @@ Installing a snapshot resets the history before it replaces the state. A member 
 as a copy. If the history is corrupt, every other voter is also assumed to dispute the state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Set
 from typing import NamedTuple
 

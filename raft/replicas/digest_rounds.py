@@ -5,8 +5,6 @@ its state in steps between event loop turns, and then resumes. The previous dige
 been applied since.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

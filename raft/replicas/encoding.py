@@ -7,8 +7,6 @@ Mutable containers are numbered in order of appearance, and `["ref", number]` re
 Decoding constructs only the types that are listed here, so a snapshot cannot run code.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator

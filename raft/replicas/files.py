@@ -20,8 +20,6 @@ removed before it, so a crash never leaves the marker without rebuild.json.
 `trusted` applies to one state and one program, so it is removed when a snapshot is installed and at startup.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Buffers the results of this member's commands until the voters have decided their outcomes."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any, NamedTuple
 

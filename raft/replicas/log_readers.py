@@ -1,7 +1,5 @@
 """Tells the readers of `Node.committed` which commands have taken effect, once the voters have decided it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raft.core.types import LogIndex

@@ -1,7 +1,5 @@
 """The base of RowMachine and JsonMachine, which connects a replica to the runtime."""
 
-from __future__ import annotations
-
 import inspect
 from abc import abstractmethod
 from collections.abc import Callable, Sequence

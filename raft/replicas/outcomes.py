@@ -5,8 +5,6 @@ part of the state, so checkpoints and snapshots include it. If two records diffe
 matters, since it may have caused the later ones.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right
 from collections.abc import Sequence

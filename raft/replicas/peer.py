@@ -1,7 +1,5 @@
 """What a member knows about its peers from their state reports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ cannot. If such a command now fails, the state is *suspect*, and is neither save
 resolves the mismatch.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, Final

@@ -10,8 +10,6 @@ A member that joins later without support for the entry cannot diverge: it stops
 later images.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from raft.common.origin import SWITCH

@@ -18,8 +18,6 @@ State after a crash:
 Any other loss of failures.json fails startup, unless the image contains all the failures.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import suppress

@@ -13,8 +13,6 @@ voters' votes as far as they are unanimous. The cluster therefore still needs on
 copied vote never breaks a tie.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 

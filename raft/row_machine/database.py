@@ -15,8 +15,6 @@ overlap a checkpoint are remembered, and repeated in a new transaction when it e
 numbers again, since SQLite assigns the highest one plus one.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from contextlib import closing

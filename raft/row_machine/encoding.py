@@ -6,8 +6,6 @@ a space and JSON    the same with floats or huge integers, written by Python's o
 # and tagged JSON   for any other value, and one that holds a container twice (replicas/encoding.py)
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Set
 from typing import Any, Final

@@ -8,8 +8,6 @@ A directory is renamed as a whole, so that a database never meets the WAL of ano
 when `rows` becomes a backup. If a crash follows, startup finds only `rows.next`, and renames it.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

@@ -1,7 +1,5 @@
 """RowMachine: a state machine made of one function and rows of plain data on disk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -5,8 +5,6 @@ format. Whether a proposal has succeeded is part of the digest. Its result is no
 and a new version of a program may word them differently.
 """
 
-from __future__ import annotations
-
 import builtins
 import sys
 from contextlib import suppress

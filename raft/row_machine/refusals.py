@@ -3,8 +3,6 @@
 A row has the failures that were trimmed from that record at once, and its key is the end of their range.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Final

@@ -4,8 +4,6 @@ A command changes private copies of the rows that it touches, which are written 
 digest is the sum of the rows' hashes, so it is always at hand.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from hashlib import sha256
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The mappings through which commands and readers see the rows."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from typing import Any, Final, NoReturn

@@ -1,7 +1,5 @@
 """The snapshots of a RowMachine, which are streamed: a chunk has the header, or some rows of one table."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 

@@ -7,8 +7,6 @@ only if the search ends beside it, so a key counts as absent only if both copies
 
 # ruff: noqa: S608 - the names of the tables are constants
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from hashlib import sha256

@@ -4,8 +4,6 @@ A reader is just a log position: it has no queue and does not block compaction. 
 index, so a new leader cannot overwrite entries that it has read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Callable

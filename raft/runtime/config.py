@@ -1,7 +1,5 @@
 """The settings of a node: its identity, its addresses, and every limit of the runtime."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from math import ceil

@@ -5,8 +5,6 @@ These factories replace the rest, so the simulator can run a real node determini
 between its parts.
 """
 
-from __future__ import annotations
-
 import random
 import secrets
 from collections.abc import Callable

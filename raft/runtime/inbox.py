@@ -5,8 +5,6 @@ In the opposite order, a leader whose heartbeat is still queued would appear dea
 a dead leader appear alive. Local proposals and reads go last.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 

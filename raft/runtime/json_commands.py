@@ -1,7 +1,5 @@
 """Encodes commands as JSON, and decodes them with a limit on their nesting depth."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any, Final

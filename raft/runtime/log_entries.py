@@ -1,7 +1,5 @@
 """Log entries, decoded for display by tools."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from raft.common.origin import ORIGIN_BYTES, SWITCH

@@ -20,8 +20,6 @@ jobs indicates a slow disk, not a stall.
 The detector has no persistent state. Whether the stuck job wrote its data is unknown: see LogStalled.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass

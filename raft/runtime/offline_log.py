@@ -6,8 +6,6 @@ majority: the rest of the log may have been committed and acknowledged without t
 one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import takewhile
 from typing import Final, NamedTuple

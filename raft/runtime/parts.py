@@ -4,8 +4,6 @@ network. The network is last because a member must load its term, vote and log b
 The parts are closed in reverse order, at shutdown or after a failed startup.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -7,8 +7,6 @@ because acknowledged writes are on disk. After LogStalled the process must exit,
 release its threads, files and lock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

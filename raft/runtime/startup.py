@@ -6,8 +6,6 @@ from the state, the state is *lost*, and nothing is applied until a peer sends a
 repair the damage, startup fails with an error that says what to do.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The interface that applications implement to replicate a state machine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import ClassVar, Final, NamedTuple, Protocol
 

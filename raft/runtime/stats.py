@@ -1,7 +1,5 @@
 """Counters of a node."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """The status of a node, collected from its parts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

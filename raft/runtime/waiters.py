@@ -9,8 +9,6 @@ can respond in the same turn that produces the result. That code may re-enter th
 An exception in that code is treated like one in any callback of the event loop. It does not stop the node.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Protocol
 

@@ -5,8 +5,6 @@ flushes and snapshots each have their own. ThreadPoolExecutor would also work, b
 every write pays for, takes three times as long.
 """
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import threading

@@ -4,8 +4,6 @@ and until it is applied.
 One write is sampled every half second, from the turn in which it is appended. Other writes have no overhead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -9,8 +9,6 @@ missing member, while a distant member that always lags by a few entries raises 
 Every member measures this at each tick, from the leader's reports. Nothing is stored.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Mapping, Set

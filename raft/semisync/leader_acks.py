@@ -15,8 +15,6 @@ The counters do not survive a crash, since acknowledgements are not recorded. `w
 a write's outcome from its term and index, on any member whose log reaches back that far.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

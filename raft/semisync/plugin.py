@@ -4,8 +4,6 @@ The plugin is active while a policy is on, a write waits for acknowledgements, o
 progress reports.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Per-write acknowledgement requests beyond the cluster's ack policy, and their results."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

@@ -10,8 +10,6 @@ An applied entry is in every later leader's log, so a write keeps waiting across
 from the newest term's leader count, because an earlier leader may have a different entry at the same index.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Final

@@ -21,8 +21,6 @@ per finished write. They count against the proposal limits. Each has a future bu
 wait, but the writes remain committed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence

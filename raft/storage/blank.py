@@ -1,8 +1,6 @@
 """Detects and discards a blank data directory: one that has an identity, but whose member has never voted or
 stored an entry, and so has promised nothing."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import closing, suppress

@@ -5,8 +5,6 @@ therefore holds spare descriptors while a node runs, and closes one when an open
 the call waits for a free descriptor. Unlike a failed write or sync, a failed open is safe to retry.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

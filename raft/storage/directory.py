@@ -21,8 +21,6 @@ Crash safety: the directory is created first, then identity.json, then log/. A d
 identity.json nor a log was never used, and is initialized again. A log without identity.json is corruption.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import hashlib

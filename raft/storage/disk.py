@@ -4,8 +4,6 @@ Every method may raise OSError. The caller must treat any OSError from a write o
 unknown what reached the disk, and a retried fsync may falsely report success (Rebello et al., ATC 2020).
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """A low-overhead histogram of durations."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable

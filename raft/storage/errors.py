@@ -4,8 +4,6 @@ All but two are StorageError, which is fatal: a node must not keep running on a 
 Every message names the file and says what to do.
 """
 
-from __future__ import annotations
-
 from raft.core.errors import RaftError, StorageError
 
 REPLACE_MEMBER = (

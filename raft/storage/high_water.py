@@ -14,8 +14,6 @@ The file has two checksummed slots on separate pages. They are written alternate
 and the higher sequence number wins. A version 1 slot has no `lost_batch`, and means not recovering.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import NamedTuple
 from zlib import crc32

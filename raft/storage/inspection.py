@@ -12,8 +12,6 @@ reported as corruption only if two scans produce the same message. Bytes before 
 corruption persists, whereas an artifact of a concurrent write does not.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Callable, Iterator, Sequence

@@ -4,8 +4,6 @@ The files are human-readable. The checksum detects bit flips and manual edits, w
 another.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

@@ -9,8 +9,6 @@ is detached and reattached may have the whole log but a stale record, which is i
 number is too low.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from struct import Struct

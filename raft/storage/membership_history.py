@@ -4,8 +4,6 @@ Configurations are kept as bytes, in the form that they have on disk and in reco
 the log. There are few of them, so nothing here is optimized.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raft.core.membership_codec import decode_membership, encode_membership

@@ -23,8 +23,6 @@ changes pending: names go through the journal, which is not marked clean piece b
 The simulation is deterministic: nothing depends on hash order, time or object identity.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import random as random_module

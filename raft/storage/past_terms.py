@@ -5,8 +5,6 @@ written terms remain, and the log extends them if it still reaches back that far
 missing, the history is merely shorter, which is safe.
 """
 
-from __future__ import annotations
-
 from threading import Lock
 from typing import Any, Final
 

@@ -19,8 +19,6 @@ them costs as much as a new file. But a torn write would then be indistinguishab
 that happened to contain a whole frame, and recovery could not save or truncate exactly the torn bytes.
 """
 
-from __future__ import annotations
-
 import re
 
 from raft.storage.disk import Disk, File

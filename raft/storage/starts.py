@@ -17,8 +17,6 @@ ignore the copy's id when it returns.
 A crash is harmless: it leaves an id that no peer has seen, and a rolled-back member stays marked as such.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from raft.core.types import NodeId

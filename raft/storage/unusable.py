@@ -1,7 +1,5 @@
 """Locks an unusable data directory, and identifies the member that it belonged to."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ inspects the directory after each C call, and records every new state. A machine
 recorded state, and must match the reference for the rest of the log.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from contextlib import closing

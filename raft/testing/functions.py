@@ -4,8 +4,6 @@ The other process imports the function's module and looks it up there. A lambda 
 module-level name, so it is identified by its source location.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import suppress

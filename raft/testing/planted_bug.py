@@ -1,7 +1,5 @@
 """Describes a bug that a simulation plants in the real code. See tests/raft_simulator/planted_bugs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random

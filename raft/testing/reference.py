@@ -1,7 +1,5 @@
 """The reference state machine, which applies the committed log entry by entry outside the cluster."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Sequence
 from pathlib import Path

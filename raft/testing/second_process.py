@@ -5,8 +5,6 @@ members of a real cluster: the iteration order of a set of strings, the date, an
 these differ in the second process, yet every result and state must still be the same.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

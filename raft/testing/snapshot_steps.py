@@ -9,8 +9,6 @@ State in a database server is not part of the copy, so each step needs its own r
 stopped the way a node would stop it, which releases its locks and preserves its state.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress

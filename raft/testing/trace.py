@@ -1,7 +1,5 @@
 """The trace of a run: one line of text for each event."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterator

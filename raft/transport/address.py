@@ -1,7 +1,5 @@
 """Converts etcd-style member URLs into addresses to dial or listen on."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import ipaddress

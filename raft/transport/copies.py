@@ -18,8 +18,6 @@ own address, only that address counts.
 This state is kept in memory only. After a restart, a member probes each peer again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence

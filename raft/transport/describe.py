@@ -8,8 +8,6 @@ Join has the same response, but first asks the leader to add the caller. With TL
 certificate, like everything on this port.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The transport of a member that has no identity yet: it serves the peer port, and calls its peers."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final

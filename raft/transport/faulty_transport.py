@@ -23,8 +23,6 @@ A message dropped outbound was definitely not sent, so a Propose or ChangeReques
 `on_unsent`. One dropped inbound is lost, as on a network.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import logging

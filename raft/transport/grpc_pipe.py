@@ -15,8 +15,6 @@ immediately. Beyond those limits, gRPC flow control applies backpressure.
     anything else             the call is cancelled, or aborted with a status: PipeBroken at both ends
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

@@ -7,8 +7,6 @@ stream broke is lost. Only heartbeats and their replies may arrive twice, or ahe
 All methods are called, and call back, on the event loop's thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field

@@ -10,8 +10,6 @@ As on a real network, any member can reach any other, even one that is not liste
 rejects only senders that it knows to have been removed from the cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Collection, Sequence

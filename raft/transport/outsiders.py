@@ -2,8 +2,6 @@
 release. They are refused and harmless to this member, but operators must know because clients may reach them.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import Counter

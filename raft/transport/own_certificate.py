@@ -4,8 +4,6 @@ A peer that rejects a certificate just closes the connection. It uses the same C
 can get the reason from its own OpenSSL.
 """
 
-from __future__ import annotations
-
 import ssl
 from typing import Final, NamedTuple
 

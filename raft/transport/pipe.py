@@ -8,8 +8,6 @@ A closing end sends an end-of-stream frame, then discards incoming frames until 
 last frame therefore always arrives, even if the other end is blocked in a large `send`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import Final

@@ -4,8 +4,6 @@ Decoding is as strict as for messages: malformed data raises CodecError before a
 unknown kind are errors, too: no frame of a snapshot may be lost, so none can be skipped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum

@@ -4,8 +4,6 @@ If nothing answered at the member's address, a copy of its data directory would 
 (copies.py). This server therefore answers probes, and refuses everything else.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress

@@ -27,8 +27,6 @@ report that its incarnation or bootstrap fingerprint is wrong, so it stops when 
 member with `detects_second_cluster`, since all initial members may have lost their disks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@
 conda-forge's Python.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shlex
 import shutil

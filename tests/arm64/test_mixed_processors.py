@@ -1,7 +1,5 @@
 """Data directories, backups, log entries and snapshots move between x86-64 and ARM, in both directions."""
 
-from __future__ import annotations
-
 import asyncio
 import platform
 import random

@@ -1,7 +1,5 @@
 """Runs a benchmark program on a small store, and returns its JSON report."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """What the benchmark fills a store with is what the coordinator would have written."""
 
-from __future__ import annotations
-
 from bench.aged_store import Age, aged_records, finished_id, remembered_id
 from coordinator.storage import keys
 from coordinator.storage.kv import Write

@@ -1,7 +1,5 @@
 """The path of a request stays short."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The load of transactions: what it sends, counts and calculates."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

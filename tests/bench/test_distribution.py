@@ -1,7 +1,5 @@
 """Distributions of a few times."""
 
-from __future__ import annotations
-
 from bench.distribution import as_text, bin_width, draw
 from tests.bench.drawing import drawn
 

@@ -1,7 +1,5 @@
 """The comparison of the command, the clients and the gateway with their peers: its table, and a short run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

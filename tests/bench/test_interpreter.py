@@ -1,7 +1,5 @@
 """Systems written in Python are compared only if they run on the same interpreter binary as quorumlog."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 import venv

@@ -1,7 +1,5 @@
 """The README's chart: its ratios follow from the benchmarks' reports, and it shows the published ones."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """What becomes of figures: tables, JSON, ratios, and what is held against them."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """What is asked: parsed, and in the proportions asked for."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

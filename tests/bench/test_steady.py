@@ -1,7 +1,5 @@
 """The steady load: its phases, how samples are counted, and the report."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

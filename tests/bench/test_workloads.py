@@ -1,7 +1,5 @@
 """The comparison with etcd under its users' workloads: selection, ratios, table, chart, and one short run."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Backup files for the commands that read them."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from pathlib import Path

@@ -6,8 +6,6 @@ streams, directory and environment. If a test gives options for `subprocess.run`
 `quorumlog` starts a new interpreter instead.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import subprocess

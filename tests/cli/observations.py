@@ -1,7 +1,5 @@
 """What `quorumlog doctor` has seen of a cluster."""
 
-from __future__ import annotations
-
 from kvstore.client import Header, Member, MemberStatus
 from quorumlog_cli.doctor.observations import Observation
 

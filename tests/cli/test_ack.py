@@ -1,8 +1,6 @@
 """`quorumlog ack` and the options of writes that request acknowledgements, as a user runs them: with our
 API, with a fake log, and with a real etcd, which does not know them."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The syntax of the command line, without any request."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

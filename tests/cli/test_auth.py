@@ -1,7 +1,5 @@
 """`quorumlog user`, `role` and `auth`, compared with etcdctl, on etcd and on a member of ours."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

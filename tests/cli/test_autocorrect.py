@@ -2,8 +2,6 @@
 
 # ruff: noqa: RUF001 - characters that look like others are what this is about
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.client import Compare, Delete, Put

@@ -1,7 +1,5 @@
 """`quorumlog check-history` on files, as a user runs it."""
 
-from __future__ import annotations
-
 import base64
 import io
 import json

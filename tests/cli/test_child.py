@@ -1,7 +1,5 @@
 """What a child inherits. Where there is no prctl, a watchdog ends the child of a process that was killed."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,8 +1,6 @@
 """`quorumlog cluster` without any node: where it looks, what it writes, and how it reads its arguments.
 tests/process uses real nodes."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import os

@@ -1,7 +1,5 @@
 """The commands of cluster.sh without any node: what they refuse, and that they touch nothing else."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -1,7 +1,5 @@
 """The requests of `quorumlog cluster` to its nodes about their links. tests/process uses real nodes."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

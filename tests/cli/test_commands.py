@@ -1,7 +1,5 @@
 """The commands as a user runs them, with a real etcd. The output must be like that of etcdctl."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """The scripts with which shells complete `quorumlog`."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

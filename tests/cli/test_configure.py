@@ -1,7 +1,5 @@
 """`quorumlog configure`: what it writes, what it leaves alone, and what an interruption leaves."""
 
-from __future__ import annotations
-
 import argparse
 import errno
 import io

@@ -1,7 +1,5 @@
 """Where commands send their requests if the user names no address, or only a dead node."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

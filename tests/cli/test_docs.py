@@ -1,7 +1,5 @@
 """The commands of docs/reference/command-line.md work with a real etcd too. tests/docs uses a cluster."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

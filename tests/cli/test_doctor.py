@@ -1,7 +1,5 @@
 """The conclusions that `quorumlog doctor` draws from its observations."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

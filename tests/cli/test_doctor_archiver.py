@@ -1,7 +1,5 @@
 """`quorumlog doctor` reports an archiver that is silent, or refuses the cluster."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """`doctor` reports a second cluster, or a copy, from the metrics of a single member."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

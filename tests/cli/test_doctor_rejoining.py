@@ -1,7 +1,5 @@
 """What `quorumlog doctor` says about members with unusable data directories."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from quorumlog_cli.doctor.cluster import diagnose

@@ -1,7 +1,5 @@
 """`quorumlog doctor` passes on the members' space forecast."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """What `quorumlog doctor` says about the losses that a cluster survives."""
 
-from __future__ import annotations
-
 import json
 import sys
 from unittest.mock import AsyncMock

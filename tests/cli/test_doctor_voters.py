@@ -1,7 +1,5 @@
 """What `quorumlog doctor` says about a cluster that removes its dead voters."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 

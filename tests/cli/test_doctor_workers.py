@@ -1,7 +1,5 @@
 """`quorumlog doctor` reads from the members' metrics which functions no worker serves."""
 
-from __future__ import annotations
-
 from coordinator.storage.workflows import RunState
 from coordinator.workflows.census import FunctionLoad
 from quorumlog_cli.doctor.cluster import diagnose

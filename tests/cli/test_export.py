@@ -1,7 +1,5 @@
 """`export`, `import` and `ls`, with a real etcd. The slow tests have a quorumlog, and other limits."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The files that `import` reads: an export, and the output of etcdctl and of Consul."""
 
-from __future__ import annotations
-
 import io
 import json
 import tracemalloc

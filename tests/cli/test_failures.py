@@ -1,8 +1,6 @@
 """What a user sees after a failure: one line, and an exit status that says whether the request was
 applied."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """The socket that injects faults into a member, and `quorumlog fault`, which uses it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,8 +1,6 @@
 """`quorumlog force-new-cluster`: a member continues alone after all others are lost, and no write is lost
 on the way."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """history, undo, put --ttl, and what del says about a range."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shlex

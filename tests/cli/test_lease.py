@@ -1,7 +1,5 @@
 """`quorumlog lease`, `lock` and `elect`, with a real etcd."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

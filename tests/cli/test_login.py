@@ -1,7 +1,5 @@
 """Where the commands get a user and a password, and what they say when they are refused."""
 
-from __future__ import annotations
-
 import os
 import pty
 import subprocess

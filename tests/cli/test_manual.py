@@ -1,7 +1,5 @@
 """The manual comes with the program, and messages name its pages."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`quorumlog member` and `move-leader` as a user runs them, with a real etcd and with our own API."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """The option that chooses the nearest endpoint."""
 
-from __future__ import annotations
-
 import pytest
 
 from quorumlog_cli.console.exits import UsageError

@@ -1,7 +1,5 @@
 """Programs get keys and values byte for byte, and terminals get nothing that acts on them."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

@@ -1,7 +1,5 @@
 """PartFile writes a file that appears complete or not at all."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

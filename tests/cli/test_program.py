@@ -1,7 +1,5 @@
 """The program of `lock` and `elect` ends with all its descendants, before anybody else gets the lock."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """The fast path of `get` agrees with the client, and gives up where only the client knows what to do."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

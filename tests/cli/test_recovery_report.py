@@ -1,7 +1,5 @@
 """What a recovery says about revisions, the ack policy and acknowledged writes."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """Commands that are interrupted leave no scratch files, or leave them only until the next one."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

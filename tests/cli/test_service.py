@@ -1,7 +1,5 @@
 """`quorumlog service`, with a real etcd."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

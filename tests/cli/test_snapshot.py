@@ -1,7 +1,5 @@
 """`snapshot save` from an etcd, and `snapshot restore` into existing directories."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The snapshot commands with files of etcd."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import sys

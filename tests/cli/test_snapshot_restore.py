@@ -1,7 +1,5 @@
 """What `snapshot restore` does to revisions and to the ack policy."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import re

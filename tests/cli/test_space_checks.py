@@ -1,7 +1,5 @@
 """Restores say beforehand what space they need."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

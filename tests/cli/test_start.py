@@ -1,7 +1,5 @@
 """Imports take most of the time of a simple command, so it loads only what it uses."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

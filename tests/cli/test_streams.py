@@ -1,7 +1,5 @@
 """A closed standard stream: its number must not be used for one of our files."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`-o text-json`: keys and values are text, and binary data survives."""
 
-from __future__ import annotations
-
 import base64
 import io
 import json

@@ -1,7 +1,5 @@
 """`quorumlog top`: what it concludes from two samples of a cluster, and how it shows that."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`quorumlog tx` as an operator uses it, with a fake coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """A transaction that went wrong becomes a test that runs."""
 
-from __future__ import annotations
-
 import json
 from runpy import run_path
 

@@ -1,7 +1,5 @@
 """`quorumlog tx workers` and `tx functions`, and the filters of workflows, with a real coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable

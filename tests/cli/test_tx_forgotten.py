@@ -1,7 +1,5 @@
 """`quorumlog tx forgotten` reads real barrier tables. The restore drill has a real cluster."""
 
-from __future__ import annotations
-
 import io
 import json
 import sqlite3

@@ -1,7 +1,5 @@
 """`tx list` and `tx purge` with a real coordinator, whose searches take many requests."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """`quorumlog tx` retries at the same address, which may be a load balancer or the only node."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

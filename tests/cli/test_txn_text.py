@@ -1,7 +1,5 @@
 """The text format of transactions."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Mistyped commands and options, and the words of other programs."""
 
-from __future__ import annotations
-
 import pytest
 
 from quorumlog_cli.console.typos import did_you_mean

@@ -1,7 +1,5 @@
 """`quorumlog wal inspect` and `wal verify` on real files, as a user runs them."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

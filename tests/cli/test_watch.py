@@ -1,7 +1,5 @@
 """`quorumlog watch`, with a real etcd."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

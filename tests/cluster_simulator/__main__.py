@@ -4,8 +4,6 @@ python -m tests.cluster_simulator --seeds 0:100
 python -m tests.cluster_simulator --seed 7 --trace | less -S
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import math

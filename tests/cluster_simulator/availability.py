@@ -1,8 +1,6 @@
 """Judges whether a healthy majority serves every kind of call promptly, whatever ails the other members, and
 also if no other call follows."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, asynccontextmanager
 from functools import partial

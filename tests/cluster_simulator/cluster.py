@@ -1,7 +1,5 @@
 """Founds the cluster of a seed, and tells its state, with the same calls as an operator."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from random import Random

@@ -1,7 +1,5 @@
 """What goes wrong with a machine for a while. Each kind of fault is a context manager."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import asynccontextmanager, contextmanager, suppress

@@ -8,8 +8,6 @@ unless the old leader was impaired, and the faults of a minority excuse nothing 
 To find the leader and to see who has caught up, this looks inside the members.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import defaultdict

@@ -4,8 +4,6 @@ A load names its clients, and the settings that it needs (settings.py). From a l
 also if the whole load is a list.
 """
 
-from __future__ import annotations
-
 import math
 
 PROCESSES = ("kill", "stop", "reboot", "pause")

@@ -1,7 +1,5 @@
 """Bugs that random seeds must find. Each replaces one method of the real code while a test runs."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

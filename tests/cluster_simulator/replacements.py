@@ -1,7 +1,5 @@
 """An operator who replaces a disk or a machine as docs/operations/members.md says, amid the other faults."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Runs scripted tests among simulated machines, including those that are written for real processes."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from concurrent.futures import Future
 from functools import partial

@@ -1,7 +1,5 @@
 """What a seed chooses, within the bounds of its load (loads.py)."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

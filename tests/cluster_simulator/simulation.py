@@ -11,8 +11,6 @@ healed     all machines run, and clients go on for a while. The cluster must sur
 In every phase, a call may fail only if a fault explains that (health.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 import zlib

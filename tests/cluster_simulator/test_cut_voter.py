@@ -1,7 +1,5 @@
 """A voter that is cut from a leader that stays ends the streams that require a leader."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster_simulator.availability import check_available

@@ -1,7 +1,5 @@
 """The order in which an idle member handles concurrent calls. It is no guarantee, but programs rely on it."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.client import Client, Put, Txn

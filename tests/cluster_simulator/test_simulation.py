@@ -1,7 +1,5 @@
 """Random seeds pass, are repeatable, and reach every fault and client."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

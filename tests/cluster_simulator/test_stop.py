@@ -1,7 +1,5 @@
 """A member stops in time although every step of its stop waits for a quorum."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The judge of transactions accepts correct orders of calls, and names what is wrong with others."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

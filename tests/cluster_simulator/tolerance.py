@@ -1,7 +1,5 @@
 """Which losses a cluster survives, found by trying each. Voters are given as the list of their zones."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 

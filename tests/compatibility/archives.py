@@ -1,7 +1,5 @@
 """An archive has the files that a scenario left, and the answers that the release gave about them."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 from pathlib import Path

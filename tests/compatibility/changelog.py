@@ -1,7 +1,5 @@
 """Reads the part of the changelog that must explain each difference from the previous release."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -5,8 +5,6 @@ transactions will call. So these tests have fixed ports, and take turns with the
 namespace. The ports lie between the range of `free_port` and that of outgoing connections.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import sys

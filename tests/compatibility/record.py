@@ -4,8 +4,6 @@ Run it on the commit of the release. It writes tests/compatibility/data/VERSION,
 manual, raises the version, and prints the row for the table in tests/support/releases.py.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil

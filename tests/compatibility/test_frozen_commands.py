@@ -3,8 +3,6 @@
 A failure means that a handler has changed. Restore it, and give the new effect a new `CommandKind`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from pathlib import Path

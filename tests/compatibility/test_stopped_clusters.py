@@ -1,7 +1,5 @@
 """A stopped cluster of an old release starts with the current code, and needs no command to be upgraded."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

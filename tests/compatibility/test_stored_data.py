@@ -1,7 +1,5 @@
 """The current code opens what each release stored, finds everything, and lets unfinished work end."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A `Consumer` finishes the tables that consumers of earlier releases left when they were killed."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

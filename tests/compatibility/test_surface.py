@@ -1,7 +1,5 @@
 """The Python names, the gRPC API and the flags of the previous release's manual still exist."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Code that follows a release never has the version of that release."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

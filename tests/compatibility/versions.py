@@ -1,7 +1,5 @@
 """The version of the two distributions. Between releases it is a development version of the next one."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Requests, records and states that several tests use."""
 
-from __future__ import annotations
-
 from coordinator.cluster import AckPolicy, Cluster, Fault, Member
 from coordinator.participants.protocol import Request
 from coordinator.storage.workflows import Schedule

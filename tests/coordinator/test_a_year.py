@@ -1,7 +1,5 @@
 """With the settings in deploy/ and a steady load, the store stops growing after a week and a day."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

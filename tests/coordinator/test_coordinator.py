@@ -1,7 +1,5 @@
 """The guarantees for initiators and operators, on nodes that share a store in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """When schedules are due, also where clocks are changed."""
 
-from __future__ import annotations
-
 import random
 import tomllib
 import zoneinfo

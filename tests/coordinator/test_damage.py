@@ -1,7 +1,5 @@
 """A damaged record stops only its own transaction, and a running coordinator copes with any repair."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import functools

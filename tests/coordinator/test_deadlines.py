@@ -1,7 +1,5 @@
 """A deadline counts from when the cluster accepts the transaction, also at a node that is far behind."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from contextlib import suppress

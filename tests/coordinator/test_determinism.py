@@ -1,7 +1,5 @@
 """On virtual time, a run does not depend on the speed of the machine. Tests and simulators rely on that."""
 
-from __future__ import annotations
-
 import time
 
 from coordinator.transaction import Result

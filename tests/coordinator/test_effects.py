@@ -1,7 +1,5 @@
 """`may_be_committed` is false only if every call that may have had an effect was refused or compensated."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import replace

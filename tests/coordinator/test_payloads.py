@@ -1,7 +1,5 @@
 """Answers of earlier steps in payloads."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """An executor that is too far from this release keeps new work out, but only while it is alive."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

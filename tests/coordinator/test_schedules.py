@@ -1,7 +1,5 @@
 """Each due time begins one workflow, whoever runs, and whoever dies."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Who may run a workflow, and what is kept of it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -6,8 +6,6 @@ There is no kubelet, so no pod runs. The network namespace has only loopback.
     python -m tests.deploy.admission DIRECTORY
 """
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

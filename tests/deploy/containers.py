@@ -4,8 +4,6 @@ The programs are those of this machine, and run as the user of the test. Names r
 /etc/hosts. Everything is inside the namespaces of `netns.enter`, so the machine does not change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

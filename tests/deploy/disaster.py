@@ -1,7 +1,5 @@
 """Follows the manual through the loss of all hosts, with TLS, users, an ack policy and a running client."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

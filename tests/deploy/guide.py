@@ -1,7 +1,5 @@
 """Types the manual's commands for a deployment as they are printed, on a workstation with eight hosts."""
 
-from __future__ import annotations
-
 import json
 import re
 import ssl

@@ -5,8 +5,6 @@ user the id of the test. `systemctl` stops a unit at once, but only notes that o
 `Hosts.start_units` acts on that.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -4,8 +4,6 @@ It differs in two ways. It restarts no container: one that exits fails the test.
 address: its name resolves to those of the pods that were ready at the last probe.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import re

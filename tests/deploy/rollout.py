@@ -3,8 +3,6 @@
 The test reports the states of the pods in place of a kubelet.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -3,8 +3,6 @@
 python -m tests.deploy.scenarios lifecycle|recovery|compose|single DIRECTORY
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

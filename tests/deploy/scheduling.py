@@ -5,8 +5,6 @@ Each node has room for exactly one member.
     python -m tests.deploy.scheduling DIRECTORY
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Each test is a program of its own, since it needs its own namespaces."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every shipped configuration compacts its history, and keeps the hour that the manual promises for undo."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """An operator's workstation, on which the manual's commands are typed as they are printed."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

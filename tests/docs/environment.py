@@ -4,8 +4,6 @@ Installing means linking the files of a distribution from the development enviro
 and takes milliseconds.
 """
 
-from __future__ import annotations
-
 import sys
 import sysconfig
 import tomllib

@@ -1,7 +1,5 @@
 """Finds what a page of the manual tells its reader to do."""
 
-from __future__ import annotations
-
 import ast
 import builtins
 import re

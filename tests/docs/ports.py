@@ -1,7 +1,5 @@
 """Replaces the fixed ports of pages and examples by free ones, so that tests touch no other process."""
 
-from __future__ import annotations
-
 import re
 import socket
 

@@ -1,7 +1,5 @@
 """Follows a page of the manual in a fresh copy of the source tree."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

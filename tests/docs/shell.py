@@ -1,7 +1,5 @@
 """One bash process for all commands of a page, so that `export`, `source` and `kill %1` work as shown."""
 
-from __future__ import annotations
-
 import os
 import select
 import shlex

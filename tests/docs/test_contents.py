@@ -1,7 +1,5 @@
 """The manual as a whole: its index is complete, and it names only real messages and versions."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

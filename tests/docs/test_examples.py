@@ -1,7 +1,5 @@
 """Static checks of the pages and the example files. They find a missing `pip install` without a cluster."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from itertools import chain

@@ -1,7 +1,5 @@
 """Both READMEs say what their chart shows, and the figures of docs/benchmarks.md add up."""
 
-from __future__ import annotations
-
 import json
 import re
 from statistics import median

@@ -1,7 +1,5 @@
 """The harness notices what a user would notice. None of these tests needs a cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Every documented command works in the environment that its page has set up."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """The generated references agree with the parsers and the docstrings, and leave nothing out."""
 
-from __future__ import annotations
-
 import argparse
 import ast
 import inspect

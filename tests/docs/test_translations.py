@@ -1,7 +1,5 @@
 """A full translation has the same examples and diagrams as its English page."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.docs.pages import FULL_TRANSLATIONS, Command, Page

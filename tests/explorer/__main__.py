@@ -4,8 +4,6 @@ A model is either exhausted, or stopped at the depth up to which all traces were
 takes random walks through one wide model instead. Exit status: 0 if there was no violation, else 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -5,8 +5,6 @@ After each event or message the member does all its work, except that a slow dis
 state machine leaves entries queued, and a batch of inputs gets only one Ready.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

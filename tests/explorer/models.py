@@ -4,8 +4,6 @@ The number of states grows exponentially with the budgets. So there are many sma
 from a scripted prefix that leads close to the difficult part.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Cores in which one part has other methods."""
 
-from __future__ import annotations
-
 from raft.core.raft import Raft
 
 

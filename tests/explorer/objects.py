@@ -3,8 +3,6 @@
 `copy.deepcopy` is several times slower, since it also copies entries, messages and configurations.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import is_dataclass
 from enum import Enum

@@ -1,7 +1,5 @@
 """Bugs by which a member may say "met" of a write that has too few copies."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from raft.core.acks.tracker import AckTracker

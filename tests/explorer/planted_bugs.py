@@ -1,8 +1,6 @@
 """Bugs that the explorer must find: the simulator's bugs in the core, and some that need a rarer order of
 events than a random run is likely to draw."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Follower commit (ADR 0051) without each of its guards."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from raft.core.follower_commit import FollowerCommit

@@ -1,7 +1,5 @@
 """Mistakes at the end of a recovery (raft/core/recovery.py), which the walks must find."""
 
-from __future__ import annotations
-
 from raft.core.raw_node import RawNode
 from raft.core.recovery import RecoveringPeers, Recovery
 from raft.testing.planted_bug import PlantedBug

@@ -1,7 +1,5 @@
 """The ack policies that the explorer sets, and whether one is met, without the code under test."""
 
-from __future__ import annotations
-
 from collections.abc import Set
 from functools import partial
 

@@ -3,8 +3,6 @@
 They see only `Observation`s, and count quorums with the simulator's code, not with the core's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from itertools import zip_longest
 from typing import NamedTuple

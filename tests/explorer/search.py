@@ -1,7 +1,5 @@
 """Breadth-first search of a model's states, and the replay of a trace."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

@@ -10,8 +10,6 @@ Far fewer states of a member exist than states of the cluster. So each is stored
 all inputs that it has met, and the core runs only for a new pair of state and input.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The core is safe in every model, and every model finds its planted bugs."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

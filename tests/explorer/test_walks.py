@@ -1,7 +1,5 @@
 """The core survives the random walks, and they find bugs for which no model was made."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import islice
 from random import Random

@@ -8,8 +8,6 @@ as `crash-...` in the current directory: give that file as the argument to repea
 is in build/fuzz/, and the next run continues from it.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path

@@ -3,8 +3,6 @@
 The files have no hash, which would refuse every mutation.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from random import Random
 

@@ -4,8 +4,6 @@ that survive a round trip through JSON.
 The first byte of an input chooses the type of the request.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ encode the messages that it has decoded to the same bytes as that.
 To find errors of memory too, compile raft/_frames.pyx with -fsanitize=address, and set PYTHONMALLOC=malloc.
 """
 
-from __future__ import annotations
-
 import atheris
 
 from tests.fuzz import fuzz

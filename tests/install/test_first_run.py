@@ -1,7 +1,5 @@
 """The README's first commands, for a user without root on a Debian that has only git and a current Python."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """cluster.sh in a clone that is updated and moved while its node runs."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What an installation needs on systems that the tests do not run on, as far as Linux can show it."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

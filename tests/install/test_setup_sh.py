@@ -1,7 +1,5 @@
 """What setup.sh decides to install. Its pip only pretends, and it has no tools that macOS lacks."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """An initiator on grpcio that speaks DTM's protocol. Like DTM's clients, it repeats no request."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from base64 import b64decode, b64encode

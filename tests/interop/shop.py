@@ -1,7 +1,5 @@
 """A participant on grpcio and aiohttp that records its calls. A method's name says how it behaves."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from typing import NamedTuple

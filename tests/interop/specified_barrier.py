@@ -1,7 +1,5 @@
 """The barrier that docs/reference/participants.md specifies. It runs the page's own statements."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """The barrier that the manual specifies for other languages works, and agrees with the library's."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """DTM's Java client as the initiator, and its barrier in a participant on MariaDB."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Each of DTM's patterns over gRPC, with initiator and participant on grpcio."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

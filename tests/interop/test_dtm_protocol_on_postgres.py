@@ -1,7 +1,5 @@
 """The patterns that need a database. The initiator speaks DTM's protocol, and the barrier is our own."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 

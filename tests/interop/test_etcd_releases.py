@@ -3,8 +3,6 @@
 Their fixtures share one etcd for a whole session, so each release needs a pytest of its own.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

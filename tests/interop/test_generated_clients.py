@@ -1,7 +1,5 @@
 """Clients that are generated from the files which the manual links: the .proto file, and the OpenAPI file."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

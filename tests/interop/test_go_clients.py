@@ -4,8 +4,6 @@ The tests are in go/. Each also runs on etcd 3.7, so a test that fails only on q
 difference.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """jetcd, etcd's Java client, on three members with authentication."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

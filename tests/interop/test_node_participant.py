@@ -3,8 +3,6 @@
 Triggers in its database hold a transaction at a chosen point, so that another request can overtake it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Compares answers with etcd's where etcd leaves an order open."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvstore.pb.rpc_pb2 import (

@@ -13,8 +13,6 @@ restored and read at each of its revisions.
     python -m tests.soak.differential        runs new seeds
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import shutil

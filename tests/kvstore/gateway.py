@@ -1,7 +1,5 @@
 """Requests to the JSON gateway."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -4,8 +4,6 @@ Nothing here is clever, so that it is right where the store is not. It takes the
 store takes, valid ones (see `kvstore.validation`), and gives the answers that etcd's rules ask for.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from kvstore.errors import (

@@ -4,8 +4,6 @@ For histories of thousands of them, which know the state that they meet. Propert
 `tests.kvstore.strategies`.
 """
 
-from __future__ import annotations
-
 from copy import copy
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Requests for property tests: few keys, so that they collide, including all the edge cases."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Several stores apply one random log, each at its own pace: see tests.kvstore.differential."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@ A command that crashes one member in `apply` crashes all of them permanently, an
 of one member does so on all.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The lowest limit counts, and the index of keys takes a share of it."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.mvcc import known_keys

@@ -1,7 +1,5 @@
 """The libraries work in an environment that lacks what only a server needs."""
 
-from __future__ import annotations
-
 import runpy
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Long reads share the event loop: however many there are, other work on it must not suffer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

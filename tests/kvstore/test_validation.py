@@ -1,8 +1,6 @@
 """The helpers of the validation. server/test_beside_etcd.py compares with etcd what it accepts and
 refuses."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Sends states from one store to another, as the runtime does, but without a network."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvstore.mvcc.keys import (

@@ -1,7 +1,5 @@
 """A client of watches that shows every reply as it came."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from typing import Any

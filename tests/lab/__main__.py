@@ -10,8 +10,6 @@ tests/lab/README.md explains the rows. Needs nft (nftables), libfaketime, and ro
 unprivileged user namespaces.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

@@ -4,8 +4,6 @@ One cluster of five members runs all of them in turn. tests/lab/README.md explai
 has the results.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import random

@@ -4,8 +4,6 @@ Here members run on loopback. libfaketime changes their clocks, and failpoints s
 (tests/support/cluster/failpoints.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

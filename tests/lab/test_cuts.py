@@ -1,8 +1,6 @@
 """The members that can answer in a cut, compared with results by hand, and answers of members that
 cannot."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.checking.history import Operation, Put, PutResult, Range, RangeResult, Request

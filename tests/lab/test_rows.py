@@ -1,7 +1,5 @@
 """The rows of the fault matrix that take only seconds."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,8 +1,6 @@
 """Links between nodes: single directions, loss and limited rates. Nothing remains when the test process
 is killed."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

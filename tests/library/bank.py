@@ -1,7 +1,5 @@
 """A participant with one account. An action takes 30 from it, and a compensation returns them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from typing import Any

@@ -1,7 +1,5 @@
 """Makes commits succeed as if their wait for a synchronous standby had been cancelled."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

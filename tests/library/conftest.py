@@ -4,8 +4,6 @@ QUORUMLOG_TEST_DATABASE='psycopg2 {"host": "127.0.0.1", "dbname": "test"}' runs 
 on another database with that driver. They delete their tables there.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

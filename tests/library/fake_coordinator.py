@@ -1,7 +1,5 @@
 """A coordinator on loopback that calls no services. It has DTM's API, and the tests decide the results."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

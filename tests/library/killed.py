@@ -7,8 +7,6 @@ each death, this program prints the statement, the balance, the number of rows o
 of the retry, and the balance after it.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sqlite3

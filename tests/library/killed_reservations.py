@@ -6,8 +6,6 @@ For each call, this program prints what was free and reserved after each death, 
 statements, and then after the retry.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import sys

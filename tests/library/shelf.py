@@ -1,7 +1,5 @@
 """A shelf with ten apples, which customers reserve through a participant without code."""
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

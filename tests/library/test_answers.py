@@ -1,7 +1,5 @@
 """The rule that reads a participant's answer."""
 
-from __future__ import annotations
-
 import json
 import re
 

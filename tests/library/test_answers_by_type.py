@@ -1,7 +1,5 @@
 """`returns=` converts a participant's answer, and an answer that does not match is never used."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from decimal import Decimal

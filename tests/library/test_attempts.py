@@ -1,7 +1,5 @@
 """How long an attempt may take, and what its failure says about the node. Time is virtual."""
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 

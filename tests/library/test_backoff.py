@@ -1,7 +1,5 @@
 """The one backoff formula."""
 
-from __future__ import annotations
-
 import pytest
 
 from quorumlog._protocol.backoff import backoff_s

@@ -1,7 +1,5 @@
 """Each row of the barrier's table of cases on a real database, and simultaneous calls."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from collections.abc import Callable

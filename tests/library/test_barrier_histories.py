@@ -1,7 +1,5 @@
 """Calls in any order with failures at any moment. The balance is right at the end."""
 
-from __future__ import annotations
-
 import sqlite3
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`branch_headers` reach the participants with every call, and nobody else."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A block's decision reaches the coordinator, however its task is cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

@@ -4,8 +4,6 @@ They are SQLite files. QUORUMLOG_TEST_POSTGRES=postgresql://user@host/name adds 
 asyncpg and SQLAlchemy. The tests delete their tables there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

@@ -1,8 +1,6 @@
 """The differences between drivers and databases. The driver of these tests supports each paramstyle, on
 SQLite."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 import sys

@@ -1,7 +1,5 @@
 """The default timeouts leave time for another node if the first one never responds. On virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A participant is an ordinary endpoint: path parameters, HTTP exceptions, and the framework's decorators."""
 
-from __future__ import annotations
-
 import functools
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What holds for the whole library: its exceptions can be pickled, and `help()` explains its names."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 import multiprocessing

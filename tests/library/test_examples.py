@@ -1,7 +1,5 @@
 """The services in examples/, called as the coordinator does. tests/docs runs their servers."""
 
-from __future__ import annotations
-
 import runpy
 import shutil
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """If two uses of an id both have a fingerprint, these alone decide whether the second is a retry."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Participants and initiators on grpcio, with and without asyncio."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The HTTP client, with and without an event loop, and servers that behave in all the ways that they do."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

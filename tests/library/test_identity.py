@@ -3,8 +3,6 @@
 Stored rows and records depend on these rules, so they are written out here.
 """
 
-from __future__ import annotations
-
 from itertools import product
 
 from coordinator.storage import digests

@@ -1,7 +1,5 @@
 """The library loads its names on first use, and the server loads only the protocol."""
 
-from __future__ import annotations
-
 import ast
 import subprocess
 import sys

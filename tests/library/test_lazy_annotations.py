@@ -1,7 +1,5 @@
 """Python evaluates annotations on demand, so they may use names that only type checkers know."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The attempt of a message that commits decides its payloads, with each sender of sender and check-back."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Callable, Mapping

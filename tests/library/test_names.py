@@ -1,7 +1,5 @@
 """Host names, while the name server is slow or down."""
 
-from __future__ import annotations
-
 import os
 import socket
 

@@ -1,7 +1,5 @@
 """What became of calls, as a participant tells it from its barrier table."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from contextlib import suppress

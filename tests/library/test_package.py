@@ -1,7 +1,5 @@
 """`quorumlog` is an ordinary package. tests/release/test_installed.py installs it beside the server."""
 
-from __future__ import annotations
-
 import inspect
 import multiprocessing
 import os

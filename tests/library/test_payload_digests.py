@@ -1,7 +1,5 @@
 """Which differences between two payloads count."""
 
-from __future__ import annotations
-
 import json
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """No untrusted text reaches a terminal, log or page unescaped."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Credentials are masked, other text is kept, and a suggested command keeps users' text as text."""
 
-from __future__ import annotations
-
 import shlex
 
 import pytest

@@ -1,7 +1,5 @@
 """A transaction that is delivered again books one amount, once and everywhere, or asks an operator."""
 
-from __future__ import annotations
-
 import asyncio
 from copy import deepcopy
 from itertools import accumulate, count

@@ -1,7 +1,5 @@
 """The words of a barrier's refusals, which other releases read too, and the verdicts in them."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

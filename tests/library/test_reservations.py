@@ -3,8 +3,6 @@
 QUORUMLOG_TEST_DATABASE runs these tests on another database: see conftest.py.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

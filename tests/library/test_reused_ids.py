@@ -1,7 +1,5 @@
 """A second use of an id is told from a retry: by the cluster, and by the barriers once it has forgotten."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing

@@ -1,7 +1,5 @@
 """A request leaves a node that has stalled, and no other. No attempt times out in these tests."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import AsyncExitStack

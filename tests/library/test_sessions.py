@@ -1,7 +1,5 @@
 """SQLAlchemy's events and Flask-SQLAlchemy's sessions mean the same with the library as without it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

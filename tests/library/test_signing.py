@@ -1,7 +1,5 @@
 """What a signature covers, and that a service with a secret acts on no call without one."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import time

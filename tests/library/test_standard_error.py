@@ -1,7 +1,5 @@
 """A stalled reader of standard error blocks neither the work of a process nor its exit."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -1,8 +1,6 @@
 """The DDL of the library's tables, and the command that prints it. `create_table` is tested on each database,
 in tests/library/databases/test_tables.py."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 

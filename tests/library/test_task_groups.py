@@ -1,7 +1,5 @@
 """A refusal is a refusal inside a task group too. Steps and consumers have their tests in their folders."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from functools import partial

@@ -1,7 +1,5 @@
 """Words, durations and files as people type and save them."""
 
-from __future__ import annotations
-
 import io
 import json
 import tomllib

@@ -1,7 +1,5 @@
 """Programs without an event loop, with the real coordinator and a service of their own."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A real coordinator, and a service that it calls."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Transfers between banks with real barriers, by the real library and coordinator, on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sqlite3

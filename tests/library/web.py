@@ -1,7 +1,5 @@
 """Sends requests to the applications of each framework, without a server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

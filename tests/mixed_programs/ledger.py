@@ -1,7 +1,5 @@
 """What callers were told. It knows nothing of how members decide."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 

@@ -1,7 +1,5 @@
 """Programs whose state is a list of numbers. A command is `[kind, number]`, and no number is used twice."""
 
-from __future__ import annotations
-
 import raft
 
 KINDS = ("add", "add", "add", "check", "new")

@@ -1,7 +1,5 @@
 """A run with RowMachines, in which half of the proposals have an id, and are repeated at other members."""
 
-from __future__ import annotations
-
 import raft
 from tests.mixed_programs.ledger import Violation
 from tests.mixed_programs.simulation import CALL_TIMEOUT_S, Simulation

@@ -4,8 +4,6 @@ The canary's state may spread to them, so reads prove nothing. But however many 
 give up a state that it has computed itself with the correct program.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from pathlib import Path

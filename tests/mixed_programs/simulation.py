@@ -5,8 +5,6 @@ diverge. In the other seeds any voter may get any program, also all at once afte
 a program that accepts every command, and must serve equal states. Where they ask for it, an operator helps.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """What callers were told stands, and the ledger notices if it does not."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

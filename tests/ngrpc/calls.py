@@ -1,7 +1,5 @@
 """Calls a server, and checks that it answers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Stubs and servicers like those that protoc generates for grpcio, and servers to call."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import sys

@@ -1,7 +1,5 @@
 """A service that returns the name in its client's certificate."""
 
-from __future__ import annotations
-
 import ngrpc
 
 

@@ -1,7 +1,5 @@
 """A client and a server that act at random."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Addresses to listen on and to dial."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import socket

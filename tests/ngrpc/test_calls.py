@@ -1,7 +1,5 @@
 """ngrpc and grpc.aio as server and as client, in all four combinations, on stubs and servicers by protoc."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

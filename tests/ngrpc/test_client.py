@@ -1,7 +1,5 @@
 """The client when something fails, and when its caller cancels."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -1,7 +1,5 @@
 """Compressed messages: both encodings, and malformed or hostile data."""
 
-from __future__ import annotations
-
 import gzip
 import zlib
 

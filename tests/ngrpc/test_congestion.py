@@ -1,7 +1,5 @@
 """A connection that carries less than the server produces: who gets to send, and which calls are too late."""
 
-from __future__ import annotations
-
 from collections import Counter
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """HTTP/2 and gRPC's framing, without sockets."""
 
-from __future__ import annotations
-
 import gc
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Calls that a handler answers without a task."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs the example in ngrpc/README.md, and compares the list of options with the code."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Calls that are sent without waiting for the HTTP/2 handshake."""
 
-from __future__ import annotations
-
 import asyncio
 
 import ngrpc

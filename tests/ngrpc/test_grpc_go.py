@@ -1,7 +1,5 @@
 """grpc-go at the other end: etcdctl calls ngrpc's server, and a real etcd answers ngrpc's client."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The server and channel of grpcio, which replace those of ngrpc where it is not compiled."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator

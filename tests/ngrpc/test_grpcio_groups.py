@@ -1,7 +1,5 @@
 """On grpcio, the calls that arrive while others run start together."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc

@@ -1,8 +1,6 @@
 """Clients with bad manners. Each finds a server that goes on: the others are served, memory has its bounds,
 and whoever still listens gets a clear answer."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -1,7 +1,5 @@
 """HTTP/1.1 on one connection: the order of answers, the ends of messages, and what is refused."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Frames that arrive after their calls have ended close no connection. nghttp2 limits them from 1.67 on."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

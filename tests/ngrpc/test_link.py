@@ -1,7 +1,5 @@
 """A connection whose transport is closed without notice."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Connections never take the descriptors that the rest of the process needs."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

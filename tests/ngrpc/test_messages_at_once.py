@@ -1,7 +1,5 @@
 """Messages that do not wait for the next turn of the event loop: `take_each`, and `write_nowait`."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

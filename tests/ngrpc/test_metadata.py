@@ -1,7 +1,5 @@
 """Metadata, deadlines and status messages survive the conversion to headers and back."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 from hypothesis import given

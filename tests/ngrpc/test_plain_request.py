@@ -1,7 +1,5 @@
 """HTTP/2 requests that are not gRPC, on their way to the HTTP/1 server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -4,8 +4,6 @@ Whatever the order: each stream's messages arrive whole and in order, those of s
 arrive all, and at the end neither side counts anything as held or unsent.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.ngrpc.random_walk import check_walk

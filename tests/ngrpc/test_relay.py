@@ -1,7 +1,5 @@
 """grpcio on a port that serves HTTP/1.1, too. A call must never get another client's identity."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator

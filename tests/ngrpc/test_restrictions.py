@@ -1,7 +1,5 @@
 """TLS restrictions really restrict, on either side of a connection; an intermediate CA is enough."""
 
-from __future__ import annotations
-
 import random
 import ssl
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Large responses that a client has not read harm no smaller call, and give their room back."""
 
-from __future__ import annotations
-
 import pytest
 
 import ngrpc

@@ -1,7 +1,5 @@
 """How the server stops, limits calls, and treats its handlers."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -1,7 +1,5 @@
 """TLS, UNIX sockets, and another protocol on the same port."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import subprocess

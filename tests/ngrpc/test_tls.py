@@ -1,7 +1,5 @@
 """Certificates from files: accepted clients, bad files, and files that change."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import shutil

@@ -1,7 +1,5 @@
 """Two Connections that exchange their output in memory."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from ngrpc._http2 import Connection, Stream

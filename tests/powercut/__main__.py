@@ -5,8 +5,6 @@ check fails, the recording is kept, and a line says how to check that case again
 repeat it, because threads make each recording different.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import sys

@@ -13,8 +13,6 @@
 In most runs LevelDB's memtable is small, so every few commands it moves to disk and tables are merged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -16,8 +16,6 @@ ones. Unimportant files always get a random state: the logs of LevelDB, which th
 its text log and its lock.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

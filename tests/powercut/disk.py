@@ -14,8 +14,6 @@ A rename is one change, in one directory or between two, so both halves happen t
 else a power cut may leave.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Set
 from pathlib import Path

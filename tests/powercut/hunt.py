@@ -1,7 +1,5 @@
 """Records a program once, and checks what a power cut may leave at each of many moments."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

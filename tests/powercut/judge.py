@@ -12,8 +12,6 @@ nothing if the log is complete. But after a flush the log may be shorter, so `hu
 allowed.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from typing import NamedTuple

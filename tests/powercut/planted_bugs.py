@@ -4,8 +4,6 @@ Most of them change the interface of LevelDB or of the disk and not the code of 
 bugs when the store changes.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

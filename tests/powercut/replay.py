@@ -4,8 +4,6 @@ An unknown call that affects a watched file is an error, because states built wi
 nothing.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The runs of the recorded program, one after the other on the same directory."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from typing import NamedTuple

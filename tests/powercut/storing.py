@@ -1,7 +1,5 @@
 """Operations on a store that child.py and judge.py need, but raft does not."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import hashlib

@@ -11,8 +11,6 @@ descriptor has the meaning from the beginning of the call, because another threa
 moment later.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

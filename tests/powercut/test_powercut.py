@@ -4,8 +4,6 @@ equals a replay.
 These tests check a part of the moments and states; `python -m tests.powercut` checks all of them.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,8 +1,6 @@
 """The parts of the simulation: traces are read correctly, disks keep durable data, and no state is
 missing."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from pathlib import Path

@@ -4,8 +4,6 @@ Two independent sources decide what is correct. The naive model of tests/kvstore
 kept revision. A new store that applied the same commands has the checksum of all records.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ up to "last", and in the end whether it still has the lock. "interrupted" stands
 and was begun again at the next revision: aetcd leaves that to its users.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import suppress

@@ -11,8 +11,6 @@ Where the table says yes, the test repeats the request until a deadline, because
 running. Where it says no, one attempt is enough: a node that may not answer must never answer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Saves and restores backups with the real commands."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import suppress

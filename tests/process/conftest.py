@@ -4,8 +4,6 @@ QUORUMLOG_TEST_KIND=etcd runs the same tests against real etcd. This checks the 
 their checkers. Tests of features that only quorumlog has are then skipped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable, Generator, Iterator

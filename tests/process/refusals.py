@@ -1,7 +1,5 @@
 """Starts a member that must refuse its data directory."""
 
-from __future__ import annotations
-
 from tests.support.cluster.cluster import LocalCluster
 
 

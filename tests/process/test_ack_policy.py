@@ -4,8 +4,6 @@ The tests pause or kill members or cut them off. Members report which writes wai
 no test depends on the clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """Watches and locks of aetcd, a client from PyPI, outlive members."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator

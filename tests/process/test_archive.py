@@ -1,7 +1,5 @@
 """The continuous backup with real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """Authentication on three members, managed with the original etcdctl."""
 
-from __future__ import annotations
-
 import json
 import re
 from functools import partial

@@ -1,7 +1,5 @@
 """The availability table in docs/reference/replication.md: real processes must confirm each row."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.process.availability import DOCUMENT, SHAPES, SIZE, Row, as_markdown, documented, find_rows

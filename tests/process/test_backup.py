@@ -1,7 +1,5 @@
 """Backup and restore with real processes: a file of the old cluster starts a new one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -5,8 +5,6 @@ Tests name the rows of the fault matrix: D6 a sync that fails once, D7 a write t
 D8 a full disk, D9 a disk that hangs, D10 files that cannot be opened.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """Requests that no correct client sends. Each gets an exact error, and none is applied."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

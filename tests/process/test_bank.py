@@ -4,8 +4,6 @@ ack policy.
 A transfer counts how often it was booked, but never checks that. So only the client prevents duplicates.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """The benchmark programs measure what they claim. The tests judge no figures."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """`quorumlog check-history` on the answers of real members, with all its options."""
 
-from __future__ import annotations
-
 import json
 import runpy
 import sys

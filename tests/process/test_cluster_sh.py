@@ -1,7 +1,5 @@
 """cluster.sh as a user sees it: what it prints and what it starts. tests/cli has the tests without nodes."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -1,8 +1,6 @@
 """`cluster.sh partition`, `cut` and similar commands on real processes: who serves, who refuses, and that
 the cluster recovers."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,8 +1,6 @@
 """Connections that no correct client makes: random bytes, other protocols, silence, and far too many of
 them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

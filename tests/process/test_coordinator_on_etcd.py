@@ -1,7 +1,5 @@
 """`quorumlog coordinator` on a real etcd. tests/soak/bank.py kills both at random."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """Flipped bits in the value files of real processes, as an operator sees them."""
 
-from __future__ import annotations
-
 import json
 import sys
 from base64 import b64decode

@@ -4,8 +4,6 @@ A node that lost acknowledged data could vote against its own past, so `serve` r
 Only the applied state is deleted automatically, because the log can rebuild it.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from contextlib import closing

@@ -1,8 +1,6 @@
 """The demonstrations, run as a user would run them, but shorter. They finish, report their findings, and
 leave exactly one file."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """What `quorumlog doctor` and the metrics say about real members, with TLS, a learner and an ack policy."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """Real members with an emptied disk or an older copy of it. The cluster always notices."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

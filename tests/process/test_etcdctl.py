@@ -1,7 +1,5 @@
 """The original etcdctl works with each member."""
 
-from __future__ import annotations
-
 import base64
 import itertools
 import json

@@ -4,8 +4,6 @@ Only the first member has a short election timeout, and it leads at the beginnin
 election only if they find that nobody listens at the leader's address. A higher term shows that they did.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

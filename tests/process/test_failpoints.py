@@ -3,8 +3,6 @@
 `python -m tests.soak.failpoints` tests all steps in all roles, each on a new cluster.
 """
 
-from __future__ import annotations
-
 import errno
 import threading
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 No acknowledged write may be lost, and no answer may be wrong.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """The test helpers themselves: they leave nothing behind, and their checks accept a correct store."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

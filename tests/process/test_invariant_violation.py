@@ -1,7 +1,5 @@
 """A member that finds a contradiction in its own state ends, and reports the numbers."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -3,8 +3,6 @@
 Paused leaders and outages that members survive are tested on virtual time, in tests/cluster_simulator.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 

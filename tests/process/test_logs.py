@@ -1,7 +1,5 @@
 """What members write to their log files."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc

@@ -1,8 +1,6 @@
 """Real members whose disks lose synced data. They return without a vote until they have received
 everything again."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import grpc.aio

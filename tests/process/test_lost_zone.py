@@ -1,7 +1,5 @@
 """The ack policy requires a member in a second zone, and the first zone is lost for good under load."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Members join and leave a cluster of real processes. The original etcdctl makes the changes."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

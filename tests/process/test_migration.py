@@ -1,7 +1,5 @@
 """Data moves from a real etcd to our members, and back. tests/soak/kubernetes.py does it with Kubernetes."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Network namespaces for nodes: a test can pull their cables. (tests/lab/test_wires.py kills such a test.)"""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A member that has no file descriptor left still stops, and says why if it fails."""
 
-from __future__ import annotations
-
 import resource
 from pathlib import Path
 

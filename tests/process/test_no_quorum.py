@@ -1,7 +1,5 @@
 """Two of three members are down. The last one refuses what it cannot guarantee, and says why."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc

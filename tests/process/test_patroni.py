@@ -1,7 +1,5 @@
 """Patroni, unmodified, manages two PostgreSQL servers through the JSON gateway, as a user with a password."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A member runs in a container whose only writable directory is its data."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -5,8 +5,6 @@ of the orders are started directly, so no outbox sends them again. An operator s
 and runs the commands that `tx show` names, and all orders must end with each effect once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,8 +1,6 @@
 """A rolling restart. A client that repeats refused requests at another member sees no failed write and no
 unknown outcome."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager

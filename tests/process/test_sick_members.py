@@ -6,8 +6,6 @@ sick, and the simulator of clusters gives troubles to members in every role.
 `python -m tests.soak.sick_members` combines these troubles with kills and partitions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

@@ -1,8 +1,6 @@
 """Snapshots between real processes. Acknowledged writes survive if either side is killed or paused during
 a transfer."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Distributed transactions on real nodes whose leader is killed."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 With QUORUMLOG_TEST_KIND=etcd the same holds for etcd.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, suppress
 

@@ -1,8 +1,6 @@
 """A node that was installed without a C compiler serves gRPC and JSON on its client port, and knows who
 calls."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

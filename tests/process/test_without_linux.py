@@ -1,7 +1,5 @@
 """The program needs nothing that only Linux has."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

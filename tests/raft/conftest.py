@@ -1,7 +1,5 @@
 """What tests of whole nodes share."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

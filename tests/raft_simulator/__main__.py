@@ -9,8 +9,6 @@ For each failing seed it prints a command that runs it again. For the first few 
 one, for the smallest run that it could find that fails in the same way.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

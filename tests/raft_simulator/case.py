@@ -1,7 +1,5 @@
 """One run as plain values, which can be sent to another process and written on a command line."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 

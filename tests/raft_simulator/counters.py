@@ -1,8 +1,6 @@
 """Coverage counters: the situations that a run has reached. They are printed after every range of seeds,
 because a simulator that finds nothing may also have tried nothing."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

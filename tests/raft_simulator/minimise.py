@@ -6,8 +6,6 @@ one, since few of them matter, and the number of runs is limited. To fail in the
 same invariant; the numbers may differ. The smaller run may show another bug, but it does show a bug.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from raft.testing.faults.parts import parts_of

@@ -1,7 +1,5 @@
 """Runs many seeds in several processes, and sums up what they found and reached."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor

@@ -1,7 +1,5 @@
 """The release command refuses bad arguments before it builds anything, and refuses incomplete wheels."""
 
-from __future__ import annotations
-
 import sys
 import tempfile
 import zipfile

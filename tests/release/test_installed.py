@@ -1,7 +1,5 @@
 """The program as `pip` installs it: from a wheel, into its own environment, far from the source tree."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Settings of `serve`, and their errors."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Mapping
 from pathlib import Path

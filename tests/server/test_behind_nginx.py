@@ -1,7 +1,5 @@
 """Each streaming route of a member, behind a real nginx with its default buffering."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from base64 import b64encode

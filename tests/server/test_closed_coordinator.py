@@ -1,7 +1,5 @@
 """A member's coordinator is never more open than its store."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import AsyncExitStack, closing

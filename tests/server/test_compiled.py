@@ -1,7 +1,5 @@
 """A member knows which compiled modules it lacks."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """A member with a coordinator of distributed transactions."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The coordinator serves https. The library and the command reach it, or say at once why they cannot."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sqlite3

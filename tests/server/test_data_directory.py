@@ -1,8 +1,6 @@
 """A member checks at each start that the data directory is its own. The value of --initial-cluster
 matters only at the first start, and may be outdated later."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

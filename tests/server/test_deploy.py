@@ -1,7 +1,5 @@
 """`serve` accepts the settings of the example files in deploy/."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

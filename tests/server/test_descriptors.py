@@ -1,7 +1,5 @@
 """A member takes as many file descriptors as the system grants."""
 
-from __future__ import annotations
-
 import resource
 
 import pytest

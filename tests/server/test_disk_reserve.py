@@ -1,7 +1,5 @@
 """A member reserves free space on a disk that other programs also fill."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

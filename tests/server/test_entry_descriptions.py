@@ -1,7 +1,5 @@
 """What `wal inspect` and the live view say about log entries."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

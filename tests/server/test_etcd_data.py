@@ -1,7 +1,5 @@
 """No member starts with an empty store in the place of etcd's data."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """etcd's flags, variables and YAML file configure a member."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """What a coordinator's process learns of a real etcd."""
 
-from __future__ import annotations
-
 import pytest
 
 from coordinator.storage.keys import MARKER

@@ -3,8 +3,6 @@
 tests/process/test_bad_disks.py does the same on a disk that another program really fills.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

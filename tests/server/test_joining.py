@@ -1,7 +1,5 @@
 """Real members with empty data directories, on virtual time. Their flags never change."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

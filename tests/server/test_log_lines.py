@@ -1,7 +1,5 @@
 """No text from outside can act on the reader's terminal, or pass for another entry of the log."""
 
-from __future__ import annotations
-
 import logging
 
 from quorumlog_server.log_lines import LineFormatter

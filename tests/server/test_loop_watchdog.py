@@ -1,7 +1,5 @@
 """A thread that notices a blocked event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Notices reach webhooks, commands and mailboxes."""
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import json

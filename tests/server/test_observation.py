@@ -1,7 +1,5 @@
 """What a member tells the live view, from real nodes with a network in memory."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 

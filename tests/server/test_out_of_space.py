@@ -3,8 +3,6 @@
 tests/process/test_sick_members.py does the same on a disk that another program really fills.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The addresses of the coordinator that a member publishes, for links to its web page."""
 
-from __future__ import annotations
-
 import pytest
 
 from quorumlog_server.settings.addresses import reachable_urls

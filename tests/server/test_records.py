@@ -1,7 +1,5 @@
 """The commands with which an operator meets the coordinator's records, on a real member."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

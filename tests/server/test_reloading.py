@@ -1,7 +1,5 @@
 """Files that are reloaded while a member runs."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What a member tells its peers while it is away, and what it puts right when it has returned."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from types import SimpleNamespace

@@ -3,8 +3,6 @@
 The test asks every GET route that the API has, so it also covers routes that are added later.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

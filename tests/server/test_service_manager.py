@@ -1,7 +1,5 @@
 """A member tells systemd when it serves and when it stops."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

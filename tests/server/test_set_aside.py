@@ -1,7 +1,5 @@
 """Setting a member's files aside loses none of them, wherever a crash interrupts it."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

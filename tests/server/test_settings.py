@@ -1,7 +1,5 @@
 """The settings of `serve`: where each value comes from, and all errors in one message."""
 
-from __future__ import annotations
-
 import re
 import socket
 import subprocess

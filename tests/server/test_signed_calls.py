@@ -1,7 +1,5 @@
 """A member signs its calls with the secrets of a file, and so does the library. One service verifies all."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator

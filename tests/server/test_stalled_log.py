@@ -1,7 +1,5 @@
 """The server processes work, and exit, although nobody reads their output."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

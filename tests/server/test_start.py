@@ -1,7 +1,5 @@
 """The start of `serve`: a member never answers from an older state than before."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -1,7 +1,5 @@
 """The end of `serve` when the disk fails or hangs at the last moment."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,8 +1,6 @@
 """A member with TLS accepts etcdctl, monitors and our own commands with certificates, and nobody without
 one."""
 
-from __future__ import annotations
-
 import ssl
 import sys
 import time

@@ -1,7 +1,5 @@
 """Each port of a member trusts an intermediate CA, and enforces the restrictions in its settings."""
 
-from __future__ import annotations
-
 import asyncio
 from http.client import HTTPException, HTTPSConnection
 from pathlib import Path

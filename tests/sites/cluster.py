@@ -1,7 +1,5 @@
 """n1 and n2 in the site `main`, and n3 in `dr`, with a round trip of 100 ms between the sites."""
 
-from __future__ import annotations
-
 import asyncio
 
 import ngrpc

@@ -1,7 +1,5 @@
 """What happens to a cluster in two sites while clients use it. Each condition ends with all members up."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

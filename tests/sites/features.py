@@ -1,7 +1,5 @@
 """Clients that use one feature each until a trial is over, and check what they are told."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

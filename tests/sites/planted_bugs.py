@@ -1,7 +1,5 @@
 """Bugs that the combinations must find. Each replaces one name in the real code while a test runs."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any, NamedTuple

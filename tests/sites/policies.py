@@ -1,7 +1,5 @@
 """The ack policies under which all features are tested."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from raft import AckPolicy, AckRequirement, LabelRule, OnTimeout, WaitPoint

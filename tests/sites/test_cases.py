@@ -1,7 +1,5 @@
 """Single cases that the combinations do not reach, on the same cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """All features at once, for each ack policy and each condition."""
 
-from __future__ import annotations
-
 from itertools import product
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """A follower acknowledges a change that the leader has not applied yet. Then a client calls the leader."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """What happens to the ack policy or to a waiter's key while the client waits for a lock."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """After an outage nobody waits for a dead holder, and a living one never has company."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

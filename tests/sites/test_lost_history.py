@@ -1,7 +1,5 @@
 """Watches whose cluster starts again without its data, and counts the same revisions again."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing, nullcontext
 from unittest import mock

@@ -1,7 +1,5 @@
 """The failure of one member delays calls to the others only briefly, and costs no client its lease."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import asynccontextmanager

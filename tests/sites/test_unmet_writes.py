@@ -1,7 +1,5 @@
 """What callers learn about their writes while the second site is cut off."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -9,8 +9,6 @@ gcc.
     python -m tests.soak.address_sanitizer --minutes 0.5
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import os

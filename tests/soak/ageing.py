@@ -6,8 +6,6 @@ Each pattern runs on a store of its own, in this process. The cost is the CPU ti
 so excludes LevelDB's background work. Exit status 1 if a cost has grown by more than `--factor`.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -8,8 +8,6 @@ The cost is the CPU time of the node's event loop, and so excludes LevelDB's bac
 it has grown by more than `--factor`.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

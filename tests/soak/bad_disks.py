@@ -9,8 +9,6 @@ have the same hash.
     python -m tests.soak.bad_disks               one round, a minute or two
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

@@ -12,8 +12,6 @@ this program answers.
 Exit status 1 if a check fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

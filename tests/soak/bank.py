@@ -28,8 +28,6 @@ The seed decides the actions, and the machine their timing. If a check fails, th
 files are kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

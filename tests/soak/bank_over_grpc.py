@@ -3,8 +3,6 @@
 The initiators do what DTM's client does: each knows one node, and repeats no request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

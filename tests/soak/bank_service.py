@@ -4,8 +4,6 @@ Until a given time it misbehaves at random: it fails, answers late, twice or nev
 incomplete answers.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -6,8 +6,6 @@ until they need a snapshot. A member may be behind, so each of its reads is comp
 revision in the answer. At the end, all members must have the same data as etcd at each revision.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress

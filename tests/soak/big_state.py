@@ -9,8 +9,6 @@ memory, or if the members differ.
     python -m tests.soak.big_state --bytes 200e6
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -8,8 +8,6 @@ Everything else is compared with that history: other watches, reads, acknowledge
 that ended, and who was the first to ask for a lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import groupby, zip_longest
 

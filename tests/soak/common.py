@@ -1,7 +1,5 @@
 """Shared by the long runs: arguments, directories, output and measurements of processes."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

@@ -8,8 +8,6 @@ hash of their history. The directory needs room for eight times --bytes.
     python -m tests.soak.conversion --bytes 2e8 --value-bytes 50
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -4,8 +4,6 @@ tests/kvstore/differential.py describes the histories. --processes compares real
 instead, as tests/soak/beside_etcd.py does. If a seed fails, the run prints it and keeps its files.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

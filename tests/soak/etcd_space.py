@@ -9,8 +9,6 @@ the payloads random hex digits, which compress to about half.
     python -m tests.soak.etcd_space --transactions 1500 --payload-bytes 100000
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import re

@@ -12,8 +12,6 @@ and all members must have the same hash.
 Exit status 1 at the first violation. The data and the history are then kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -9,8 +9,6 @@ at the same time than allowed.
 Exit status 1 if a check fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -16,8 +16,6 @@ The seed decides the actions, and the machine their timing. Exit status 1 at the
 and the history of that round are then kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -13,8 +13,6 @@ Everything runs in a network namespace of its own, which has only loopback.
     python -m tests.soak.kubernetes --api-server build/kubernetes/bin/kube-apiserver
 """
 
-from __future__ import annotations
-
 import argparse
 import secrets
 import subprocess

@@ -19,8 +19,6 @@ The seed decides the actions, and the machine their timing. Exit status 1 at the
 and the history of that round are then kept. Needs root or unprivileged user namespaces.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -22,8 +22,6 @@ and the history of that part are then kept. Needs nft (nftables), and root or un
 namespaces.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

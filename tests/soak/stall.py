@@ -14,8 +14,6 @@ p99 rises by more than the limit, or if the leader changes.
     python -m tests.soak.stall --keys 20000 --seconds 2
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gc

@@ -11,8 +11,6 @@ The warm-up needs about 10,000 transactions. Until then a member's caches fill, 
 newest log entries, so a much shorter run fails with growing memory.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """The checks of watches, leases and locks find each error that they look for."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.checking.changes import Change

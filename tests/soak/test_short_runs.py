@@ -1,7 +1,5 @@
 """Short versions of the store's long runs: they work, and they detect the errors that they look for."""
 
-from __future__ import annotations
-
 import argparse
 import time
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Short versions of the coordinator's long runs."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The judge of long runs finds each broken promise about leases and locks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

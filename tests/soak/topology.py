@@ -3,8 +3,6 @@
 Only with three voters may a follower commit before the leader, and equal delays hide the bugs of that.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

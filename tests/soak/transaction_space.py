@@ -8,8 +8,6 @@ payloads random hex digits, which compress to about half.
     python -m tests.soak.transaction_space --model workflow --payload-bytes 1000
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

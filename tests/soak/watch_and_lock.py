@@ -22,8 +22,6 @@ The seed decides the actions, and the machine their timing. Exit status 1 at the
 then kept.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

@@ -4,8 +4,6 @@ All of them run in one process, so their times come from one monotonic clock. te
 compares their notes with what happened.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence

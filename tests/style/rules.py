@@ -4,8 +4,6 @@ What ruff, mypy and import-linter can say is said in pyproject.toml; here is the
 that feeds it a bad file (test_rules.py), since a rule that cannot fail protects nothing.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import re
@@ -294,6 +292,18 @@ def introspection_in_one_folder(source: Source) -> Iterator[str]:
     if source.is_python and source.path.startswith(_WORKFLOWS) and not is_exempt:
         for line, name in python_internals(source):
             yield f"{source.path}:{line}: uses {name}, which belongs in introspection/"
+
+
+def annotations_are_not_strings(source: Source) -> Iterator[str]:
+    """Python evaluates annotations on demand. Only names under TYPE_CHECKING need them to be strings.
+
+    Users still write the import, so the tests of the library and of earlier releases may have it.
+    """
+    is_exempt = source.path.startswith(("tests/library/", "tests/compatibility/"))
+    if source.is_python and not is_exempt and "\nif TYPE_CHECKING" not in source.text:
+        for line, module, _ in _imports(source):
+            if module == "__future__":
+                yield f"{source.path}:{line}: needs no import from __future__"
 
 
 def no_print_in_libraries(source: Source) -> Iterator[str]:

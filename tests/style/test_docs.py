@@ -1,7 +1,5 @@
 """The documents agree with the tree: every link, every page that a comment cites and every path exists."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from functools import cache

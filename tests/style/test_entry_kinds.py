@@ -1,7 +1,5 @@
 """mypy rejects a misspelt kind of journal entry after `==` and `case`, but not in a tuple after `in`."""
 
-from __future__ import annotations
-
 import ast
 from typing import get_args
 

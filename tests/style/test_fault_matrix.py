@@ -1,7 +1,5 @@
 """tests/lab/README.md explains every row that the lab runs."""
 
-from __future__ import annotations
-
 import re
 
 from tests.lab.network_rows import NETWORK_ROWS

@@ -1,7 +1,5 @@
 """Each bug in tests/raft/known-bugs.md has a test that cites its number, unless it cannot occur."""
 
-from __future__ import annotations
-
 import re
 
 from tests.support import ROOT

@@ -1,7 +1,5 @@
 """The README on the page of a package: its links must work there."""
 
-from __future__ import annotations
-
 import runpy
 
 import pytest

@@ -1,7 +1,5 @@
 """Each house rule is fed a file that breaks it, and one that does not."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest
@@ -23,6 +21,7 @@ BAD: list[tuple[Rule, str, str]] = [
         "raft/a.py",
         "class A:\n    async def long(self):\n" + LONG_BODY.replace("    ", " " * 8),
     ),
+    (rules.annotations_are_not_strings, "raft/a.py", "from __future__ import annotations\n"),
     (rules.introspection_in_one_folder, f"{ENGINE}/run.py", "import gc\n"),
     (rules.introspection_in_one_folder, f"{ENGINE}/run.py", "asyncio.tasks._leave_task(loop, task)\n"),
     (rules.introspection_in_one_folder, f"{ENGINE}/run.py", "from asyncio import base_events\n"),

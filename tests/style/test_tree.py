@@ -1,7 +1,5 @@
 """The house rules, held against every file of the project."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 
@@ -29,6 +27,7 @@ RULES = [
     rules.tests_share_through_support,
     rules.no_code_from_data,
     rules.introspection_in_one_folder,
+    rules.annotations_are_not_strings,
     rules.no_print_in_libraries,
     rules.one_tls_context_for_clients,
     rules.messages_name_what_is_installed,

@@ -1,7 +1,5 @@
 """Which suites a change affects. As a program, it prints those of the uncommitted and unpushed changes."""
 
-from __future__ import annotations
-
 import hashlib
 import subprocess
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """A pytest plugin that selects the tests of suites, records outcomes, and leaves out what has passed."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """What the runs of a suite leave on disk, so that the next one can resume."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Literal, NamedTuple

@@ -1,7 +1,5 @@
 """Runs suites, goes on after a failure, and ends with a table of their results."""
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import os

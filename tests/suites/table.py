@@ -1,7 +1,5 @@
 """The suites of slow tests. CONTRIBUTING.md lists them, and says how long one should take."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final, NamedTuple
 

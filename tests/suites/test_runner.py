@@ -1,7 +1,5 @@
 """Runs that fail or are interrupted resume rightly. The suites are two small files, which pytest runs."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

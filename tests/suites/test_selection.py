@@ -1,7 +1,5 @@
 """Which tests `./tests/run` selects with each of its options."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Compares the JSON of a benchmark with the fields that bench/README.md documents."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,8 +1,6 @@
 """A headless Chromium that tests control with its DevTools protocol. It resolves no names, so it reaches
 only loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Builds a release with its compiled modules, as users have it, and caches the build."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import sys

@@ -1,7 +1,5 @@
 """Resolves requirements offline, from the metadata of the distributions in the development environment."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from importlib import metadata
 

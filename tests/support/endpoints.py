@@ -1,7 +1,5 @@
 """Addresses that fail in typical ways: they refuse connections, are silent, or use another protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

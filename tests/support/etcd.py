@@ -3,8 +3,6 @@
 It is 3.5.1, unless QUORUMLOG_TEST_ETCD names another, as in tests/interop/test_etcd_releases.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

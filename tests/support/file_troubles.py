@@ -1,7 +1,5 @@
 """What can happen to one file or folder of a stopped member, and how an operator puts it back."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import shutil

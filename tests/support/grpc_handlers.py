@@ -1,7 +1,5 @@
 """Serves gRPC methods without generated code."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import ngrpc

@@ -1,7 +1,5 @@
 """Histories for the tests of the checkers, some written by hand and some from a correct store."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 

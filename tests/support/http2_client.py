@@ -1,7 +1,5 @@
 """A client for tests that need control over each HTTP/2 stream."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Raw requests, and a connection to an HttpServer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -4,8 +4,6 @@ A search tries that seed first and then all others, so a stale entry only costs 
 in pytest's cache directory. After a run, `python -m tests.support.last_hits` copies them to last_hits.json.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

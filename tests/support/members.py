@@ -1,7 +1,5 @@
 """Members that run in the process of the test."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 from collections.abc import AsyncIterator

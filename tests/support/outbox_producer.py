@@ -1,7 +1,5 @@
 """A service with an outbox."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from bisect import bisect_left

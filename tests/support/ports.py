@@ -1,8 +1,6 @@
 """Ports for the servers that tests start, each given out once. They come from blocks that this process has
 claimed."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The table of releases, and the code of the previous one from the history of the project."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Replaces the system's resolver for one name."""
 
-from __future__ import annotations
-
 import socket
 import threading
 

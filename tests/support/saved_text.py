@@ -1,7 +1,5 @@
 """The same text file as different editors save it."""
 
-from __future__ import annotations
-
 import codecs
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Writes a scenario that needs a runner of its own as a plain asynchronous test."""
 
-from __future__ import annotations
-
 import inspect
 from functools import partial, wraps
 

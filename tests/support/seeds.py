@@ -4,8 +4,6 @@ Any change to the protocol or the simulator changes what each seed does. So a te
 which its situation occurs: it tries one after the other.
 """
 
-from __future__ import annotations
-
 import tomllib
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping

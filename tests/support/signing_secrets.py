@@ -1,7 +1,5 @@
 """Secrets with which calls are signed."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 
 SECRET, OTHER = (f"whsec_{b64encode(bytes(range(first, first + 32))).decode()}" for first in (0, 32))

@@ -1,7 +1,5 @@
 """A pipe whose reader has stalled, like that of a log collector."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """The tests' server for the coordinator's API leaves no socket open."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """No two servers of tests are given one port, by whichever process, and no client's socket sits there."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Certificates and revocation lists, as fixtures."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

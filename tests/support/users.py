@@ -1,7 +1,5 @@
 """Users for tests of authentication, set up with etcdctl on etcd or on quorumlog."""
 
-from __future__ import annotations
-
 import subprocess
 from typing import Final
 

@@ -7,8 +7,6 @@ wheels are installed outside the checkout without a compiler, and tested there. 
 directory only if every step has passed. Nothing is published, and no tag is created.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import shutil

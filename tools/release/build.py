@@ -1,7 +1,5 @@
 """Builds sdists from a copy of the checkout, and wheels from those sdists, which proves them complete."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

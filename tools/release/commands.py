@@ -1,7 +1,5 @@
 """Runs other programs, and reports their failure."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """Checks what the server's wheel contains."""
 
-from __future__ import annotations
-
 import re
 import zipfile
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Installs the wheels as a user without a compiler would, and runs the project's tests on them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterable, Sequence

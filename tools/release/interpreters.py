@@ -1,7 +1,5 @@
 """Finds the interpreters for which wheels are built."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

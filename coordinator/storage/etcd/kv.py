@@ -9,8 +9,6 @@ txn is limited to the width that its enclosing txns have not used. A write with 
 therefore still be applied atomically by nesting its operations one level deeper.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sqlite3

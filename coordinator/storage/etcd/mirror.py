@@ -1,7 +1,5 @@
 """A copy of the coordinator's keys in etcd, and the feed of their changes."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import logging

@@ -1,7 +1,5 @@
 """Serves one client port: gRPC, the JSON gateway, and the health and metrics endpoints."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

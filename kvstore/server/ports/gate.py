@@ -1,7 +1,5 @@
 """Counts the gRPC and JSON calls on a client port, and drains them when the member stops."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -4,8 +4,6 @@ A request is converted to protobuf and then takes the same path as a gRPC reques
 client disconnects, so a lock wait or a watch lasts as long as the connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence

@@ -6,8 +6,6 @@ level. It also decodes any text as base64, and when it ignores unknown fields, i
 comparison operator.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from binascii import a2b_base64, b2a_base64

@@ -1,7 +1,5 @@
 """Configures ngrpc's HTTP server for the JSON gateway, health probes and metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

@@ -15,8 +15,6 @@ revocation affects them once this member applies it, which even the leader may d
 ADR 0035 has the safety argument, and the one case in which a member is unaware that checks are required.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial

@@ -4,8 +4,6 @@ them.
 Every served method must have a rule here, or the server does not start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 

@@ -4,8 +4,6 @@ Unrecognized options are rejected before the write is made. MongoDB once silentl
 concern as a weaker one (Jepsen 4.2.6).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple

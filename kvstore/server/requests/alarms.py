@@ -16,8 +16,6 @@ Writes are rejected before they are proposed (ADR 0023), so writes already in fl
 Internal writes continue: leases are renewed and expire, and running transactions finish.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, Protocol
 

@@ -1,7 +1,5 @@
 """The interface between a server and the services: incoming calls and method descriptors."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 

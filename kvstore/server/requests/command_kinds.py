@@ -12,8 +12,6 @@ which is in every member's log, therefore lists the kinds above `FIRST_KINDS_MAX
 A member that is added or downgraded just as a kind is allowed may stop, but its state never diverges.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final, Protocol

@@ -4,8 +4,6 @@ A handler first admits its request through `ApiContext`. It then either proposes
 waits at the read barrier and reads the store.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping

@@ -20,8 +20,6 @@ Ordinary requests fit until a member reports a shortage. A very large request ca
 smaller ones are still admitted. Such a rejection is recorded and reported like a shortage.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Dispatches requests: parses each, calls its handler, and converts any exception into an ApiError."""
 
-from __future__ import annotations
-
 import logging
 import traceback
 from collections.abc import AsyncGenerator, AsyncIterator

@@ -9,8 +9,6 @@ optimistically, or else wait at the read barrier too (access.py). Other writes t
 batched there.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final, cast

@@ -5,8 +5,6 @@ timeout. A burst of large values hits either limit long before the clients' dead
 therefore queued, and retried if the log rejects them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final

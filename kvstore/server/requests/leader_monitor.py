@@ -7,8 +7,6 @@ This applies to long-lived streams: watches, lease renewals and election observe
 once it has started.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing

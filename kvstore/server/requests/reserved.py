@@ -10,8 +10,6 @@ All operations of a txn are checked, whichever branch would run. The checks run 
 so members apply the same changes regardless of their release (ADR 0030).
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Builds the responses to writes and gets, for both the fast path (fast_path.py) and the general path."""
 
-from __future__ import annotations
-
 from typing import Final, cast
 
 from kvstore.commands import CommandKind

@@ -3,8 +3,6 @@
 kv.py serves the writes themselves, and kvstore.mvcc.sessions deduplicates them.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Final
 

@@ -4,8 +4,6 @@ For example, Kubernetes requests watch progress only from 3.5.13 on, and kubeadm
 A client may query one member and then use another, so each member reports the lowest published version.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -11,8 +11,6 @@ The fast path and the general path both call `validate` and `propose`, so their 
 from different users share batches too, since permissions are checked beforehand.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from math import floor, log

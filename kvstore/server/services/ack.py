@@ -6,8 +6,6 @@ request. Only the leader decides whether a policy is satisfiable. If it is not, 
 members and labels.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import fields

@@ -6,8 +6,6 @@ operator dismisses it, which a member also publishes. Published records outlive 
 backed up. A backup stores only the policy's text, so that a restore can tell whether an operator must act.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Final
 

@@ -5,8 +5,6 @@ behalf. Every response passes a read barrier, so a partitioned member cannot be 
 A *base* is a full snapshot of the state, onto which the archived log is later replayed.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, closing

@@ -1,7 +1,5 @@
 """etcdserverpb.Auth: login, and user and role management. The rules are in kvstore.auth."""
 
-from __future__ import annotations
-
 import logging
 import secrets
 from collections.abc import Awaitable, Callable

@@ -5,8 +5,6 @@ check. When a member is busy, calls of etcd's method are queued, since etcd clie
 quorumlog's method are rejected, and the client tries the other members until its timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable

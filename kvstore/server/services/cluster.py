@@ -4,8 +4,6 @@ The member that receives a request proposes the change, and the leader rejects i
 leader treats URLs as opaque bytes, so they are validated here first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

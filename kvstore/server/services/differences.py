@@ -3,8 +3,6 @@
 kvstore.tasks.state_comparison makes the members publish the hashes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple

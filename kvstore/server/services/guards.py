@@ -8,8 +8,6 @@ more credentials than other requests do, always within the user's current permis
 renew any lease. A token issued for an old password can renew the leases that its stream has renewed before.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

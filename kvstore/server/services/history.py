@@ -1,7 +1,5 @@
 """quorumlogpb.History: history queries that etcd's API does not offer. Responses reveal no keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

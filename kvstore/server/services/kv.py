@@ -5,8 +5,6 @@ The two differ only in how they check a request and wait: both propose small wri
 and respond through responses.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable

@@ -3,8 +3,6 @@
 Any member can serve any call. The rules are in kvstore.mvcc.leases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -3,8 +3,6 @@
 Both services are built on the wait queue in lock_queue.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from typing import Final
 

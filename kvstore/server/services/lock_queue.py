@@ -22,8 +22,6 @@ Under an ack policy (semi-sync), a candidate wins only after the deletion of the
 policy. Otherwise, a failover to a second site could restore the previous holder.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

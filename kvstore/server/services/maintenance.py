@@ -1,7 +1,5 @@
 """etcdserverpb.Maintenance: Status, Alarm, Hash, HashKV, Defragment, MoveLeader."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterator, Mapping

@@ -5,8 +5,6 @@ Enabling either therefore takes effect on a member only once that member applies
 a follower may apply its own write before any other member knows that the write is committed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

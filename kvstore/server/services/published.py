@@ -1,7 +1,5 @@
 """Updates the record in which this member publishes its attributes (kvstore.tasks.publication)."""
 
-from __future__ import annotations
-
 import logging
 
 from kvstore.commands import CommandKind

@@ -1,7 +1,5 @@
 """etcdserverpb.Watch: a client multiplexes its watches over one stream."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Callable

@@ -15,8 +15,6 @@ tree whose values are the buckets. Positions are relative to their own element. 
 order of the machine that wrote the file; only little endian is supported. No other page has a checksum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from struct import Struct

@@ -11,8 +11,6 @@ etcd needs only the events, leases, users and roles: it derives the rest when it
   next compaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 from typing import BinaryIO, Final, NamedTuple

@@ -9,8 +9,6 @@ compact revision. The sweep could handle neither case, since it expects the pred
 it visits (kvstore.mvcc.compaction). The output therefore matches a finished sweep.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Iterator
 from itertools import chain, pairwise

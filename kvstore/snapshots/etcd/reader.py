@@ -7,8 +7,6 @@ Keys, history, leases, users and roles are converted. Each lease starts with its
 after an election. Members and alarms are left out, as they are from quorumlog backups.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import islice

@@ -22,8 +22,6 @@ conversion would drop that data.
 The current revision is not stored. It is max(1, the last change's revision, the compact revision).
 """
 
-from __future__ import annotations
-
 import hashlib
 from struct import Struct
 from typing import BinaryIO, Final

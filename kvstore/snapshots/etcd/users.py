@@ -4,8 +4,6 @@ etcd accepts some entries that the auth record must not hold. Entries that grant
 unsupported entries are rejected, so a conversion never grants additional access.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator
 
 import bcrypt

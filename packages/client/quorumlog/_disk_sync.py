@@ -7,8 +7,6 @@ also flushes the drive's cache. LevelDB uses it there, too.
 `raft` exports both functions. They are defined here so that a command can use them without importing it.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

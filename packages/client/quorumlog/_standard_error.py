@@ -9,8 +9,6 @@ Only commands that own their process use this: a member, a coordinator, a relay 
 program, the library leaves standard error and logging alone.
 """
 
-from __future__ import annotations
-
 import atexit
 import io
 import logging

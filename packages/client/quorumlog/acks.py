@@ -1,7 +1,5 @@
 """The status of the cluster's ack policy, which can require more copies than a majority."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

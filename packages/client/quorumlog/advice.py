@@ -1,7 +1,5 @@
 """Warnings about ambiguous user code, logged once per source location."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Hashable
 from typing import Final

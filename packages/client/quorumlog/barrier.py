@@ -56,8 +56,6 @@ first. Committing the rewrite fails on a demoted server, and otherwise waits for
 replicated in order, the standby then has the original commit too.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Awaitable, Mapping

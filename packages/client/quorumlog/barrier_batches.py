@@ -3,8 +3,6 @@
 This module is internal. The outbox consumer uses it, and also stores its partition state in the table.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Collection, Iterable

@@ -4,8 +4,6 @@ A task may be cancelled during the request that ends an `async with` block, such
 Under anyio (and thus FastAPI), every subsequent `await` in the cancelled scope is cancelled as well.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable

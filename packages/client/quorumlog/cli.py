@@ -1,7 +1,5 @@
 """The CLI entry point, which offers only the library's commands unless the server is installed."""
 
-from __future__ import annotations
-
 import io
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Lets code in another thread see all of the context that it was given."""
 
-from __future__ import annotations
-
 import sys
 from contextvars import copy_context
 

@@ -18,8 +18,6 @@ a transaction gets a `TransactionError`:
 Before you do the work again under a new id, check that the error's `may_be_committed` is false.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -3,8 +3,6 @@
 Programs with and without an event loop both use grpcio's blocking channels, and wait for a call's future.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Mapping
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """A small HTTP/1.1 client with keep-alive connections. It works with or without an event loop."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from collections.abc import Awaitable, Callable, Mapping

@@ -3,8 +3,6 @@
 `Coordinator` is for asyncio, and `SyncCoordinator` for all other programs.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

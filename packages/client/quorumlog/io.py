@@ -4,8 +4,6 @@ The rest of the library is written once, as coroutines. With `BlockingIo` every 
 coroutines never suspend, and `run` can drive them without an event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

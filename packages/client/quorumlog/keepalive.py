@@ -4,8 +4,6 @@ NAT gateways and firewalls forget idle connections, some after a minute, and the
 Probes prevent that, and close connections whose peer is gone. The defaults match Go's.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from typing import Final

@@ -6,8 +6,6 @@ real thread does not help, since the service's pooled connections belong to geve
 threads. Instead, the loop stays a greenlet and is marked as running only while that greenlet runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Iterator

@@ -7,8 +7,6 @@ name server is slow or down, the last result is served stale.
 There are no locks, since a fork could leave one held. A race between threads costs an extra lookup.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import time

@@ -9,8 +9,6 @@ that fail for their own data from holding up others:
 * The probe is the call that has failed least often, and the newest of those.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Hashable
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """Reads the outcomes of a participant's calls from the barrier's table, for audits and reconciliation."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable
 from typing import Any, Final, NamedTuple, overload

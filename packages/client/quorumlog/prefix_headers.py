@@ -1,7 +1,5 @@
 """HTTP headers, such as `Authorization`, that a relay or a worker sends only to some URLs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Imports a user's code for a CLI command, setting up Django or Flask as their own commands would."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -38,8 +38,6 @@ A reservation is stored under the key as spelled in its request. To find all of 
 operations therefore ask the database which of the stored spellings refer to that row.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import re

@@ -6,8 +6,6 @@
 The decorators in `quorumlog.frameworks` are thin adapters around these functions.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import logging

@@ -1,7 +1,5 @@
 """A limit on how often the same thing is logged."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Hashable
 from typing import Final

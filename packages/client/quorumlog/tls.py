@@ -1,7 +1,5 @@
 """TLS for clients: the context that all layers use, certificate files, and handshake diagnostics."""
 
-from __future__ import annotations
-
 import os
 import re
 import ssl

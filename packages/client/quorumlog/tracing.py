@@ -7,8 +7,6 @@ OpenTelemetry is used only once the service has imported it, since no span or SD
 Without it, a resumed context is still propagated.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections.abc import Iterator, Mapping

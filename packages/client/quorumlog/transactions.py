@@ -3,8 +3,6 @@
 Each object is one transaction and gets its id on creation, so resending it is idempotent.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 import sys

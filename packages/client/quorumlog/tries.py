@@ -4,8 +4,6 @@ A participant votes yes by reserving a resource (TCC) or preparing its database 
 coordinator runs the second phase.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from itertools import count

@@ -33,8 +33,6 @@ Each branch is registered before it starts, so the coordinator knows about and r
 database may have prepared.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, suppress

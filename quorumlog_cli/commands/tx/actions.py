@@ -3,8 +3,6 @@
 The command therefore requests a dry run for each workflow before it lists them and asks for confirmation.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator, Sequence
 from contextlib import closing

@@ -3,8 +3,6 @@
 The test makes the same calls with the same values. Transactions that it cannot reproduce are rejected.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ A transaction is stored before any of its barrier rows is written, so asking the
 never mistakes a new one for a lost one. Only one page of ids is in memory at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import re

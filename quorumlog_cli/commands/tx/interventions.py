@@ -5,8 +5,6 @@ names the stage in which its transaction was listed, so the coordinator refuses 
 or moved on.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections import Counter, defaultdict
 from collections.abc import Callable, Generator, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The options of `quorumlog tx`, their value parsers, and the help text for workflow actions."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from contextlib import suppress

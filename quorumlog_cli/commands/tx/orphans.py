@@ -1,7 +1,5 @@
 """Finds orphaned XA branches: prepared in a database, and never to be finished by the coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from typing import Any, Final

@@ -3,8 +3,6 @@
 Transactions that finish after the count starts are never removed.
 """
 
-from __future__ import annotations
-
 import argparse
 from dataclasses import dataclass, field
 from typing import Final

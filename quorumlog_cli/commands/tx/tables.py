@@ -1,7 +1,5 @@
 """Formats causes, workflow workers, functions and schedules as tables."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime

@@ -1,7 +1,5 @@
 """tx top: shows the state of a coordinator on one screen, and keeps it up to date."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterator

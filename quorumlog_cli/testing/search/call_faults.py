@@ -4,8 +4,6 @@ The caller gets the error that a gateway would send, and decides what happens ne
 call or rolls back a transaction (ADR 0052).
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from functools import partial

@@ -1,7 +1,5 @@
 """Defines the kinds of faults, and generates the cases: one per kind and request of the fault-free run."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -8,8 +8,6 @@ Watch events and calls to participants arrive at unpredictable times, so they ar
 or transaction began inside the block. Hiding them by arrival time would make the search nondeterministic.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final, NamedTuple
 from weakref import WeakSet

@@ -1,7 +1,5 @@
 """The base class of faults that last for some time."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 
 from quorumlog_cli.testing.exchanges import Exchange

@@ -1,7 +1,5 @@
 """The interceptor that monitors the traffic of one run and injects its fault, on the cluster's loop."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Coroutine, Sequence

@@ -13,8 +13,6 @@ The "expired lease" fault holds a renewal instead, until that one lease has expi
 lease for up to a second beyond its TTL, which could mask a bug, so the fault revokes it when the TTL elapses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """The "partition" and "isolated leader" faults, which cut links between nodes. Clients reach all nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import abstractmethod
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 pytest has no public interface for that. Like pytest-rerunfailures, this uses its `runtestprotocol`.
 """
 
-from __future__ import annotations
-
 import os
 import queue
 import shlex

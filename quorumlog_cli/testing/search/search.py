@@ -1,7 +1,5 @@
 """Orders a test's runs, enforces the budget, and builds the summary, independently of pytest."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence

@@ -10,8 +10,6 @@ A client has given up when its call is cancelled, has passed its deadline, or ha
 An application thus sees every outcome of a timeout: applied, not applied, and applied after its retry.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

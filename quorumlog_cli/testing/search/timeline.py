@@ -3,8 +3,6 @@
 It shows keys and revisions, but no values.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Iterator, Mapping, Sequence

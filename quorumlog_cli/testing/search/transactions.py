@@ -1,7 +1,5 @@
 """Extracts the services and steps of a run's transactions from the requests to the coordinator."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """How quorumlog handles each flag of etcd 3.5 to 3.7. A flag that restricts access is never ignored."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

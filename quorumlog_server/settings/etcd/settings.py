@@ -5,8 +5,6 @@ or the ETCD_* variables. As in etcd, the file disables the variables. See quorum
 members that ignore them.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

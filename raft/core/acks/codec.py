@@ -9,8 +9,6 @@ Numbers are little-endian, and strings are ASCII. Each value has exactly one enc
 raises ValueError: the bytes come from disk or a peer, and stay in the log forever.
 """
 
-from __future__ import annotations
-
 import struct
 from itertools import pairwise
 from typing import Final

@@ -5,8 +5,6 @@ peers cannot meet the policy, or when it may transfer leadership for priority or
 is down, no voter reaches it, so the leader stays.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set
 
 from raft.core.acks.policy import AckView, satisfies_policy

@@ -4,8 +4,6 @@ ADR 0015 gives the reasons. MySQL's semi-synchronous replication has most of the
 Unlike MySQL, a policy never falls back silently.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 from typing import Final, NamedTuple

@@ -13,8 +13,6 @@ and the caller can check the member list. The outcome is also unknown if a snaps
 change's index.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A removal is an ordinary membership change, so a majority of the old voters must
 persisted: after a crash or an election, the leader decides again.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Set

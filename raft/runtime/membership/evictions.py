@@ -7,8 +7,6 @@ an ordinary id. Markers are persisted, so their format must never change:
     24 bits   a hash of its incarnation (data directory id), so that the evicted node can identify its cluster
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

@@ -14,8 +14,6 @@ starts late could bootstrap the cluster again while the third holds acknowledged
 known peer whose data directory has changed, and the rejected peer exits (raft/transport/handshake.py).
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

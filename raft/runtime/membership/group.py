@@ -5,8 +5,6 @@ The leader also initiates one change itself: it records each member's incarnatio
 directory) in the configuration.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -36,8 +36,6 @@ responding and the ack policy remains satisfiable. If all voters respond, it rem
 provisional voter replaces or, if there is none, the provisional voter itself.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress

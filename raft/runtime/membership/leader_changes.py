@@ -1,7 +1,5 @@
 """Notifications of leader changes, and the history of a member's recent roles."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ An operator may have updated the member's peer URLs to point to the copy. A reje
 so its own log may lack that update, and it has to ask its peers for the member list.
 """
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 

@@ -5,8 +5,6 @@ the data directory's incarnation. A member that returns under its old id with a 
 rejected even by members that never connected to it (known bug 47).
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Iterable, Mapping

@@ -14,8 +14,6 @@ The leader returns the new id (a `Place`) only once the replacement is committed
 without the old member. From then on the cluster no longer needs the old directory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from raft.core.types import NodeId

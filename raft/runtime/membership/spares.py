@@ -11,8 +11,6 @@ original labels, so that a machine which has them can later replace it.
 The provisional and stand-in status is stored in the member's details, so it survives a leader change.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from dataclasses import replace

@@ -4,8 +4,6 @@ A zone is the set of members that share a value of the `zone` label, or of a lab
 Other labels are not interpreted.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Set
 from typing import Final, NamedTuple

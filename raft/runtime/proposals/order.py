@@ -9,8 +9,6 @@ A leader appends in arrival order, so only a retry can reorder proposals. Theref
   If the transfer fails, that leader could otherwise reject the retry but accept later proposals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import takewhile
 from typing import Final

@@ -13,8 +13,6 @@ holds a batch until all members of the last round have proposed again, up to the
     crashes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from math import inf

@@ -14,8 +14,6 @@ A forwarded batch may be lost silently, and then leaves the window only when a l
 ensure that a later batch exists, a stuck window occasionally admits a single proposal as a probe.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final

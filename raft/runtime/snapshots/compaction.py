@@ -9,8 +9,6 @@ leader, so it keeps everything while any member is disconnected. A sole voter al
 only its log can rebuild a corrupt state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

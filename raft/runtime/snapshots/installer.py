@@ -22,8 +22,6 @@ Skipped entries are never applied locally, so a proposal that may be among them 
 (Proposals.skipped). Linearizable reads proceed as if the entries had been applied.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -5,8 +5,6 @@ snapshot, and only members get replies. The first frame is `OPENING`, after whic
 Queries are pipelined, so more of them add no round trips.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress

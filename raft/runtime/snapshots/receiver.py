@@ -18,8 +18,6 @@ sink checks their content. A snapshot that fails a check is discarded entirely, 
 A crash leaves the partial snapshot behind. The state machine removes it at the next restore.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

@@ -21,8 +21,6 @@ If this node crashes, the receiver keeps the partial snapshot for a while and th
 next snapshot has another id.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -5,8 +5,6 @@ committed state is the same everywhere. The leader cannot detect the loss, becau
 complete. The member therefore requests a snapshot, alternating between the leader and each peer in turn.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Simulated clients. Each has one call in flight, picks its own node, and trusts the responses."""
 
-from __future__ import annotations
-
 from raft.core.types import NodeId
 from raft.testing.checkers.linearizability import Operation
 from raft.testing.nodes.state_machine import Write, WriteKind, WriteResult, encode_write

@@ -1,7 +1,5 @@
 """An operator's calls to raft.Node, and the validation of their results."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

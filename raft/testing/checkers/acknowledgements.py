@@ -5,8 +5,6 @@ acknowledgements are missing. Each result is checked against all members' disks 
 committed since the write. Entries that were appended but not synced do not count.
 """
 
-from __future__ import annotations
-
 from itertools import product
 
 from raft.core.acks.policy import AckView, policy_index

@@ -20,8 +20,6 @@ Quorums. The MEMBERSHIP entries of every log are parsed independently (configura
 initial configuration. This determines the required quorum for each vote and each commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ Only the encoding of MEMBERSHIP entries is shared with the code under test. The 
 its quorum logic are not used.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 

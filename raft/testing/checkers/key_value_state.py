@@ -1,7 +1,5 @@
 """Checks the states of the simulator's own key-value machines against the committed log."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raft.core.types import Entry, NodeId

@@ -16,8 +16,6 @@ at any later time or never, but not twice. An operation reported as failed must 
 This is stricter than a per-key check, because positions refer to a single log across all keys.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable
 from dataclasses import dataclass, field

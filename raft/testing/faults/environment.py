@@ -5,8 +5,6 @@ These settings are chosen after the rest of the profile (profile.py), so they do
 these faults. Durations are in ticks of half a virtual second: a stall of 0.2 to 60 ticks takes 0.1 to 30 s.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from random import Random
 

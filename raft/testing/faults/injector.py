@@ -4,8 +4,6 @@ Most consensus bugs surface in the few steps after an election, a vote or a comm
 fault seldom hits. The simulation calls `at_critical_moment` and `at_vote` at those steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 

@@ -19,8 +19,6 @@ No fault persists if the membership may change: a change requested earlier could
 give the quorum to the broken nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from random import Random

@@ -10,8 +10,6 @@ A shape is a list of cut links, each one-way. A plan is a shape that changes ove
 does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import combinations, pairwise
 from random import Random

@@ -6,8 +6,6 @@ Disabling a part leaves the other random settings unchanged. The run still takes
 the nodes react to different events, so a smaller failing run can only be found by trial and error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any

@@ -7,8 +7,6 @@ seed therefore enables a random subset of the faults, and picks an intensity for
 Rates are given as the mean interval between two faults, in ticks; 0 disables the fault.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from random import Random
 

@@ -1,8 +1,6 @@
 """Simulated node settings: the library's defaults, with smaller limits and shorter timeouts that a short run
 can reach. Options not listed here are unchanged."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

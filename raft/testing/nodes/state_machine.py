@@ -4,8 +4,6 @@ Every write has a unique number, which is also the value that it puts. A value t
 and a read can be compared with the log without guessing.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Sequence
 from enum import IntEnum

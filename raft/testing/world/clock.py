@@ -1,7 +1,5 @@
 """Virtual time: a heap of future actions. Nothing waits, and no real clock is read."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import Any

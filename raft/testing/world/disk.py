@@ -1,7 +1,5 @@
 """A disk whose power can be cut between any two of its operations."""
 
-from __future__ import annotations
-
 from raft.storage.disk import Disk, File
 
 

@@ -14,8 +14,6 @@ Any error that reaches the loop's exception handler is raised from the current c
 run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,8 +1,6 @@
 """A network of one-way links between nodes. Each link may lose, delay, duplicate and reorder messages, and
 may have limited bandwidth."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from random import Random

@@ -1,7 +1,5 @@
 """`quorumlog bench` without a cluster: its arguments, its steps, its comparisons and its report."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """The histogram, beside a sorted list of everything that was recorded."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Sequence

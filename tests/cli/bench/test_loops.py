@@ -1,7 +1,5 @@
 """Closed and open loop on a virtual clock, against a server that stalls when it is told to."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 

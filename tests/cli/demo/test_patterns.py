@@ -1,7 +1,5 @@
 """What each pattern leaves behind after each fault, and how `demo patterns` shows it."""
 
-from __future__ import annotations
-
 import json
 import logging
 from pathlib import Path

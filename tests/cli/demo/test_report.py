@@ -1,7 +1,5 @@
 """The report of a demonstration, made of made-up recordings. The tests check its content, not its looks."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import xml.etree.ElementTree as ElementTree

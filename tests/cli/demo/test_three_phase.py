@@ -1,7 +1,5 @@
 """Two-phase and three-phase commit under every crash and cut of one node, and how `demo 3pc` shows it."""
 
-from __future__ import annotations
-
 import pytest
 
 from quorumlog_cli.demo.commit_protocols import (

@@ -5,8 +5,6 @@
 It needs Chromium. The recording runs at the speed of the real run.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import tempfile

@@ -1,7 +1,5 @@
 """`./cluster.sh ui` as a process, with a cluster of its own."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

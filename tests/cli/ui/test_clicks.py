@@ -1,7 +1,5 @@
 """The live view shows what each click has done, in a window of 1280 by 800, in a real browser."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cli.ui.running import open_view, reload, running_view, step, text_of

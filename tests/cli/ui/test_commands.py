@@ -1,7 +1,5 @@
 """A command of the live view can be copied, and says why if it fails."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The page has a Chinese word for each word that the server may send."""
 
-from __future__ import annotations
-
 import re
 
 from coordinator.transaction import Result

@@ -1,7 +1,5 @@
 """The live view in a real browser, with real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """What the live view says of values, verdicts and errors, in a real browser."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from functools import partial

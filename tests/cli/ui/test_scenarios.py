@@ -1,7 +1,5 @@
 """The guided scenarios in a real browser, with a user who reads slowly, clicks in between, or gives up."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

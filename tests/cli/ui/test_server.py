@@ -1,7 +1,5 @@
 """Whom the live view serves, and what it refuses."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

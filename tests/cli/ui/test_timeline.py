@@ -1,7 +1,5 @@
 """From the nodes' reports to frames and events."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from quorumlog_cli.ui.logs import NODE_ROWS_MAX, ROWS_MAX, SPANS_MAX

@@ -1,7 +1,5 @@
 """The live view's trace of a write."""
 
-from __future__ import annotations
-
 from itertools import chain, repeat
 
 from quorumlog_cli.ui import write_trace

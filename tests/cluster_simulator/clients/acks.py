@@ -1,7 +1,5 @@
 """Compares what a response says about the replicas of a write with the files on the disks, at that moment."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ A watch of all keys gives the order of all writes. The history is linearizable i
 at its revision, and no call gets an older revision than one that had returned before it began.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import aclosing, suppress

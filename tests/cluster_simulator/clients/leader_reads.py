@@ -1,7 +1,5 @@
 """A small read at the leader waits for a majority's answer to a heartbeat, and for no backlog of writes."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

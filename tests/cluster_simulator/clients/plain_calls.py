@@ -1,7 +1,5 @@
 """Calls to one member without the client library, and so without its retries and probes."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 
 import ngrpc

@@ -1,7 +1,5 @@
 """Judges the calls that a transaction has made, in their order, against the status that it has reached."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections import defaultdict

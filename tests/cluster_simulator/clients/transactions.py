@@ -3,8 +3,6 @@
 transaction_rules.py judges each transaction when its initiator is told that it has ended, and at the end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import suppress

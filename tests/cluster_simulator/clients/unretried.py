@@ -1,7 +1,5 @@
 """Clients that retry nothing, like etcd's. No member may refuse them unless a fault explains that."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import contextmanager
 from itertools import product

@@ -1,7 +1,5 @@
 """The clients of the long runs (tests/soak), tuned for runs of a minute. A fault must explain each error."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import aclosing, suppress

@@ -1,7 +1,5 @@
 """After a crash of the leader, one election is enough, and its first commit includes the waiting writes."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

@@ -1,7 +1,5 @@
 """Without an ack policy, a put and a get take one round trip at each of three voters."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Leases that expire together hold up no other lease, and take few round trips themselves."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

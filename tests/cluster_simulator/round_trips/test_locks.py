@@ -1,7 +1,5 @@
 """A free lock takes one round trip besides its lease, and a hand-over two, including the release."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """A client uses the member beside it whenever that serves, and connects to a far one without waste."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 

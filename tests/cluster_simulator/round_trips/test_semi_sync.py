@@ -1,7 +1,5 @@
 """An ack policy costs no round trip at a follower that meets it together with the leader."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The disk of a simulated machine: real files, with a simulated speed, free space and page cache."""
 
-from __future__ import annotations
-
 import os
 import random
 import time

@@ -1,7 +1,5 @@
 """One event loop on virtual time for all processes. A callback belongs to the process in its context."""
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import Context, ContextVar
 from heapq import heappop, heappush

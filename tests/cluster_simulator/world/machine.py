@@ -1,7 +1,5 @@
 """A machine that runs `quorumlog serve`, under a supervisor that restarts it."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import math

@@ -1,7 +1,5 @@
 """TCP between simulated machines. A connection loses and reorders nothing, but a cut stalls it."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import math

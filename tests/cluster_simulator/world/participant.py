@@ -7,8 +7,6 @@
 /check     answers the check-back of a message, with the real barrier
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """The simulated network, behind as much of `socket` and of asyncio's transports as the product uses."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import re

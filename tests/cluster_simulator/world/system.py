@@ -3,8 +3,6 @@
 Only simulated processes get the replacements. Other callers, such as pytest's threads, get the originals.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """Runs a script among simulated machines, and records what happens."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -7,8 +7,6 @@ lets that work end, and asserts that each effect has happened exactly once. A se
 lending.py embeds the Raft library, and takes the addresses of its members instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -3,8 +3,6 @@
 They use locks, patches, retries, messages, progress, children and races. One of them is blocking.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -3,8 +3,6 @@
 It has called a child, given up a request for a lock, stored integer keys, and passed a point of no return.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import suppress

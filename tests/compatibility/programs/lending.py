@@ -7,8 +7,6 @@ and the late ones only in the logs. The phase `finish` runs a program whose bug 
 made fail must not take effect in the replay. Both phases print what the members have.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """A service for release 0.3.0: workflows, a queue, a schedule, a barrier, an outbox and a reservation."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import subprocess

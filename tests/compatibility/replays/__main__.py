@@ -4,8 +4,6 @@ The exit status is 1 if a program fails with the checkout, or if CHANGELOG.md do
 difference. design/releasing.md has the rules.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil

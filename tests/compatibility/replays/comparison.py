@@ -4,8 +4,6 @@ A changelog entry explains a difference if it contains `<!-- differs: PROGRAM HA
 the lines that differ, so the entry cannot excuse another change of the same program.
 """
 
-from __future__ import annotations
-
 import difflib
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """Runs the workflows of programs.py through all scenarios, and collects their effects."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

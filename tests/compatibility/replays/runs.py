@@ -1,7 +1,5 @@
 """Runs the programs with one version: its libraries, its commands, and one member that they share."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

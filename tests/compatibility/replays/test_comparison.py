@@ -1,7 +1,5 @@
 """The comparison of two versions passes only what works, and differs only as the changelog says."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Ordinary workflows have the same effects as with an earlier release, unless a reason is listed here."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from pathlib import Path

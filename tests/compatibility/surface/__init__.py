@@ -3,8 +3,6 @@
 previous.txt has those of the previous release. Recording a release replaces it.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.compatibility.surface import flags, manual, names, protobuf

@@ -1,7 +1,5 @@
 """Finds the facts that are no longer true."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator
 

@@ -6,8 +6,6 @@ quorumlog put --output VALUE      a flag with a value
 quorumlog put --output json       one of its choices
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Selects the facts about names and flags that the manual shows."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path

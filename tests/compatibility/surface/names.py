@@ -6,8 +6,6 @@ raft.Role.LEADER = 2                a constant, or a member of an enum
 raft.Busy is caught as RaftError    a base class of an exception
 """
 
-from __future__ import annotations
-
 import dis
 import enum
 import inspect

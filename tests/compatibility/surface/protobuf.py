@@ -1,7 +1,5 @@
 """Describes the gRPC API that clients use: methods, fields and the values of enums."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from importlib import import_module
 

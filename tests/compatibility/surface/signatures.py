@@ -1,7 +1,5 @@
 """Signatures as text, and whether a signature accepts the calls of an earlier one."""
 
-from __future__ import annotations
-
 import ast
 from inspect import Parameter, Signature
 

@@ -1,7 +1,5 @@
 """A cluster for tests of upgrades: each node and worker (`shop_worker.py`) is of this release or the last."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 import sys

@@ -3,8 +3,6 @@
 It starts workflows and sagas of these kinds until the file DATABASE.enough exists. Each effect is a row.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import sys

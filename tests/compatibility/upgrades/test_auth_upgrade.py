@@ -1,7 +1,5 @@
 """A rolling upgrade and downgrade of a cluster with authentication."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

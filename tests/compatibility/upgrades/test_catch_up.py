@@ -1,7 +1,5 @@
 """Members of the previous release and of this one catch up from each other during a compaction."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """A `Consumer` shares its table with the processes of the previous release."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Copies of a member beside a cluster of another release."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from contextlib import suppress

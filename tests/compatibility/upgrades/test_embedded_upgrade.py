@@ -1,7 +1,5 @@
 """A program with a JsonMachine, beside members of the previous release and on their directories."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """A worker under load meets a cluster that `force-new-cluster` has made from a member that lagged."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

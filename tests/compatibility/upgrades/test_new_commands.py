@@ -1,7 +1,5 @@
 """Members of this release beside those of a later one, which knows one more kind of command."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import grpc

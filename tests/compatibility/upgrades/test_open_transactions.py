@@ -3,8 +3,6 @@
 All calls are signed, and the participant (`till.py`) verifies them.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 from contextlib import AsyncExitStack, suppress

@@ -1,7 +1,5 @@
 """A rolling upgrade from the previous release and back, under puts, sagas and workflows."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections import Counter

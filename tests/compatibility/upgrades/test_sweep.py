@@ -1,7 +1,5 @@
 """The previous release and this one continue each other's sweeps, from a directory and from a snapshot."""
 
-from __future__ import annotations
-
 import json
 import sys
 from random import Random

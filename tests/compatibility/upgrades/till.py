@@ -4,8 +4,6 @@
 /book, but is "still running" until the file DATABASE.released exists. Each verified call is a row of `call`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import sys

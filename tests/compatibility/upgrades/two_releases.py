@@ -1,7 +1,5 @@
 """A cluster whose members each run either the previous release or this one."""
 
-from __future__ import annotations
-
 import sys
 
 from tests.support.cluster.cluster import LocalCluster, wait_until

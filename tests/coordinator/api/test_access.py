@@ -1,7 +1,5 @@
 """Who has access, and to what."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from dataclasses import replace
 

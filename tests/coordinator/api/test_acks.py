@@ -1,7 +1,5 @@
 """What responses say about the ack policy, and what the library makes of it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sqlite3

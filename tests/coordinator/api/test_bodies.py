@@ -1,7 +1,5 @@
 """Clients' requests become transactions. An error names the wrong field."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tokens that are bound to a service, and the audit log. See also `test_every_route.py`."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Without tokens, the API is no more open than the store."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """What a node shows of its cluster, and of its transactions while it has no majority."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

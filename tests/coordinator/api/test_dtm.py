@@ -1,7 +1,5 @@
 """DTM's API for initiators. Its clients must understand each answer."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The requests of DTM's admin pages."""
 
-from __future__ import annotations
-
 import json
 import time
 from base64 import b64decode, b64encode

@@ -1,7 +1,5 @@
 """DTM's gRPC service, called with plain grpcio, and the rules for transactions with gRPC methods."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

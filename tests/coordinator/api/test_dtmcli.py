@@ -4,8 +4,6 @@ The functions `run_*` take the addresses of the coordinator and the services, so
 clusters.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace

@@ -3,8 +3,6 @@
 A new route fails here until `requests` has an example of it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """What the coordinator says about a transaction in words, and the filters that use these words."""
 
-from __future__ import annotations
-
 import pytest
 
 from coordinator.storage.workflows import RunState

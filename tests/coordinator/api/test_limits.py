@@ -1,7 +1,5 @@
 """What a caller can create is limited, and room comes back. The tests lower the limits."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

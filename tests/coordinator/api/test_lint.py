@@ -1,7 +1,5 @@
 """Which probable mistakes a valid request has."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

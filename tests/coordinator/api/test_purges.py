@@ -1,7 +1,5 @@
 """A purge removes finished transactions by a filter, and keeps their ids."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

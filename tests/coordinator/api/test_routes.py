@@ -1,7 +1,5 @@
 """Paths and their handlers."""
 
-from __future__ import annotations
-
 import pytest
 
 from coordinator.api.messages import Request, Response

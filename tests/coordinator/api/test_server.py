@@ -1,7 +1,5 @@
 """What is special about HTTP on the coordinator's port."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """A misspelt field is named, and `tx lint` refuses what a submit does."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

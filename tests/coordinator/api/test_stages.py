@@ -1,7 +1,5 @@
 """An action with `if_stage` applies only to a transaction that is where the operator saw it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The lookup behind `quorumlog tx forgotten`."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The coordinator's own API."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import replace

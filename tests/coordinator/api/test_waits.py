@@ -1,7 +1,5 @@
 """How long a request with `wait_result` waits over HTTP, on virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Workflows of a real worker, which talks to a real coordinator over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Who is notified of transactions that need attention, and how often."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from itertools import pairwise

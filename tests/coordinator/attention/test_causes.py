@@ -1,7 +1,5 @@
 """The transactions that need attention are grouped by cause, and a search finds the members of a group."""
 
-from __future__ import annotations
-
 import asyncio
 from urllib.parse import quote
 

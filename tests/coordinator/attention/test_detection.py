@@ -1,7 +1,5 @@
 """Transactions that wait for a long-failing participant need attention, even if they have not failed."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Run many seeds. Print those that fail, with their errors."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

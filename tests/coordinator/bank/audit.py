@@ -1,7 +1,5 @@
 """The rules that must hold when all transactions are finished, whatever has failed before."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Three nodes on the replicated store. They call the banks, and can be frozen, also just before a write."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from random import Random

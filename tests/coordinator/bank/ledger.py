@@ -4,8 +4,6 @@ A request moves money on one or more accounts. Each move has its own barrier cal
 in different databases. So a request may be refused after half of its moves.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections import Counter

@@ -1,7 +1,5 @@
 """The connection to the banks, on virtual time. Requests and answers arrive late, twice or never."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from random import Random

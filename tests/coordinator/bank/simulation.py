@@ -1,8 +1,6 @@
 """Runs one seed: transactions and faults for a minute, then no faults until all is finished, then the
 audit. After that, a backup from the middle of the run is restored, and the orders are delivered again."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

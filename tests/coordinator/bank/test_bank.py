@@ -1,7 +1,5 @@
 """Banks, transactions and faults from a seed. There must be no error, and deliberate bugs must be found."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

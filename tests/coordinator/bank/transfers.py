@@ -1,7 +1,5 @@
 """Random transactions that move money between banks. The sum of all accounts stays the same."""
 
-from __future__ import annotations
-
 import json
 from random import Random
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The clocks of the nodes come together again after an outage, and never go back."""
 
-from __future__ import annotations
-
 import asyncio
 
 from coordinator.clocks.clock import EXTRAPOLATION_MS_MAX, LEAD_MS_MAX, Clock

@@ -1,7 +1,5 @@
 """A jump of a wall clock ends no wait early, and an outage prolongs none."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Timeouts, on a clock that the test controls."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

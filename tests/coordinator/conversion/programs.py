@@ -1,7 +1,5 @@
 """Workflows of many shapes. Steps are much shorter than timers, so a restart changes no race."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing, suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """A coordinator in memory, and a worker's view of it and of the service that the programs call."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

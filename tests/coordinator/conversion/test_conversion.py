@@ -1,7 +1,5 @@
 """A current worker resumes each recorded workflow from each point at which the old one could have died."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The limits in docs/reference/limits.md are those of the code."""
 
-from __future__ import annotations
-
 import re
 
 from coordinator import coordinator, payloads, runtime, schedules

@@ -3,8 +3,6 @@
 tests/coordinator/api/conftest.py compares the responses of all tests there with it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """The guide to the patterns: its example and commands are right, and both languages have the same rows."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

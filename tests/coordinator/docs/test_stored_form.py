@@ -1,8 +1,6 @@
 """design/coordinator.md lists all stored fields. This test fails after a change, as a reminder of
 older versions."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Participants are called only when the ack policy allows it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Before the coordinator retries a call whose outcome is unknown, it asks the check-back, if there is one."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

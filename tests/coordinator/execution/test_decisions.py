@@ -1,7 +1,5 @@
 """The write that stores the decision about a TCC transaction."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The executor leaves resources for others: participants, tasks of its member, and its successor."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

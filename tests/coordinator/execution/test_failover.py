@@ -4,8 +4,6 @@ Each scenario first runs without a fault, which counts the events: the beginning
 and each call. Then it runs once for each event, and the executor is killed at that event.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

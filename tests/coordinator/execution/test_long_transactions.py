@@ -1,7 +1,5 @@
 """The cost of a transaction is linear in its steps: in lines of Python that run, and in bytes written."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import Counter

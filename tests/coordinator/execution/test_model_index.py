@@ -1,7 +1,5 @@
 """The index of models is completed for transactions that were stored without an entry."""
 
-from __future__ import annotations
-
 import asyncio
 
 from coordinator.storage import encoding, keys, records

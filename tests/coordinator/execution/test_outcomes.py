@@ -1,7 +1,5 @@
 """The effects of a finished call on its transaction, and the rules for retries."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Old transactions are removed, and their ids forgotten, although no new ones arrive."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Finished transactions are removed as fast as new ones arrive, and at little cost. Their outcomes stay."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

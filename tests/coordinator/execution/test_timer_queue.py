@@ -1,7 +1,5 @@
 """The timer queue contains all unfinished transactions, and gives each one to one runner at a time."""
 
-from __future__ import annotations
-
 import pytest
 
 from coordinator.execution.timer_queue import TimerQueue

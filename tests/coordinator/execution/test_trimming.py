@@ -1,7 +1,5 @@
 """A full store that accepts only unconditional deletes is emptied, and no outcome is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import replace

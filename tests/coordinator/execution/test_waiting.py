@@ -1,7 +1,5 @@
 """Transactions that wait, for a participant or a time, hold up nobody and miss nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Write-ahead intents: while calls succeed, the next one is made without a write in between."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace

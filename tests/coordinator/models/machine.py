@@ -5,8 +5,6 @@ Simple lists record all events. A subclass checks the model with these lists alo
 were allowed and how the transaction had to end.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from hypothesis import strategies as st

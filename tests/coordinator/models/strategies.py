@@ -1,7 +1,5 @@
 """Random sagas."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from coordinator.transaction import Branch, CallKey

@@ -1,7 +1,5 @@
 """Concurrent registrations of branches share a write, and each gets its own answer."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

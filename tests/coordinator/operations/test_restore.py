@@ -1,7 +1,5 @@
 """A cluster that was restored from a backup reports nothing that the original cluster has made untrue."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Three real nodes, and workers of `shop.py`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

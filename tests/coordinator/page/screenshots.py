@@ -5,8 +5,6 @@
 docs/images/page.png is `workflow.png` of this. The text has the font that the system calls system-ui.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -4,8 +4,6 @@ It is a worker that claims to run on HOST. First it starts so many workflows, in
 has. The carrier of the order `order-1003` has a bug, so that one keeps failing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

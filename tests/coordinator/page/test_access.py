@@ -1,7 +1,5 @@
 """The page in a real browser, with a real member that has TLS and tokens."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

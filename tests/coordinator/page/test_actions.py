@@ -1,7 +1,5 @@
 """What the page offers for a workflow, and what it says about an action, with a fake coordinator."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """What the page says about transactions of each kind, in a real browser, with a real node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager

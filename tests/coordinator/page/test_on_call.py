@@ -1,7 +1,5 @@
 """The page in a real browser, with real nodes and a real worker."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

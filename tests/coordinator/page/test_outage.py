@@ -1,7 +1,5 @@
 """The page in a real browser during an outage, with the real coordinator in this process."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from datetime import datetime, timedelta
 from unittest.mock import AsyncMock

@@ -1,7 +1,5 @@
 """The page in a real browser, with a fake coordinator."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Concurrency limits, circuit breakers and wait queues, with a clock that the test controls."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from random import Random

@@ -1,7 +1,5 @@
 """The services that the coordinator may call, with a fake resolver and a fake machine."""
 
-from __future__ import annotations
-
 import asyncio
 from ipaddress import ip_address
 

@@ -1,7 +1,5 @@
 """Calls to services that the test has started. There are no other connections."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import gzip

@@ -1,7 +1,5 @@
 """The connection pool with many kinds of servers, which the test starts on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

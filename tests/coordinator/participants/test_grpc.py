@@ -1,7 +1,5 @@
 """Calls to gRPC methods of a service on plain grpcio."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from ipaddress import ip_address

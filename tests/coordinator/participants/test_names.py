@@ -1,7 +1,5 @@
 """The coordinator resolves names with the library's cache, which tests/library/test_names.py covers."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from ipaddress import ip_address

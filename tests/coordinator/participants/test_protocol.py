@@ -1,7 +1,5 @@
 """The requests to participants, and the meaning of their answers."""
 
-from __future__ import annotations
-
 import json
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Merging the reports of several executors."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from itertools import permutations
 

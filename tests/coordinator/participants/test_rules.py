@@ -1,7 +1,5 @@
 """The services that an entry of --participant-allow includes."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 
 import pytest

@@ -1,7 +1,5 @@
 """The order in which the instances of a service are called."""
 
-from __future__ import annotations
-
 import pytest
 
 from coordinator.participants.client import Services

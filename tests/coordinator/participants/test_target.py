@@ -1,7 +1,5 @@
 """URLs are normalized, so that no other spelling of a host bypasses a rule."""
 
-from __future__ import annotations
-
 import pytest
 
 from coordinator.participants.target import parse_url

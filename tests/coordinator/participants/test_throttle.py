@@ -1,7 +1,5 @@
 """How many permits the throttle grants while the event loop keeps up, and while it does not."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

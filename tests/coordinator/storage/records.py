@@ -1,7 +1,5 @@
 """Puts transactions directly into a store."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The key-value interface on a real etcd: the feed comes first, whatever happens to the watch."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing, closing

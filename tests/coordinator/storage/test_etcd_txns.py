@@ -1,7 +1,5 @@
 """Which writes share a txn of etcd."""
 
-from __future__ import annotations
-
 import pytest
 
 from coordinator.execution import bulk

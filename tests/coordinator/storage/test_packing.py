@@ -1,7 +1,5 @@
 """Finished transactions are packed and removed ids share records, which no reader can tell."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

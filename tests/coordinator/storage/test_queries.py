@@ -1,7 +1,5 @@
 """A search returns exactly what matches, and reads little else."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """What a write of a transaction contains."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import asdict
 from random import Random

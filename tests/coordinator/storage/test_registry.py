@@ -1,7 +1,5 @@
 """The coordinator finds what the Python client registers."""
 
-from __future__ import annotations
-
 import pytest
 
 from coordinator.storage.registry import addresses_of

@@ -1,7 +1,5 @@
 """Writes are sent in groups that share an entry of the log, and none of them waits forever."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

@@ -1,7 +1,5 @@
 """Whatever a worker sends is refused, or stored in a form that operators and nodes can read."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """The requests of programs that run no workflows: starts, messages, results and progress."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

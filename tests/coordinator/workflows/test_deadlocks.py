@@ -1,7 +1,5 @@
 """Which workflows can never get their slot or their lock."""
 
-from __future__ import annotations
-
 import pytest
 
 from coordinator.storage import workflows

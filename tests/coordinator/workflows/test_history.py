@@ -1,7 +1,5 @@
 """The histories of workflows without a journal. tests/library/workflows/test_story.py has the others."""
 
-from __future__ import annotations
-
 from coordinator.storage.workflows import Outcome, Step
 from coordinator.transaction import CallKey, CallStatus
 from coordinator.workflows.history import Records, build_history

@@ -1,7 +1,5 @@
 """When a worker's lease has expired."""
 
-from __future__ import annotations
-
 import pytest
 
 from coordinator.workflows.leases import Heartbeat, LeaseClock

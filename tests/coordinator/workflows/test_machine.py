@@ -1,7 +1,5 @@
 """The state machine of one workflow, as pure functions."""
 
-from __future__ import annotations
-
 import pytest
 
 from coordinator.errors import Conflict, Replaced

@@ -1,7 +1,5 @@
 """Concurrent claims of one queue."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

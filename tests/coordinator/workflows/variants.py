@@ -1,7 +1,5 @@
 """Variants of a request in which one field is odd."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 ODD = [None, True, -1, 2**62, 1.5, "", "a/\0\n", "x" * 300, [[]], {"a": 1}]

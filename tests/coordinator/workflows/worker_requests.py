@@ -1,7 +1,5 @@
 """The requests of a worker, sent to a coordinator in the same process."""
 
-from __future__ import annotations
-
 from coordinator.storage import workflows
 from coordinator.workflows.requests import Start, Worker
 from coordinator.workflows.responses import Appended, Busy, Claimed, Ended, Hints, Taken

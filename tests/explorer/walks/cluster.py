@@ -1,7 +1,5 @@
 """A cluster that takes steps in place, and checks each of them."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from raft.testing.planted_bug import PlantedBug

@@ -3,8 +3,6 @@
 A broken promise loses data only if a crash comes at the worst moment. These checks need no crash.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raft.core.messages import AppendEntriesReply, Message, RequestVote, RequestVoteReply

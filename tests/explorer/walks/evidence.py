@@ -1,7 +1,5 @@
 """What each member has heard, according to the messages that were delivered. No core is asked."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """After the last fault, a leader is elected, every member applies a new write, and all reads end."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from raft.core.types import LogIndex

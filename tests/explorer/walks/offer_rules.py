@@ -1,7 +1,5 @@
 """The rules of ADR 0051 on offers, held reads and ack reports, in the form of those in rules.py."""
 
-from __future__ import annotations
-
 from raft.core.types import LogIndex
 from tests.explorer.properties import last_position
 from tests.explorer.walks.evidence import Evidence, Transition

@@ -4,8 +4,6 @@ A property fails when a bug has done harm, which may take several more faults. A
 member acts without the evidence. Each rule is a function that returns what is wrong with a step, or None.
 """
 
-from __future__ import annotations
-
 from raft.core import messages as m
 from raft.core.acks.types import AckStage, WaitPoint
 from raft.core.ready import Role

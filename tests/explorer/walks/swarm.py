@@ -4,8 +4,6 @@ Each walk leaves out about half of the features, and has much of a few. That rea
 even mix, in which the features get in each other's way (Groce et al., "Swarm Testing", ISSTA 2012).
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A trace has one event or delivery in each line. A message that no line names is 
 name is duplicated. So whatever lines are left out, the rest is a possible run.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Sequence

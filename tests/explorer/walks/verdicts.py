@@ -1,8 +1,6 @@
 """What callers are told about the copies of a write, compared with the disks. Each command has a caller at
 every member, who waits in the real AckWaits."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from raft.common.deadlines import Deadlines

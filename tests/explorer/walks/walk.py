@@ -4,8 +4,6 @@ Uniform choices would mostly name members that can do nothing, and hit the clust
 prefers the members at which it has an effect, and a fault prefers the member that has just acted.
 """
 
-from __future__ import annotations
-
 from itertools import accumulate, product
 from random import Random
 from typing import NamedTuple

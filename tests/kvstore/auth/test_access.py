@@ -1,7 +1,5 @@
 """What a user may do, also on a member that lags, and while permissions change."""
 
-from __future__ import annotations
-
 import itertools
 import logging
 import queue

@@ -1,7 +1,5 @@
 """A real etcd and our server get the same requests about users and roles, and give the same answers."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from kvstore.commands import CommandKind

@@ -3,8 +3,6 @@
 Time is virtual, so every run is the same, and durations count round trips.
 """
 
-from __future__ import annotations
-
 from itertools import count
 
 import pytest

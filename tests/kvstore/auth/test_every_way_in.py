@@ -1,7 +1,5 @@
 """Calls every RPC and every JSON route as nobody, with a bad token, and as a user without permissions."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 from google.protobuf.json_format import MessageToDict

@@ -1,7 +1,5 @@
 """Logging in: in a crowd, while the member stops or has no leader, and with an empty password."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc

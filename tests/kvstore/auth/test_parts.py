@@ -1,7 +1,5 @@
 """Permissions, tokens, passwords and the stored state, without a server."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from base64 import b64encode

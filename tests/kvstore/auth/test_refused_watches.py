@@ -1,7 +1,5 @@
 """Watch streams of callers that are not authenticated."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import grpc

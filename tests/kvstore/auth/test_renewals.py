@@ -1,7 +1,5 @@
 """Who may renew a lease: with an expired token, after a change of the password, and without a login."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import queue

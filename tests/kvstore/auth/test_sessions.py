@@ -1,7 +1,5 @@
 """The stored response of a write in a session belongs to its user."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 

@@ -1,7 +1,5 @@
 """Reads the HTML page of a history."""
 
-from __future__ import annotations
-
 import json
 from html.parser import HTMLParser
 from typing import Any

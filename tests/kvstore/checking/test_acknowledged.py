@@ -1,7 +1,5 @@
 """The check of acknowledged writes alone: it finds these errors without the other checks."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.checking import acknowledged

@@ -3,8 +3,6 @@
 The wrong histories are correct ones with one change, such as a broken store would make.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -1,8 +1,6 @@
 """A history is the same after it is saved and loaded. Other files are refused with the line and the
 field."""
 
-from __future__ import annotations
-
 import io
 import json
 import random

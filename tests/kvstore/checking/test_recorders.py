@@ -1,7 +1,5 @@
 """Recorders of histories: a write that the server reports as applied is recorded as applied."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import runpy

@@ -1,7 +1,5 @@
 """The checkers find each error that they promise to find, in wrong histories written by hand."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The drawing of a history contains all calls, and no text from users can run in it as code."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

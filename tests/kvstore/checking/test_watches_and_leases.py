@@ -1,8 +1,6 @@
 """Histories with watches and leases: right ones pass, and each fault names the answers that contradict each
 other."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 from typing import Any

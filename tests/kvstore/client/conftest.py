@@ -1,7 +1,5 @@
 """Servers for the client: a real etcd, and ours."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """What callers may pass, and how a wrong argument is named."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

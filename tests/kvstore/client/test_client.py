@@ -1,7 +1,5 @@
 """The client with a real etcd, and its failover with servers that follow a script."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

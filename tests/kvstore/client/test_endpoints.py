@@ -1,7 +1,5 @@
 """The text formats of endpoints."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

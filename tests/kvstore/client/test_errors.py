@@ -1,7 +1,5 @@
 """The errors for each gRPC status, above all for those whose outcome must stay "unknown"."""
 
-from __future__ import annotations
-
 import grpc
 import pytest
 

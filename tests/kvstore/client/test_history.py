@@ -1,7 +1,5 @@
 """The history of keys, on etcd and on our server. It must be complete, and end without a timeout."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing, nullcontext

@@ -1,7 +1,5 @@
 """Leases and locks of the client, with a real etcd and with our server."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, aclosing, suppress
 from pathlib import Path

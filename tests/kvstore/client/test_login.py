@@ -1,7 +1,5 @@
 """When the client logs in, and which requests it repeats. A scripted server counts both."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing

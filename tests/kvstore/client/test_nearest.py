@@ -1,7 +1,5 @@
 """Which member may take over from the current one. The cluster simulator tests the moves themselves."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The programs of docs/store/python-client.md, run as one."""
 
-from __future__ import annotations
-
 import re
 import runpy
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Services that are registered, found and followed, with a real etcd."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import aclosing

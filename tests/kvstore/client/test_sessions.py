@@ -1,7 +1,5 @@
 """The client retries writes in sessions, through links that lose their responses."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

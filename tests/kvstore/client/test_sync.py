@@ -1,7 +1,5 @@
 """The client without an event loop: in threads, after a fork, and when a program simply ends."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """What the client does when members are silent or have no leader. On virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """`transact` in both clients, on etcd and on our server. tests/process/test_bank.py adds faults."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

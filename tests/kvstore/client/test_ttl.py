@@ -1,7 +1,5 @@
 """Puts with a TTL, on etcd and on our server: which leases they grant and revoke."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

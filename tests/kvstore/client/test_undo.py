@@ -1,7 +1,5 @@
 """Undo, on etcd and on our server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path

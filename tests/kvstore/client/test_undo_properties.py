@@ -1,7 +1,5 @@
 """What undo promises for any history of txns and leases, and with a writer that races it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The client on a real server with users and roles."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Watches of the client, with a real etcd behind connections that break."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Calls leave a connection that does not serve, and only such a one."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 

@@ -1,7 +1,5 @@
 """Subscribers of a store receive every change under their prefix, once and in order."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore import accelerated

@@ -3,8 +3,6 @@
 test_store_against_model.py has these steps in any order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

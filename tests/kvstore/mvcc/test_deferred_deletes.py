@@ -4,8 +4,6 @@ and gets done.
 test_store_against_model.py has these steps in any order.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

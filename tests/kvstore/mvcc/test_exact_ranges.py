@@ -1,7 +1,5 @@
 """While the index loads, as in a replay, the check of a lease's keys is right, and seldom scans LevelDB."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from random import Random
 from unittest import mock

@@ -1,7 +1,5 @@
 """A watch from the compact revision gets its deletes, and nothing else notices that they are kept."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """The index of keys equals LevelDB, or states would diverge, and it spares reads."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from random import Random

@@ -1,7 +1,5 @@
 """Leases in the state: what each command does, and what belongs to a lease."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Paginated lists at a fixed revision, served by several members in turn while others write."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from itertools import cycle
 from random import Random

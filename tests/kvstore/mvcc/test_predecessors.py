@@ -1,7 +1,5 @@
 """A scan of the index saves the sweep its seeks, and changes nothing that the sweep writes."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from random import Random

@@ -4,8 +4,6 @@ are removed.
 test_deferred_deletes.py has deletes that are commands of their own.
 """
 
-from __future__ import annotations
-
 from itertools import chain
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Range on a store with so many keys that slices, sorted runs and seeks matter."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from pathlib import Path

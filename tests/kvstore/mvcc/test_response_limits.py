@@ -1,7 +1,5 @@
 """All responses that are being built or sent at the same time share one memory budget."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Writes in sessions, applied to real stores: each happens once, and a retry gets the first response."""
 
-from __future__ import annotations
-
 import random
 from contextlib import closing
 from struct import pack

@@ -1,8 +1,6 @@
 """The store gives the answers of the naive model: to any requests, in any groups, with restarts and crashes
 between."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Views: an overlay reads like a plain dict, and a view is point-in-time without a LevelDB snapshot."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import aclosing, closing

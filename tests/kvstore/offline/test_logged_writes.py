@@ -1,7 +1,5 @@
 """The checkers get the requests in a member's log as they were made, and nothing else."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A salvage saves exactly the current values that are intact, and lists all others."""
 
-from __future__ import annotations
-
 import io
 import os
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A stopped member: its backup has the state and all of its log, committed or not; clients may read it."""
 
-from __future__ import annotations
-
 import io
 import os
 from collections.abc import Iterator, Sequence

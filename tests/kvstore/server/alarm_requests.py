@@ -1,7 +1,5 @@
 """Raises, lists and disarms alarms."""
 
-from __future__ import annotations
-
 from kvstore.server import ApiContext, answer, build_methods
 from tests.support.kvstore.replicas import LocalCall
 

@@ -1,7 +1,5 @@
 """A client of the local server, and servers that the tests of one module share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

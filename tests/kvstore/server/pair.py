@@ -1,7 +1,5 @@
 """Sends the same request to a real etcd and to our server."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.kvstore.answers import settle_ties

@@ -1,7 +1,5 @@
 """The ack policy in the API: metadata, trailers, errors, quorumlogpb.Ack. With a stand-in for the log."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Alarms: compared with a real etcd, and where they are stored."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

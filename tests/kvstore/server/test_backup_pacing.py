@@ -1,7 +1,5 @@
 """A backup neither holds the event loop nor starves. The clock is simulated."""
 
-from __future__ import annotations
-
 import itertools
 from types import SimpleNamespace
 

@@ -5,8 +5,6 @@ left out or compared loosely: where etcd leaves the order open (equal sort value
 purpose. These are in `test_differs_*`, each with its reason.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Container, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The fast path and the general path answer, refuse and batch the same requests in the same way."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import closing

@@ -3,8 +3,6 @@
 Codes and texts are those of etcd 3.5.1 for the same requests, except for one code: see below.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

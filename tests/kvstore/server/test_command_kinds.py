@@ -1,8 +1,6 @@
 """A command that not every release knows is proposed only when all members know it, and no member ignores
 it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """`Defragment` answers when the space is free, or else in time for its caller."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

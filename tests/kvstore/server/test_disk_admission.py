@@ -1,7 +1,5 @@
 """What a request may write must fit on every member's disk, beside all others that are under way."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,8 +1,6 @@
 """The services Lock and Election: a real etcd and our server get the same requests and give the same
 answers."""
 
-from __future__ import annotations
-
 import itertools
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Codes and texts that clients compare: those of etcd's table that we send, and how errors of the log are
 reported."""
 
-from __future__ import annotations
-
 import pytest
 
 import raft

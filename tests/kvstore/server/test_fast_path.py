@@ -1,7 +1,5 @@
 """Small requests, which are answered without a task, are answered like all others."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The JSON gateway, compared with that of a real etcd."""
 
-from __future__ import annotations
-
 import json
 import socket
 from base64 import b64decode, b64encode

@@ -1,7 +1,5 @@
 """The parser of the JSON gateway: what it accepts, and that no body is expensive."""
 
-from __future__ import annotations
-
 import json
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """The API by gRPC: deadlines, trailers, faults, malformed requests, draining."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """What is special about HTTP on the ports of the store."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

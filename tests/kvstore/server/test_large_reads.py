@@ -1,7 +1,5 @@
 """RangeStream, and clients that read large responses slowly."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 
 import pytest

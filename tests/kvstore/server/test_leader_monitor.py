@@ -1,7 +1,5 @@
 """Streams that require a leader end when the member reaches none."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Leases: a real etcd and our server get the same requests and give the same answers."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Many want the same lock, give up, or lose their lease: one at a time has it, and nobody waits for ever."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator

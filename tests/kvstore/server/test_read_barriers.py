@@ -3,8 +3,6 @@
 Such a barrier may have taken its index before a write that the reader already knows to be acknowledged.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Renewals share commands, and a command that is lost or fails delays no others."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

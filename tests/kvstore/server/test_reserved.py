@@ -1,7 +1,5 @@
 """Clients cannot change the keys below a reserved prefix, except as a repair."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from itertools import product

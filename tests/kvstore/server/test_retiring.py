@@ -1,7 +1,5 @@
 """MemberRemove for a member that the leader has evicted already."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from unittest.mock import ANY, AsyncMock
 

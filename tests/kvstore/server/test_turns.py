@@ -1,7 +1,5 @@
 """A request that only has to wait its turn succeeds: etcd's clients never retry `too many requests`."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -48,8 +48,6 @@ that a client can observe, from etcd's CHANGELOG-3.5.md. quorumlog has each, unl
 tests/interop/test_etcd_releases.py runs the comparing tests with etcd 3.6 and 3.7 too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

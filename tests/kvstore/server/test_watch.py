@@ -1,7 +1,5 @@
 """Watches over gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections import Counter

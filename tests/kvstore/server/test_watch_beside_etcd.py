@@ -5,8 +5,6 @@ fewer revisions here than there, so `Told` compares what each watch was told, an
 divided.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import groupby
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Puts that arrive together share one entry of the log, and so do txns. Nobody can tell by the result."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

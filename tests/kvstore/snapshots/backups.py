@@ -1,7 +1,5 @@
 """Takes a backup of a store, and restores it."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 

@@ -1,8 +1,6 @@
 """Backup and restore of a store: the same state comes back, at index 0, and members require it as their base
 afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import io

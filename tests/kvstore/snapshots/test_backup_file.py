@@ -1,7 +1,5 @@
 """The format of a backup: what was written comes back, and anything else is refused."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 

@@ -1,7 +1,5 @@
 """A checkpoint reproduces the state from its files, whatever LevelDB does meanwhile. Damage is refused."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A reader of an old state pins its tables. On a full disk, that space is needed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Leases in states that are sent to another member, and in backups."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Snapshots and backups of storage format 5 have each large value once, and give the same state."""
 
-from __future__ import annotations
-
 import io
 import zlib
 from contextlib import closing

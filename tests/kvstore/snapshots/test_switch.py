@@ -1,8 +1,6 @@
 """A store switches to another state while it is in use: reads end on the old state, which is removed after
 the last of them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -4,8 +4,6 @@ removes the other.
 tests/powercut tries more states, but needs strace and a minute. These tests take seconds, in every run.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -1,8 +1,6 @@
 """A snapshot reproduces the state on another member, whatever it holds, whatever work is in progress, and
 however often the transfer is interrupted. An invalid snapshot is refused."""
 
-from __future__ import annotations
-
 import os
 import random
 import struct

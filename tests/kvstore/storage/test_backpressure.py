@@ -1,7 +1,5 @@
 """Writers slow down evenly when storage lags. All times here are computed, and none is waited for."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """After a flipped bit in the state of a member without peers, the remaining data is not discarded."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A delayed batch changes no response, and is never reported as durable before it is."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Deletion markers are compacted away, whichever level their tables are in."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterator

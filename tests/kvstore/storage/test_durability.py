@@ -1,7 +1,5 @@
 """The state on disk: what survives a crash, what is thrown away, and how damage is noticed."""
 
-from __future__ import annotations
-
 import os
 import random
 import resource

@@ -1,7 +1,5 @@
 """The size of a state in format 5 is known before it is written."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from random import Random
 

@@ -1,7 +1,5 @@
 """Garbage is told from live data, and collected before it fills the room that is left."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from random import Random

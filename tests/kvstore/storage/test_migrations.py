@@ -1,7 +1,5 @@
 """The repair removes deleted records that have reappeared in a state without the marker MENDED."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -1,7 +1,5 @@
 """A start removes no data, whatever it finds. tests/server/damaged_files tries every file of real members."""
 
-from __future__ import annotations
-
 import os
 import resource
 import struct

@@ -1,7 +1,5 @@
 """A damaged value costs only the requests that need it, and never changes the result of a command."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import io

@@ -1,7 +1,5 @@
 """Large values in files beside LevelDB: what is written and read, what a crash leaves, and what is freed."""
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

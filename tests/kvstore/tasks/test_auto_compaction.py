@@ -1,7 +1,5 @@
 """Automatic compaction in etcd's two modes, step by step on a clock of the test's own."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """Kinds of commands and the newest storage format switch on by themselves, if all members can take them."""
 
-from __future__ import annotations
-
 import math
 from contextlib import closing
 from dataclasses import replace

@@ -4,8 +4,6 @@ A simulation, without real time: members with clocks of their own lead one after
 as deposed leaders whose commands still reach the log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

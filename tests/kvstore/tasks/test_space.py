@@ -1,8 +1,6 @@
 """Writes that add to the state are refused while a member has no space for them. Everything else
 continues."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Members notice that their states differ, whatever the cause, and the wrong one ends."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Real nodes in one process repair their states from each other, and rebuild one only where that helps."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from random import Random

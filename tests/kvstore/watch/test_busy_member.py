@@ -1,7 +1,5 @@
 """On a busy member, watches neither fall behind nor hold the event loop. The tests count work."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

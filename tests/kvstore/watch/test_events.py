@@ -1,7 +1,5 @@
 """The compiled code encodes an event to the same bytes as protobuf."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """Every watch receives exactly what a plain list of all changes says, however slow its client is."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import closing

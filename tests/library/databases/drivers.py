@@ -1,7 +1,5 @@
 """Every driver of docs/reference/database-support.md, on its databases, alone and under SQLAlchemy."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, closing

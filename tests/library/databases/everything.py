@@ -1,7 +1,5 @@
 """Uses each feature of the library that needs a database."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -11,8 +11,6 @@ a final answer. Only `run.transaction` runs in a real workflow, which retries by
     6. Calls are retried until each has its answer. Then the request in `Answer.then` follows.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A service with one account in a database server, and the drivers through which it can reach that."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable

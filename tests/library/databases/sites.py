@@ -1,7 +1,5 @@
 """An empty database of each kind, and every driver's way into it, for the tests of the library's tables."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sqlite3

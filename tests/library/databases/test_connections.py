@@ -1,7 +1,5 @@
 """A connection keeps its owner's settings and uncommitted work, and gets none of the library's settings."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Django's transactions behind a barrier. The database is a second one, whose alias is `billing`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator

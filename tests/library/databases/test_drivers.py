@@ -1,7 +1,5 @@
 """Each driver runs everything, notices autocommit, and never reports a failed transaction as committed."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Text is stored as it is, or refused with the name of the encoding. Two ids never become equal."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -3,8 +3,6 @@
 `failover.py` has the course of each failover in the matrix.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

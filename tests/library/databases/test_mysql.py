@@ -1,7 +1,5 @@
 """Each feature with each driver on MySQL 8, with exactly the privileges that the manual lists."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

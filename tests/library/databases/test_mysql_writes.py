@@ -1,7 +1,5 @@
 """However little MySQL reveals of an open transaction, reads are accepted, and no write is lost."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from typing import Any

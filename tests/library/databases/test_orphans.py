@@ -1,7 +1,5 @@
 """`quorumlog tx orphans` with real databases, and a fake coordinator."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

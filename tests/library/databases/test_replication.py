@@ -1,7 +1,5 @@
 """A commit that succeeds without its synchronous standby is not reported as done, with any driver."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """Reservations on PostgreSQL, MariaDB and MySQL, where transactions lock rows and not everything."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """On each database, the barrier recognizes the rows of an earlier use of an id."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

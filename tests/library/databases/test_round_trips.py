@@ -1,7 +1,5 @@
 """Without synchronous replication, the check that a commit was replicated adds no statement to a call."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

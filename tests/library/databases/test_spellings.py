@@ -1,7 +1,5 @@
 """Reservations where the service's table takes several spellings of a key for one row."""
 
-from __future__ import annotations
-
 import json
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

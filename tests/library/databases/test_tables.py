@@ -1,7 +1,5 @@
 """`create_table` on each database, and the recipes and privileges that the manual gives."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import subprocess

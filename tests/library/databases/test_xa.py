@@ -3,8 +3,6 @@
 Where a server or driver is not installed, its tests are skipped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import threading

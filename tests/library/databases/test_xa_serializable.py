@@ -1,7 +1,5 @@
 """At SERIALIZABLE, the barrier's table does not make XA branches conflict, or block their decisions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

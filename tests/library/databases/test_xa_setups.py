@@ -1,7 +1,5 @@
 """XA on servers that are set up in other ways. A branch that could not be finished is never prepared."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import closing, contextmanager

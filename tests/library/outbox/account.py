@@ -1,7 +1,5 @@
 """A service with a `Consumer`, on any database. It also serves the producer's compensation."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """The fixture `broker`: an empty topic in a real Kafka, or an empty queue in a real RabbitMQ."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """Delivers one outbox with several relays at once."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 
 from tests.library.outbox.consumer import Consumer

@@ -1,7 +1,5 @@
 """A producer whose relays retry failed calls at once, and the servers that they call."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path

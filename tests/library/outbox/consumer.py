@@ -1,8 +1,6 @@
 """A service that consumes messages, and the producer's reverse operation beside it. Their effects are rows in
 an SQLite file."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator

@@ -8,8 +8,6 @@ commit. FLOW has the addresses and the seed as JSON. The databases are in the cu
 names a server for the account's.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The broker inside librdkafka, and a reader of its topics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any

@@ -9,8 +9,6 @@ have ended. For each death, this program prints the statement, how both messages
 their order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

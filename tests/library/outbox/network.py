@@ -1,7 +1,5 @@
 """Servers that misbehave: an HTTP server that hangs or fails as the test says, and a TCP proxy."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

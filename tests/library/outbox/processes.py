@@ -1,7 +1,5 @@
 """The processes around an outbox, which tests kill and start again."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A broker whose records come from the test, and an account that consumes them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -8,8 +8,6 @@ driver and its arguments in SHOP, such as 'psycopg {"dbname": "test"}', and the 
 SHOP_URL.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """The commands `quorumlog outbox ...`, with the module of a service in the current directory."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """A `Consumer` behind a scripted broker. databases/test_consumers.py has real brokers and databases."""
 
-from __future__ import annotations
-
 import asyncio
 from base64 import b64decode
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Consumers of a broker that share a database."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

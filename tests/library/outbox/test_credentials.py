@@ -1,7 +1,5 @@
 """Headers for consumers go only to their destination, and no password appears where people read."""
 
-from __future__ import annotations
-
 import json
 import logging
 from pathlib import Path

@@ -1,7 +1,5 @@
 """No backlog and no dead destination delays other messages. Attempts here never time out."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable

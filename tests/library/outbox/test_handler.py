@@ -1,7 +1,5 @@
 """A consumer's function, alone and in shared transactions. databases/test_handlers.py has other databases."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sqlite3

@@ -1,7 +1,5 @@
 """Messages to Kafka. The broker is the one inside librdkafka, which speaks the protocol and keeps nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import closing

@@ -1,7 +1,5 @@
 """What a team needs to run a consumer: tracebacks, a probe, a way back for dropped messages, and clean-up."""
 
-from __future__ import annotations
-
 import json
 import logging
 import sqlite3

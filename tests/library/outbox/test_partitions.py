@@ -1,7 +1,5 @@
 """By default, the messages of a partition run one at a time and in order, and few wait for one that fails."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sqlite3

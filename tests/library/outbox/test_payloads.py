@@ -1,7 +1,5 @@
 """A received payload reaches a participant as it was sent, or smaller."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 

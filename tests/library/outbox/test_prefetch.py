@@ -1,7 +1,5 @@
 """What RabbitMQ sends ahead takes a limited amount of memory."""
 
-from __future__ import annotations
-
 import tempfile
 import tracemalloc
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The commands `outbox ...` as processes, in projects with Django, Flask and asynchronous engines."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

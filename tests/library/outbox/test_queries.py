@@ -1,7 +1,5 @@
 """What `find` says about messages."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from typing import Any

@@ -1,8 +1,6 @@
 """Services, relays, the database and a node of the coordinator are killed at random. At the end each sale has
 one effect, in the order of its key, or is reversed."""
 
-from __future__ import annotations
-
 import json
 import random
 import time

@@ -1,7 +1,5 @@
 """A row, a transport or a database that fails stops neither other messages nor the end of the relay."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """Relays, with a consumer that has a real server and a barrier. Producer and consumer have SQLite files."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

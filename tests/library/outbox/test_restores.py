@@ -1,7 +1,5 @@
 """A relay sends again what a restore of the cluster has lost."""
 
-from __future__ import annotations
-
 import time
 from contextlib import asynccontextmanager, closing
 

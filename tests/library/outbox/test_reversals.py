@@ -1,7 +1,5 @@
 """The reason of a reversal reaches the handler, the finished row and the log."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import closing
 

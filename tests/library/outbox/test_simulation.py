@@ -1,8 +1,6 @@
 """Relays and consumers under random speeds and faults: each message takes effect once and in order, or is
 reversed, and no attempt fails without a fault. simulation/ has the world and the invariants."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import sqlite3

@@ -1,7 +1,5 @@
 """What may be added, and the states of a message as a pure function."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from typing import Any

@@ -1,7 +1,5 @@
 """Messages to topics, with the real coordinator."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """A message to a URL is not reversed because of an unclear answer, a proxy, or its participant's database."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from urllib.parse import parse_qs

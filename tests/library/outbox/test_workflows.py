@@ -1,7 +1,5 @@
 """Starts of workflows, and messages to them, through the outbox and with the real coordinator."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import AsyncIterator

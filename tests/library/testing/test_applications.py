@@ -1,7 +1,5 @@
 """Real applications of FastAPI, Starlette, Flask and Django as the services of a test."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager, closing
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Consumers of Kafka and RabbitMQ as the services of a test, without a broker."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from dataclasses import dataclass

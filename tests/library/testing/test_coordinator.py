@@ -1,7 +1,5 @@
 """The in-memory coordinator of `quorumlog.testing` answers like the real one."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Which changes of a workflow `across_deploy` accepts, and what it says of the others."""
 
-from __future__ import annotations
-
 import runpy
 import sqlite3
 import sys

@@ -1,7 +1,5 @@
 """Step options, messages, progress, locks, suspension, endless workflows and clients under `everywhere`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """A test has the outcomes and the limits of a cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from quorumlog import Refused, Rejected, Run, Workflows, testing

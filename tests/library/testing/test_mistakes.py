@@ -1,7 +1,5 @@
 """The classical mistakes in workflows and sagas, and how a test finds them."""
 
-from __future__ import annotations
-
 import runpy
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """`run_once`: its result, a `start` that goes on talking to the workflow, and tests with an event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import runpy
 import shutil

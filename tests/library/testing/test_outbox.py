@@ -1,7 +1,5 @@
 """Starts and messages through the outbox under `everywhere`, with the faults of its relay."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """Programs that follow the guides pass `everywhere`, and `across_deploy` with unchanged code."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from contextlib import closing, suppress

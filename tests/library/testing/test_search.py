@@ -1,7 +1,5 @@
 """Which runs a test of a workflow makes, how long they take, and what it says of them."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import random

@@ -1,7 +1,5 @@
 """Which waits of the code under test take real time, and how a test ends that would wait forever."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

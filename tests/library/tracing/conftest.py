@@ -1,7 +1,5 @@
 """OpenTelemetry's real SDK, which exports to memory, and a participant that records its trace headers."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 
 import pytest

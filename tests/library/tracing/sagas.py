@@ -1,7 +1,5 @@
 """Sends a saga with a trace context."""
 
-from __future__ import annotations
-
 from aiohttp import ClientSession
 
 from quorumlog import Saga

@@ -1,7 +1,5 @@
 """The two headers are read as W3C Trace Context says."""
 
-from __future__ import annotations
-
 import pytest
 
 from quorumlog._protocol.trace_context import TraceContext, read_trace, with_trace

@@ -1,7 +1,5 @@
 """The trace context of an initiator reaches every participant, through the coordinator and the outbox."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Each attempt of a step is a span in the trace of whoever has started its workflow."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Clients, and workers with several functions, for the coordinator of `world.py`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Steps and workflows that note their calls."""
 
-from __future__ import annotations
-
 import asyncio
 
 from quorumlog import Refused, Run

@@ -1,7 +1,5 @@
 """Values that look alike, and their fingerprints."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime

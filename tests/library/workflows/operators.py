@@ -1,7 +1,5 @@
 """Requests of an operator about the workflow "1"."""
 
-from __future__ import annotations
-
 import json
 
 from coordinator.api.answers import answer_error

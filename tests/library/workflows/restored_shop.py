@@ -1,7 +1,5 @@
 """A shop whose database outlives a restore of the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A real coordinator for programs that may block."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor

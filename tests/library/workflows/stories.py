@@ -1,7 +1,5 @@
 """Asks a coordinator for the history of a workflow."""
 
-from __future__ import annotations
-
 from tests.library.workflows.world import World
 from tests.support.coordinator.guarded import Api
 

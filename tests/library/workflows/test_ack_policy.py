@@ -1,7 +1,5 @@
 """Workflows under the cluster's ack policy."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

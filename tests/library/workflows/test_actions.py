@@ -1,7 +1,5 @@
 """An operator sends a workflow something, completes a failing step, or runs it again from a step."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import aclosing, suppress

@@ -1,7 +1,5 @@
 """Steps that differ only in plain objects or in ids keep their places, or the workflow halts."""
 
-from __future__ import annotations
-
 import asyncio
 from io import StringIO
 from itertools import permutations

@@ -1,7 +1,5 @@
 """Ordinary Python around steps: asyncio's combinators, context variables and steps inside steps."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 

@@ -1,7 +1,5 @@
 """A workflow that cannot go on needs attention, with the reason, for as long as that lasts."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Workflows of programs without asyncio, with a real coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sqlite3

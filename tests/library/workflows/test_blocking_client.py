@@ -1,7 +1,5 @@
 """`SyncWorkflowClient` with a real coordinator, and the types of both clients."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import re

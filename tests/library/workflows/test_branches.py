@@ -1,7 +1,5 @@
 """Concurrent branches: `gather` and `as_finished`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """What operators see of workers and queues: the lists, and the search by function and state."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

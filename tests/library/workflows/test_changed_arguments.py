@@ -1,7 +1,5 @@
 """Replays in which a step gets other arguments than in the first run."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from contextlib import suppress

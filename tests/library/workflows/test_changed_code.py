@@ -1,7 +1,5 @@
 """What happens to an unfinished workflow when its code has a bug, or changes."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import types

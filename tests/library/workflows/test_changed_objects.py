@@ -1,7 +1,5 @@
 """A step that changes an object of its workflow halts it, and a rollback gets every result or waits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """The calls from one workflow to another are in its journal, however they are written."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

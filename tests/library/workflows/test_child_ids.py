@@ -1,7 +1,5 @@
 """A replay whose children or messages differ from the journal halts, until an operator accepts that."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import make_dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Workflows that wait for other workflows, in a step or outside any."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """`WorkflowClient`, and which workers get the workflows that it starts."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sqlite3

@@ -1,7 +1,5 @@
 """Schedules of real processes, which are killed at random."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sqlite3

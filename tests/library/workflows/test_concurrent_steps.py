@@ -1,7 +1,5 @@
 """Concurrent steps get their own results and compensations in a replay, in whatever order, or it halts."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from functools import partial

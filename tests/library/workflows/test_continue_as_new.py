@@ -1,7 +1,5 @@
 """A workflow that continues as new drops its journal, and loses no message by that."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

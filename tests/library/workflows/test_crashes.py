@@ -1,7 +1,5 @@
 """A process that runs a workflow may end at any moment. Another one resumes it, and duplicates no effect."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from pathlib import Path

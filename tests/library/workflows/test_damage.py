@@ -1,7 +1,5 @@
 """A workflow with a damaged record waits for its repair, and its worker goes on with the others."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

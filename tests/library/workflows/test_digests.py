@@ -1,7 +1,5 @@
 """The digests that entries without a fingerprint have. Journals store them, so they never change."""
 
-from __future__ import annotations
-
 import uuid
 from dataclasses import dataclass
 from datetime import UTC, datetime

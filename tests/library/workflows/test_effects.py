@@ -1,7 +1,5 @@
 """What a rollback leaves of a workflow, and that it ends although a step was cut short before it began."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """How workflows and their processes end, and what is still stored then."""
 
-from __future__ import annotations
-
 import asyncio
 
 import anyio

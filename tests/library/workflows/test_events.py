@@ -1,7 +1,5 @@
 """Events, and their deadlines."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A compensation comes after the jobs that its step has given to executors, with real threads."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor

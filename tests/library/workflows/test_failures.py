@@ -1,7 +1,5 @@
 """What the journal keeps of a step's last error. `plain_python/` compares it with the original."""
 
-from __future__ import annotations
-
 import json
 import logging
 import subprocess

@@ -1,7 +1,5 @@
 """What a journal stores of a step's inputs."""
 
-from __future__ import annotations
-
 from functools import partial
 from types import SimpleNamespace
 

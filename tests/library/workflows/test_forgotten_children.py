@@ -1,7 +1,5 @@
 """A child is kept while its parent needs it, and one that the cluster has forgotten is no proof."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Blocking workflows in programs that use Flask or Django, with a real coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

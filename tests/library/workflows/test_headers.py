@@ -1,7 +1,5 @@
 """The headers of `run.post`, on the wire. tests/library/outbox/test_credentials.py has the rules."""
 
-from __future__ import annotations
-
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer

@@ -1,7 +1,5 @@
 """A compensation gets the result of a step that has ended after its workflow stopped waiting for it."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Blocking workflow functions behave like async ones, although their threads run beside the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Locks: who gets them when, and when they are released."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

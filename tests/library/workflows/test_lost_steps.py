@@ -1,7 +1,5 @@
 """A workflow follows the steps that a restore has taken from its journal, or is held."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """A workflow that has left its worker takes no memory there, even before the garbage collector runs."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

@@ -1,7 +1,5 @@
 """Messages to a workflow, and the progress that it publishes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

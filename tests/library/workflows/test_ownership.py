@@ -1,7 +1,5 @@
 """Which worker runs a workflow, and what one does that has lost it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

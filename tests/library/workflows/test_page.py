@@ -1,7 +1,5 @@
 """Workflows on the web page, in a real browser: holds after a restore, differences, and the timeline."""
 
-from __future__ import annotations
-
 from uuid import UUID, uuid4
 
 import pytest

@@ -1,7 +1,5 @@
 """`Run.patched`, with which one function serves workflows from before and after a deploy."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """After its point of no return, a workflow is never rolled back."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A compensation learns why its workflow is rolled back."""
 
-from __future__ import annotations
-
 import sqlite3
 from functools import partial
 

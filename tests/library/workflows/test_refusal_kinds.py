@@ -1,7 +1,5 @@
 """Which errors end a step without a retry, and which of them say that the step did nothing."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A worker whose token is refused says so, and goes on when it is accepted again."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A worker that is too far from the coordinator's release gets no lease and no workflow, and says so."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """A restore from a backup does not silently undo or repeat a workflow."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """A second start gets the same answer from the record, from the tombstone, and from a barrier."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A workflow whose id the cluster has forgotten is not taken for the earlier one, unless it is the same."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from itertools import count

@@ -1,7 +1,5 @@
 """What is compensated after a refusal or a cancel, and in which order."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import closing

@@ -3,8 +3,6 @@
 Time is virtual, so a duration divided by that of a round is such a count.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

@@ -1,7 +1,5 @@
 """A scheduled workflow is like any other, also if it was stored without a journal."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

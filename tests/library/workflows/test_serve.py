@@ -1,7 +1,5 @@
 """`serve`, in a process that is only a worker."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Many workflows, and large ones, within the limits of requests and responses."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Workflows that wait for others, in processes that run only a few at once."""
 
-from __future__ import annotations
-
 import asyncio
 
 from quorumlog import Run, Workflows

@@ -1,7 +1,5 @@
 """Which objects a compensation gets: shared state itself, and the workflow's data as its step got it."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """An operator's action applies to a workflow only where it was seen, and is offered only where it applies."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

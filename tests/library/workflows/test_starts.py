@@ -1,7 +1,5 @@
 """How workflows begin while answers are slow or get lost, and several callers begin the same one."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The options `timeout_s`, `retry` and `name` of steps. test_timeouts_in_threads.py has blocking steps."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sqlite3

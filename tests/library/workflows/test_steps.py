@@ -1,7 +1,5 @@
 """Single steps: their results, refusals and retries."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import re

@@ -1,7 +1,5 @@
 """The history of a workflow, from a real worker to the API and the text of `tx show`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A workflow that only waits leaves its worker, and is replayed when its wait is over."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """A workflow stays in memory if a suspension might change its result."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 from contextlib import ExitStack, aclosing, suppress

@@ -1,7 +1,5 @@
 """The tags of a workflow's start."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Plain functions in threads, without any coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

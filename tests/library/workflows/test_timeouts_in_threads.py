@@ -1,7 +1,5 @@
 """The timeouts of steps that block, with real threads and a real coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import threading

@@ -1,7 +1,5 @@
 """Code that can mean two things gets one warning, with the remedy."""
 
-from __future__ import annotations
-
 import pytest
 from pydantic import BaseModel, computed_field
 

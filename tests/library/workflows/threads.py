@@ -1,7 +1,5 @@
 """Runs blocking steps in real threads, with a real coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -8,8 +8,6 @@ effect but the worker does not know this yet. A test can inject a fault at any e
                                  a status (succeed, failed), halt, suspend or restart. It may have several
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

@@ -1,7 +1,5 @@
 """What a row of the table works with. The rows prepare in turn, and then meet one fault together."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

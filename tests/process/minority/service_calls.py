@@ -1,7 +1,5 @@
 """The rows for the library for services and for `quorumlog tx`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sqlite3

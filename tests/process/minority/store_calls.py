@@ -1,7 +1,5 @@
 """The rows for the store's client and its commands. Each has its own client, so each meets the fault."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import aclosing
 from unittest import mock

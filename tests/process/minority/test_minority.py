@@ -3,8 +3,6 @@
 Each fault lasts until all calls have returned, so no call can pass by waiting for its end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from functools import partial

@@ -5,8 +5,6 @@ Refusals wait for the disk, so a correct leader learns too late to resend the ol
 happen. The core does not rely on that: appends must be safe in any order that the protocol allows.
 """
 
-from __future__ import annotations
-
 from raft.core.messages import AppendEntriesReply
 from tests.raft.core.helpers.one_node import append, member, the
 

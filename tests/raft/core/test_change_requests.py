@@ -1,8 +1,6 @@
 """Members ask the leader for a change of the membership. Requests and answers may be lost, doubled or
 late."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.core.errors import ChangeRefusal, ChangeRefused, NotLeader

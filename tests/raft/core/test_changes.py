@@ -1,8 +1,6 @@
 """Membership changes, compared with a simple model that has one place for each id and no joint
 configurations."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import replace
 from enum import Enum

@@ -1,7 +1,5 @@
 """The driver may tell a leader how far it commits."""
 
-from __future__ import annotations
-
 from raft.core.types import MembershipChange
 from tests.raft.core.helpers.group import Group
 

@@ -1,7 +1,5 @@
 """Configurations, compared with a model that searches the whole log each time (known bugs 21, 22, 42)."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """When a leader sends the messages that it has deferred. On virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Lost or older disks can lead to two histories. A member that notices this must stop."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.core.errors import LogsDiverged

@@ -1,7 +1,5 @@
 """Elections with late grants, disks that hang, and members that lose their vote."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.core.membership_codec import encode_membership

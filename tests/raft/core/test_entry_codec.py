@@ -1,7 +1,5 @@
 """Entries as bytes: encoded and decoded, cut and changed at every byte."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A leader does not choose a successor that reaches no majority."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Configurations as bytes: each has one form, and all other bytes are quickly refused with a ValueError."""
 
-from __future__ import annotations
-
 import struct
 import tracemalloc
 

@@ -3,8 +3,6 @@
 If a member forgot it, two halves of a cluster could decide independently.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

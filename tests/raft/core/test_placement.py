@@ -1,7 +1,5 @@
 """Who leads, by priority and speed: groups of cores, tick by tick."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Inflights, compared with a plain list, and Progress under random events."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

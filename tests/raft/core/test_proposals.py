@@ -1,7 +1,5 @@
 """Commands are appended once, and only as many as fit into the leader's memory."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.core.duplicates import TRACKED_REQUESTS_MAX, SeenRequests

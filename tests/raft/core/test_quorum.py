@@ -1,7 +1,5 @@
 """Quorums, compared with their definition by brute force over sets of members."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Mapping
 

@@ -1,7 +1,5 @@
 """Which messages a read takes (raft/core/reads.py)."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.core.messages import AppendEntries, Heartbeat, HeartbeatReply, ReadIndex, ReadIndexReply

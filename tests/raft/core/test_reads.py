@@ -1,7 +1,5 @@
 """Read positions and rounds, compared with a model that remembers each read."""
 
-from __future__ import annotations
-
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule

@@ -1,7 +1,5 @@
 """A member that lost durable data promises nothing until it has everything again (raft/core/recovery.py)."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 import pytest

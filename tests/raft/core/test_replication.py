@@ -1,7 +1,5 @@
 """How entries and commit indexes reach the followers, and how the leader treats their answers."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

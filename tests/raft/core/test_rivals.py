@@ -1,7 +1,5 @@
 """One election is enough among distant members, and no partial partition loses its leader for that."""
 
-from __future__ import annotations
-
 from itertools import combinations, compress, permutations, product
 from math import dist
 from random import Random

@@ -1,7 +1,5 @@
 """Run scenarios/*.txt. With QUORUMLOG_REWRITE=1 this rewrites their outputs: then review the diff."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

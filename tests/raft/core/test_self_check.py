@@ -1,7 +1,5 @@
 """The core checks its invariants before it hands out work. Here each of them is broken once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

@@ -5,8 +5,6 @@ it, the log, the commit index, the state and the configuration must fit together
 45).
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raft.core.errors import Compacted, InvariantViolation

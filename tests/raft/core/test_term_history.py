@@ -1,7 +1,5 @@
 """Two histories can be distinguished by their terms after the logs were compacted."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

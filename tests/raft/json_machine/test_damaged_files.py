@@ -1,7 +1,5 @@
 """A file of a JsonMachine that is missing or damaged does no harm, or is named and can be put back."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A copy is no second opinion, a learner stops no voter, and a majority with equal states serves."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Whoever has a small state writes `apply`, and JsonMachine does the rest."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable

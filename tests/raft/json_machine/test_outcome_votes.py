@@ -1,7 +1,5 @@
 """Records of outcomes, how the voters decide on them, and how a vote is saved."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

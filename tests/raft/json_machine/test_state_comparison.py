@@ -1,7 +1,5 @@
 """Members that run a JsonMachine never differ silently, and a minority overrules nobody."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The digest keeps its released formula, is computed in small steps, and reads do not affect it."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter, OrderedDict, defaultdict, deque
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A cluster rolls back refused commands from its first one, but not while a member of 0.12.0 may run."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A RowMachine without a node, and a program for it."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Ready-made machines in a cluster: readers of the log, slow flushes, and faults of the disk."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A RowMachine's files after kills, power cuts, a full disk and damage."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """A proposal with an id is applied once, and each repetition gets its first outcome."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Rows behave like a dict that is copied before each command, or refuse the command."""
 
-from __future__ import annotations
-
 import copy
 import random
 from collections import Counter, OrderedDict, defaultdict, deque

@@ -1,7 +1,5 @@
 """A cluster of JsonMachines with a list of jobs, and two versions of their program."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path

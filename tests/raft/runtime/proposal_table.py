@@ -1,7 +1,5 @@
 """The table of proposals, with a stand-in for the core."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """A state machine that pauses: nothing overtakes it, the loop turns, and results come at its end."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Generator, Sequence
 from unittest.mock import Mock

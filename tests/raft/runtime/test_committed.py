@@ -1,7 +1,5 @@
 """Following the log with Node.committed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Real nodes beside copies of their data directories, and beside a second cluster with their settings."""
 
-from __future__ import annotations
-
 import shutil
 from collections import defaultdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Deadlines are due once, never early, and at most one slot late."""
 
-from __future__ import annotations
-
 import random
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Members whose limits differ from their leader's, as while a setting is rolled out."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

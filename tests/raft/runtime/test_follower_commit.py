@@ -1,7 +1,5 @@
 """The latency of reads and writes with follower commit. Real nodes on virtual time; member 1 leads."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """A forked child keeps neither the lock nor the sockets of a node."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Real nodes behind injected faults: callers are told the truth, terms do not rise, snapshots arrive."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The rules for empty members, case by case."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from dataclasses import replace
 

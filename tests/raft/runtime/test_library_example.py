@@ -1,7 +1,5 @@
 """The examples in docs/ run, and docs/raft/embedding.md names only what exists."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import inspect

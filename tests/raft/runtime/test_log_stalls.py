@@ -5,8 +5,6 @@ test wants. Known bugs 31 (a leader that lives on with a hung disk) and 14 (what
 count).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -1,7 +1,5 @@
 """What is written together, in which order it is reported, and what an error ends."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raft.core.errors import StorageError

@@ -1,7 +1,5 @@
 """Three real nodes in one process: real logs on a real disk, a real state machine, real gRPC or its twin."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

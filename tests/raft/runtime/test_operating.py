@@ -1,7 +1,5 @@
 """An embedded group with the certificates and the metrics of the guide."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

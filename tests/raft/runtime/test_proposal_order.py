@@ -1,7 +1,5 @@
 """Keeping proposals in order makes none of them fail when the leader changes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

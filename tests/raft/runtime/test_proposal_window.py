@@ -1,7 +1,5 @@
 """Proposals in front of a link with a fixed rate, tick by tick: how much gets through, and who is refused."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 
 import pytest

@@ -1,7 +1,5 @@
 """The table of proposals alone, driven by hand through every transition."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

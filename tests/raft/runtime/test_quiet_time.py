@@ -1,7 +1,5 @@
 """A leader's quiet time has none of the writes that were answered before its election."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.core.ready import Role

@@ -1,7 +1,5 @@
 """Reads that wait: for the core's confirmation, for the state machine, or until their deadline."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """When a member with an unusable data directory asks the leader for a new place, and when it does not."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """After the first start, the data directory knows who a member is and where the others are."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

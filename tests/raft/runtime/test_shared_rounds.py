@@ -1,7 +1,5 @@
 """Patient commands of several members share a round through the log, and none waits for long."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from pathlib import Path

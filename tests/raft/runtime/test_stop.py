@@ -1,7 +1,5 @@
 """A node that stops answers every caller with what is true, and hands leadership over."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A leader that has vanished, as others notice it. The election timeout is minutes: nothing else elects."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

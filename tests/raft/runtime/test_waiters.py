@@ -1,7 +1,5 @@
 """Waiters that are not futures: they run their own code inside the node."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest.mock import Mock

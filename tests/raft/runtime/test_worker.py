@@ -1,7 +1,5 @@
 """The thread for blocking work."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

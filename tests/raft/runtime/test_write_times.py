@@ -1,7 +1,5 @@
 """How long a write takes to each member's disk, to its commit, and into the state machine."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The cluster of job_cluster.py on virtual time, with the default timeouts and a round trip of 40 ms."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import random

@@ -1,7 +1,5 @@
 """A worker whose results a test can hold back."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

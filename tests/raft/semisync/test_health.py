@@ -1,7 +1,5 @@
 """Whether the policy is being met, and who is blamed if it is not."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft import AckPolicy, AckRequirement, AckSettings, AckStage, LabelRule, Membership

@@ -1,7 +1,5 @@
 """Writes that the leader acknowledges alone: what is refused, when it answers, what is counted as lost."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

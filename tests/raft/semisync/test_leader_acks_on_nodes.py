@@ -1,7 +1,5 @@
 """Writes that the leader acknowledges alone, on real nodes: row A8 of the fault matrix, and refusals."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from pathlib import Path

@@ -1,7 +1,5 @@
 """When a follower knows that its write meets the policy. tests/explorer checks that it is right."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.core.acks.policy import policy_index

@@ -1,7 +1,5 @@
 """The ack policy against its definition, by brute force over sets of members (ADR 0015, fault matrix A10)."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from dataclasses import replace

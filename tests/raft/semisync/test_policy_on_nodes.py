@@ -1,7 +1,5 @@
 """The ack policy on real nodes: rows A1 to A3, A5, A6, A9 and A10 of tests/lab/README.md."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The ack policy in a cluster: the gate before a commit, the changes of its state, and who is told what."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

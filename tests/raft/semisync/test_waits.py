@@ -1,7 +1,5 @@
 """Waiting for the ack policy: each path through raft/semisync/waits.py, compared with a simple model."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

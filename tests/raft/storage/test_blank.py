@@ -1,7 +1,5 @@
 """Only a directory whose member has promised nothing is blank, and discarding it survives a crash."""
 
-from __future__ import annotations
-
 import itertools
 import shutil
 from contextlib import closing, suppress

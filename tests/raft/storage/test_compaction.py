@@ -1,7 +1,5 @@
 """Dropping the oldest segments: which ones are dropped, and what that frees in memory and on disk."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -4,8 +4,6 @@ A start shows a whole prefix of what was acknowledged, or refuses. There is neve
 old beginning with entries missing after it, and what one start has shown no later crash takes back.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The data directory: one process, one node, one disk."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """Every call to the disk fails once: the store stops for good, and nothing acknowledged is lost."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

@@ -1,7 +1,5 @@
 """Histograms of durations."""
 
-from __future__ import annotations
-
 from raft.storage import log_store
 from raft.storage.durations import BOUNDS_S, Durations
 from raft.storage.memory_disk import MemoryDisk

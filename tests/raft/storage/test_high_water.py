@@ -1,7 +1,5 @@
 """The high-water file: one of its two slots is always intact."""
 
-from __future__ import annotations
-
 import random
 from zlib import crc32
 

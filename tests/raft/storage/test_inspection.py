@@ -1,7 +1,5 @@
 """An inspection agrees with what a start would do, and changes nothing."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import random

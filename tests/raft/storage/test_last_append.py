@@ -1,7 +1,5 @@
 """A process knows by when the entries of its log had arrived, or assumes that they arrived just now."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

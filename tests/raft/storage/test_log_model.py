@@ -1,7 +1,5 @@
 """The log against a naive list, with crashes of every kind in between."""
 
-from __future__ import annotations
-
 import random
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """The log, used as the runtime and the core use it."""
 
-from __future__ import annotations
-
 import errno
 import random
 

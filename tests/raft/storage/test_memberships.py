@@ -1,7 +1,5 @@
 """The configurations in a log: which ones a start finds, and which data it refuses."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The disk in memory loses what a real disk may lose, and keeps what that must keep."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import random

@@ -1,7 +1,5 @@
 """The real file system: modes, short writes, and the log on it."""
 
-from __future__ import annotations
-
 import os
 import random
 import stat

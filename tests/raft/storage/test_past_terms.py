@@ -1,7 +1,5 @@
 """terms.json: the terms that a shortened log no longer contains."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

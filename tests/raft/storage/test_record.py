@@ -1,7 +1,5 @@
 """Records: any damage is detected, and zeros are never a record."""
 
-from __future__ import annotations
-
 from raft.core.types import HardState
 from raft.storage.memory_disk import MemoryDisk
 from raft.storage.record import (

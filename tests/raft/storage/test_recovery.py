@@ -1,7 +1,5 @@
 """A start of a damaged log finds a prefix of complete batches, or refuses. Nothing else may happen."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from pathlib import Path

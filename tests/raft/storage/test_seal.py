@@ -1,7 +1,5 @@
 """Sealing a segment and dropping it, with power cuts and on a nearly full disk."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

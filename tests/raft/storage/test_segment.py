@@ -1,7 +1,5 @@
 """Preparing a segment: once it has its final name, it has all of its zeros."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

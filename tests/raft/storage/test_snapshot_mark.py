@@ -1,7 +1,5 @@
 """A snapshot replaces the beginning of the log, or all of it (known bugs 19, 20 and 45)."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A member recognizes by its starts that its data directory is an older copy."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 import pytest

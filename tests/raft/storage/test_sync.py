@@ -1,7 +1,5 @@
 """Which system call makes a file durable, on Linux and on macOS."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Histories for the checkers: what nodes did, written by hand."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """`check` accepts machines that keep their contract, and names what a broken machine does."""
 
-from __future__ import annotations
-
 import importlib.util
 import io
 import json

@@ -1,7 +1,5 @@
 """`check` calls a state machine only as the interface allows, and does not blame it for the network."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

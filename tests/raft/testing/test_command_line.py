@@ -1,7 +1,5 @@
 """`python -m tests.raft_simulator`: what it prints, its exit status, and commands that repeat a failure."""
 
-from __future__ import annotations
-
 import json
 import re
 

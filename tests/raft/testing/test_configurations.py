@@ -1,7 +1,5 @@
 """Quorums as the checkers see them: which configuration counts, and which may follow another."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

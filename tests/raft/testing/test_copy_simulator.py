@@ -1,7 +1,5 @@
 """Members keep serving beside copies of their disks, and the simulator notices rules that are broken."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.runtime import startup

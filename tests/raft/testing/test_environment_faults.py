@@ -1,7 +1,5 @@
 """Hanging disks, and clocks of different speeds."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """The event loop and the workers of a simulated process: order, time, and how a process ends."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

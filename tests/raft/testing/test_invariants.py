@@ -1,8 +1,6 @@
 """Each invariant gets a history that breaks it, and must report itself: a check that cannot fail is worth
 nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

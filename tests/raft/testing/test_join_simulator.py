@@ -1,7 +1,5 @@
 """Hosts find their own place under faults, and the simulator notices rules that are broken."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

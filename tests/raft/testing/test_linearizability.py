@@ -1,7 +1,5 @@
 """Wrong histories, each refused by the right rule, beside right ones that are accepted."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.common.origin import ORIGIN

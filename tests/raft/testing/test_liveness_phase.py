@@ -1,8 +1,6 @@
 """The liveness phase with a healthy quorum only: what stays broken, what must work, and that failures are
 found."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

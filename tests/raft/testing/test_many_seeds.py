@@ -1,7 +1,5 @@
 """More seeds of the simulator than `./tests/run` has time for."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

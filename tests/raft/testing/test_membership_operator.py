@@ -1,7 +1,5 @@
 """The membership operator: members come and go, and the cluster can always recover."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

@@ -1,7 +1,5 @@
 """A failing run is made smaller, and still fails in the same way."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Replaced disks, second histories, and nodes that end by themselves."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Shapes of partitions, and plans that change them."""
 
-from __future__ import annotations
-
 from itertools import combinations, pairwise
 from random import Random
 

@@ -7,8 +7,6 @@ Some bugs lose no data, and show only as a lack of liveness: the cluster does no
 ended for a majority of its members.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import pkgutil

@@ -1,7 +1,5 @@
 """Refused connections in the simulator, of processes that are gone and of some that are not."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

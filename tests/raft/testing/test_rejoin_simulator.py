@@ -1,7 +1,5 @@
 """Hosts with unusable directories return under faults, and the simulator notices rules that are broken."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """`check` applies the log again in a process in which sets have another order, and it is another day."""
 
-from __future__ import annotations
-
 import datetime
 import json
 import os

@@ -1,7 +1,5 @@
 """Simulated nodes have the settings that the library ships, except for limits and timing."""
 
-from __future__ import annotations
-
 from dataclasses import fields, replace
 
 from raft import NodeConfig

@@ -1,7 +1,5 @@
 """A seed is always the same run, runs meet every kind of event, and bad clusters fail."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -3,8 +3,6 @@ pre-vote and a leader that checks its quorum, for 15 election timeouts. The same
 tests/raft/core/scenarios, step by step (partial_partition_five, partial_partition_chain, one_way_isolation,
 leader_in_a_minority)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The snapshots of the simulator's own state machine."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.testing.nodes.state_machine import (

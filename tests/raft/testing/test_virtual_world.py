@@ -1,7 +1,5 @@
 """The virtual clock, network and disk."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

@@ -1,7 +1,5 @@
 """A TCP connection between two members that a test can interrupt."""
 
-from __future__ import annotations
-
 import asyncio
 
 from tests.support.relay import Relay, Splice

@@ -1,7 +1,5 @@
 """Members over gRPC, for the tests of this folder."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Members with a transport and a handler that records everything, for all tests of transports."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import random

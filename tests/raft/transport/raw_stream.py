@@ -1,7 +1,5 @@
 """A call to a peer port whose frames a test writes itself."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any

@@ -1,7 +1,5 @@
 """Which addresses of members are accepted."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.transport.address import address_of, check_address

@@ -1,7 +1,5 @@
 """The gRPC transport while the membership changes: new peers, changed addresses, and removed members."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Two processes claim to be member 1. The one that answers at its address is the member."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

@@ -1,7 +1,5 @@
 """What a new member learns about a cluster, and what happens if something else answers at the address."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

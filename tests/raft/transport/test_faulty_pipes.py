@@ -1,7 +1,5 @@
 """Injected faults on pipes, over gRPC and in memory. test_pipes.py has the guarantees without faults."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

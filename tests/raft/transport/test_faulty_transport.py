@@ -1,7 +1,5 @@
 """The effect of injected faults on messages, on a network in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import random

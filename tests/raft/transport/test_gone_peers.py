@@ -1,7 +1,5 @@
 """What the end of a stream means: the process is gone, or only the connection (ADR 0013)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The gRPC transport over real connections on loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Heartbeats overtake the data on the stream of messages."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The network in memory behaves like the real one, and its faults work."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Encoding and decoding messages, and malformed data that is refused."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from functools import partial

@@ -1,7 +1,5 @@
 """The guarantees of messages: over gRPC, in memory, and both behind a FaultyTransport without faults."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

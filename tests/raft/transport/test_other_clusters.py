@@ -1,7 +1,5 @@
 """Members of two clusters meet. Neither stops the other, and both report it."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft import OutsiderKind

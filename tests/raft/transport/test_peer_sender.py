@@ -1,7 +1,5 @@
 """An outgoing stream, in situations that are rare on a real network."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

@@ -1,8 +1,6 @@
 """Pipes over gRPC: who may open one, and what a connection can do to them. What they promise is in
 test_pipes.py."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """The injected faults of pipes in memory. test_pipes.py has the guarantees of all pipes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 

@@ -1,7 +1,5 @@
 """Probes of ports, on real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

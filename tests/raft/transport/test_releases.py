@@ -1,7 +1,5 @@
 """A member works with the previous release and the next one, and refuses any other by name."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.pb import peer_pb2 as pb

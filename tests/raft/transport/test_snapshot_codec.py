@@ -1,7 +1,5 @@
 """Encoding and decoding frames of a snapshot, and malformed data that is refused."""
 
-from __future__ import annotations
-
 import contextlib
 import struct
 from zlib import crc32

@@ -1,7 +1,5 @@
 """Members that use TLS, and one whose certificate the others refuse."""
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Peers that are not in the configuration yet: who is answered, for how long, and what they cannot do."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from typing import Any

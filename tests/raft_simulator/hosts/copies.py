@@ -11,8 +11,6 @@ checked:
     one_history             all processes apply the same commands, and the members have every acknowledged one
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -23,8 +23,6 @@ only cut off. Replaced hosts keep running. The first two properties are checked,
     dead_voters_make_way    after the faults, every voter runs and has every acknowledged write
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The state machine of simulated hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raft import Command, LogIndex

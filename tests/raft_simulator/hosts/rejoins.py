@@ -5,8 +5,6 @@ lose the majority damage any number of hosts, even all. A host need not return i
 met was replaced, and its own too: then nothing shows it which cluster is its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from raft.core.errors import MemberRemoved

@@ -5,8 +5,6 @@ implementations have made, and tests/raft/testing/test_planted_bugs.py checks th
 each. No production code can reach them.
 """
 
-from __future__ import annotations
-
 from raft.testing.faults.profile import with_growth_from_one
 from raft.testing.planted_bug import PlantedBug
 from tests.raft_simulator.planted_bugs import ack_policy as acks

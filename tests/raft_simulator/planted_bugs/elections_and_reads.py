@@ -4,8 +4,6 @@ Some violate no safety property. Only the liveness phase finds them, and mostly 
 in it (faults/lasting.py): otherwise the cluster stays available.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from random import Random

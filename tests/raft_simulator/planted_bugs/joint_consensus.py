@@ -1,7 +1,5 @@
 """Planted bugs of joint consensus, and of where a member finds its configuration."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raft.core.changes import leave_joint

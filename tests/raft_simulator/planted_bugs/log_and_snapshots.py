@@ -1,7 +1,5 @@
 """Planted bugs of the log, of commits and of snapshots."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from random import Random

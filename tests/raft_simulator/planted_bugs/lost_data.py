@@ -1,7 +1,5 @@
 """Planted bugs of members that lost durable data, or whose disk was replaced."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 from typing import Any, Self

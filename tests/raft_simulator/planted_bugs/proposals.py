@@ -1,7 +1,5 @@
 """Planted bugs of proposals: each applies a write twice, or one that was reported as refused."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

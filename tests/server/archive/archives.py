@@ -1,7 +1,5 @@
 """Writes archives without a cluster, and restores moments of any archive."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import tempfile

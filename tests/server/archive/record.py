@@ -5,8 +5,6 @@
 Run it once for each new version of the format. Never replace an archive that was recorded earlier.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

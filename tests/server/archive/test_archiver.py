@@ -1,7 +1,5 @@
 """The archiver, with a real member in the same process."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import shutil

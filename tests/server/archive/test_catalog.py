@@ -1,7 +1,5 @@
 """Which of the archives in a directory is the newest, and how the others are reached."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import shutil

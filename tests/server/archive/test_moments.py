@@ -1,7 +1,5 @@
 """Which moments an archive restores, and what it says about the others."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import io

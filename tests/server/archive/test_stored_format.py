@@ -1,7 +1,5 @@
 """An archive of each version still restores what its cluster had. record.py has made them."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The programs whose data directories are walked. They run in the process of the test."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import asynccontextmanager, suppress

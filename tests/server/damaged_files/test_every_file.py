@@ -12,8 +12,6 @@ No member can tell in these cases, which are therefore left out:
 * The whole data directory is missing or empty. That is what a first start finds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil

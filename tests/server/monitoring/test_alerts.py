@@ -1,7 +1,5 @@
 """The alerts fire when they should, according to Prometheus' own promtool."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 

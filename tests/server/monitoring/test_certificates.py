@@ -1,7 +1,5 @@
 """The metrics and `doctor` follow every certificate on which a port depends."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from datetime import UTC, datetime, timedelta

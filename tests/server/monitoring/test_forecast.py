@@ -1,7 +1,5 @@
 """The space forecast announces steady growth, and nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """/version, /health, /livez and /readyz on a fake log. The answers are those of etcd."""
 
-from __future__ import annotations
-
 import asyncio
 from http import HTTPStatus
 from typing import Any, cast

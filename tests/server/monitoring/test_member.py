@@ -1,7 +1,5 @@
 """A running member answers HTTP on its client port and on its monitoring port, compared with a real etcd."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from pathlib import Path

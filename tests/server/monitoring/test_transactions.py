@@ -1,7 +1,5 @@
 """The metrics of distributed transactions, and the alerts that read them."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

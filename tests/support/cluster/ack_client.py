@@ -1,8 +1,6 @@
 """A client for tests of the ack policy. It uses plain gRPC as a client in any language would, and shows
 the metadata of the answers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from types import TracebackType

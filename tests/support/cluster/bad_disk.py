@@ -11,8 +11,6 @@ change, and the kernel removes the namespace with that process. This module need
 nsenter (setup.sh installs them), and root or unprivileged user namespaces.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -5,8 +5,6 @@ change was made, he first looks at the list of members, and repeats the request 
 missing there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -6,8 +6,6 @@ first. The kernel kills all members if the test process dies.
 The flags, the environment and the start of a process come from the product's launcher, quorumlog_cli.cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import importlib.util

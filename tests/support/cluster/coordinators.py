@@ -1,7 +1,5 @@
 """Nodes that execute distributed transactions, and their reports about them."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterable

@@ -7,8 +7,6 @@ Then the network heals and all members serve again. Finally, no member may have 
 the same hash.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -9,8 +9,6 @@ An answer is wrong if its request was *sent after the cut took effect* and was a
 changed. An earlier request may have been committed before the cut, so its answer is right.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """A cluster whose members die at failpoints under load, each in a role that reaches the failpoint."""
 
-from __future__ import annotations
-
 import os
 import random
 import sys

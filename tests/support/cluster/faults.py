@@ -1,7 +1,5 @@
 """Faults of members that end: after a while the member goes on."""
 
-from __future__ import annotations
-
 import asyncio
 
 from quorumlog_server.faults.client import AskError

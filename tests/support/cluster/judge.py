@@ -4,8 +4,6 @@ No acknowledged write may be lost, each answer must fit the order of the revisio
 linearizable, and all members must be equal.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

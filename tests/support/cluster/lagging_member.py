@@ -4,8 +4,6 @@ The limits are so small that one second of writes is enough to shorten each log.
 files or output, never for a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

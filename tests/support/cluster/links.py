@@ -4,8 +4,6 @@ The members themselves drop the messages, so this works on any machine, and in m
 real networks, of which the members know nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from typing import Any

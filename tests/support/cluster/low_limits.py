@@ -4,8 +4,6 @@ data.
     python low_limits.py SEED serve ARGS...
 """
 
-from __future__ import annotations
-
 import sys
 from random import Random
 

@@ -1,7 +1,5 @@
 """Moves a cluster's data into a new one, with the commands of docs/operations/migrating-from-etcd.md."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

@@ -16,8 +16,6 @@ This module needs unshare and nsenter (util-linux), ip (iproute2), and root or u
 namespaces.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import shutil

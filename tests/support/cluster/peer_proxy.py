@@ -5,8 +5,6 @@ Members connect to each other through it, because the member advertises the addr
 handshake contains the name of the member that connects, so the proxy knows whose connection it is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """cluster.sh with a directory and ports of its own."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Each member has its own network, so it can also be cut off.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -7,8 +7,6 @@ A trouble is a context manager. On entry the member has noticed it. On exit its 
 has given the cluster a command, except for the new address of a member that has moved.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -13,8 +13,6 @@ which this was written have no netem, so a proxy delays messages (peer_proxy.py)
 This module needs the same tools as netns.py, and also nft (nftables) and tc (iproute2).
 """
 
-from __future__ import annotations
-
 import functools
 import shutil
 import subprocess

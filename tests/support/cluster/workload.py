@@ -1,7 +1,5 @@
 """Clients that put load on a cluster and record each call and its answer."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """A coordinator whose answers to the /v1/ API come from the tests."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -1,7 +1,5 @@
 """The API with tokens, in front of a real coordinator on virtual time. It uses no sockets."""
 
-from __future__ import annotations
-
 import json
 from hashlib import sha256
 from typing import NamedTuple

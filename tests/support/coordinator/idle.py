@@ -1,8 +1,6 @@
 """The real coordinator without its executor. It stores transactions but calls no participants, so a test
 can put a transaction into any state and find it unchanged."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The coordinator's storage on a real etcd."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress

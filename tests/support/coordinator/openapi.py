@@ -4,8 +4,6 @@ It is as strict as a generated client, which is more than JSON Schema asks for: 
 a mismatch, and so is an integer that does not fit its format.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The coordinator's port with both protocols, and a participant on plain grpcio that records its calls."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Serves the page for a coordinator in this process, and operates it in a browser."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import AsyncMock
 

@@ -1,7 +1,5 @@
 """The statistics of a queue of workflows, as the coordinator reports them."""
 
-from __future__ import annotations
-
 from coordinator.storage import workflows
 from coordinator.workflows.requests import Start, Worker
 from tests.support.coordinator.world import World

@@ -1,7 +1,5 @@
 """A coordinator on a real store, and services that use it through DTM's own Python client."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

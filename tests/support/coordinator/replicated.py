@@ -5,8 +5,6 @@ So a node can lag, be cut off, or skip changes by installing a snapshot. A write
 after its caller has timed out. A seeded random generator decides all delays and losses.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence

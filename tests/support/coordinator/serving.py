@@ -1,7 +1,5 @@
 """Serves the coordinator's API on a free port, for aiohttp's TestClient and others."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from typing import Any

@@ -1,7 +1,5 @@
 """Shows packed transactions with their usual keys, to tests that look at the store itself."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from coordinator.storage import keys, packing

@@ -1,7 +1,5 @@
 """Stores a workflow in the form that has no journal, as old stores have it."""
 
-from __future__ import annotations
-
 from coordinator.models.workflow import NEVER
 from coordinator.storage import encoding, workflows
 from coordinator.storage.kv import Write, combined

@@ -4,8 +4,6 @@ The actions of a node are numbered events: each write and each call has one even
 one when it has taken effect but nobody knows this yet. A test can kill a node at any event.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import functools

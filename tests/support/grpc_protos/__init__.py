@@ -1,7 +1,5 @@
 """Messages and stubs for plain grpcio: DTM's service, and a bank. protoc compiles them on import."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Commands that set up users and roles, and a server that has them."""
 
-from __future__ import annotations
-
 import bcrypt
 
 from kvstore.commands import CommandKind

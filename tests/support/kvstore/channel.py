@@ -4,8 +4,6 @@ It replaces only ngrpc. The client library is on one side, and the handlers of t
 other, so a request takes the fast path exactly when it would in production.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Builds snapshots as etcd would write them, and reads them."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 from collections.abc import Mapping

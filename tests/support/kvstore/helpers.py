@@ -1,7 +1,5 @@
 """Applies requests to a store directly, without a server, and looks at what it holds."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import time

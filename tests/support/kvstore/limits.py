@@ -3,8 +3,6 @@
 No limit may ever influence an answer, a hash or a record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from random import Random

@@ -1,7 +1,5 @@
 """A log of one member that applies at once: a stand-in for a cluster in tests of the API."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Mapping, Sequence

@@ -1,7 +1,5 @@
 """A client that sends exactly what it is given, and shows exactly what came back."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import grpc

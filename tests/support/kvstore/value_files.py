@@ -1,7 +1,5 @@
 """Gives a store value files, and drives their collector."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

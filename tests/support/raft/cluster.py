@@ -1,7 +1,5 @@
 """Real nodes in one process: real logs under a directory, gRPC on loopback or a network in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """Helpers for the tests of storage: small logs, and functions that read a whole log."""
 
-from __future__ import annotations
-
 import copy
 import random
 from collections.abc import Sequence

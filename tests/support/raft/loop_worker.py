@@ -1,7 +1,5 @@
 """A replacement for the threads of a node, which virtual time would not wait for."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

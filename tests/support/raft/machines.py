@@ -1,7 +1,5 @@
 """Real, small state machines for the tests of the runtime."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 
 from raft import Command, LogIndex, Node

@@ -1,7 +1,5 @@
 """What tests do with any database server."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Runs a Java program with the jars that tests/install-servers has fetched, and talks to it in lines."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Kafka on loopback: real brokers for slow tests, and the mock inside librdkafka for quick ones."""
 
-from __future__ import annotations
-
 import ctypes
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """The API server of Kubernetes, with its objects in a cluster of the test."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import AsyncIterator

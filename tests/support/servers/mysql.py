@@ -1,7 +1,5 @@
 """MariaDB and MySQL 8. Each has the database `shop`, and the user `root` without a password."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import closing

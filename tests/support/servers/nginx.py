@@ -1,7 +1,5 @@
 """nginx as a reverse proxy on loopback."""
 
-from __future__ import annotations
-
 import socket
 
 from tests.support.ports import free_port

@@ -1,7 +1,5 @@
 """Connection poolers and proxies in front of a primary and its standby. All listen on socket files only."""
 
-from __future__ import annotations
-
 import signal
 from typing import Final
 

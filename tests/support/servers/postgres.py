@@ -1,7 +1,5 @@
 """PostgreSQL, directly and behind pgbouncer."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Callable

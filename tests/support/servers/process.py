@@ -1,7 +1,5 @@
 """Finds the program of a server, and runs it with a temporary directory."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

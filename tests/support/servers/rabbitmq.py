@@ -1,7 +1,5 @@
 """RabbitMQ on loopback, with an Erlang port mapper (epmd) of its own."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

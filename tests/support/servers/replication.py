@@ -3,8 +3,6 @@
 Creating a data directory takes longer than a failover. So that happens once, and each server gets a copy.
 """
 
-from __future__ import annotations
-
 import atexit
 import signal
 import socket

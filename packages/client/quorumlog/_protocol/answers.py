@@ -17,8 +17,6 @@ framework is indistinguishable from customer data, so a 2xx body is classified b
 As in DTM, only the literal spelling counts, so `escape` makes any JSON read as a success, even to DTM.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Final

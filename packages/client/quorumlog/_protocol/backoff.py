@@ -1,7 +1,5 @@
 """Exponential backoff with jitter, for requests, database transactions and outbox deliveries."""
 
-from __future__ import annotations
-
 import random
 from typing import Final
 

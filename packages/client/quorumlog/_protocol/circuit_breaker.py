@@ -11,8 +11,6 @@ Half-open needs no state of its own: opening the breaker drops the concurrency l
 The coordinator applies this to all its calls, and workers and relays to their retries (`quorumlog.outages`).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from math import inf

@@ -1,7 +1,5 @@
 """Parsers for requests from workflow workers and clients. Invalid input raises BadRequest."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from typing import Final, Literal

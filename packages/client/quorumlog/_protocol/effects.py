@@ -5,8 +5,6 @@ that may have had an effect was refused or compensated. `coordinator.models` app
 other transaction types.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from enum import StrEnum
 from typing import Final

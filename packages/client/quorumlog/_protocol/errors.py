@@ -1,7 +1,5 @@
 """Errors with which the protocol rejects a request. Server errors are in `coordinator.errors`."""
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 Applied = Literal["yes", "no", "unknown"]

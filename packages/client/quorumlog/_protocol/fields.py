@@ -1,7 +1,5 @@
 """Typed access to the fields of received JSON. An invalid value raises a BadRequest naming the field."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from typing import Any, Final

@@ -4,8 +4,6 @@ If two uses of an id both have a fingerprint, the fingerprints alone decide whet
 Only a hash leaves the program. Services keep it for months, so the algorithm must not change.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from hashlib import sha256

@@ -5,8 +5,6 @@ payload. Status OK means done, ABORTED means refused, and FAILED_PRECONDITION me
 status leaves the outcome unknown.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Final

@@ -3,8 +3,6 @@
 The coordinator, the initiator and the relay all call participants, so they share these rules.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Shell commands that messages suggest to an operator."""
 
-from __future__ import annotations
-
 import shlex
 
 

@@ -4,8 +4,6 @@ Barriers, the coordinator and its test double all use this module. They differ o
 request they store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import Enum, auto
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Limits on worker and client requests. Journal limits are in `machine.py`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 REQUEST_BYTES_MAX: Final = 1 << 20

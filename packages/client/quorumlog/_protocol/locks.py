@@ -8,8 +8,6 @@ Granting a lock needs no conditional write: later tickets have later revisions, 
 a prefix of the history stays first. This is the only part of the index that is authoritative.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import islice, pairwise
 

@@ -5,8 +5,6 @@ arrived before completion. `coordinator.workflows.store` writes a decision only 
 recomputes it otherwise. `quorumlog.testing` applies decisions in memory.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto

@@ -17,8 +17,6 @@ than the CPU cost of their writes explains, so that sustained load is not mistak
 These estimates affect only performance. A caller that needs two writes ordered awaits the first.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 from typing import Final, NamedTuple

@@ -12,8 +12,6 @@ month's bill from the next. It is separate so that barrier rows without it still
 Services keep these digests for months and compare them across releases, so the rules must not change.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator, Sequence

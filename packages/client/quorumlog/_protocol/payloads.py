@@ -4,8 +4,6 @@ In requests to the coordinator, bytes are encoded as `{"base64": "CAM="}` instea
 release rejects this form, whereas it would silently ignore an extra field.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 
 from .errors import BadRequest

@@ -5,8 +5,6 @@ value or a header value. URL paths are not secret, and neither are gRPC method U
 service.
 """
 
-from __future__ import annotations
-
 import html
 import json
 import re

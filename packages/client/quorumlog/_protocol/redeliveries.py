@@ -9,8 +9,6 @@ After a restore, even an attempt with identical payloads may have got further or
 differently. Calls therefore carry the restore time, and a barrier neither undoes nor repeats older work.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 from urllib.parse import parse_qsl, urlencode

@@ -1,7 +1,5 @@
 """The coordinator's responses to a worker's commands. The `is` field gives the type of a response."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

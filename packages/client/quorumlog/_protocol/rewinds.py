@@ -5,8 +5,6 @@ since then (the *later* steps) is compensated, and its entries are *voided*, so 
 See design/workflows.md.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple

@@ -14,8 +14,6 @@ All code that acts on a query checks `needs_verification` first, so a service wi
 cannot skip verification by accident.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

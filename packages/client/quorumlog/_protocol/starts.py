@@ -10,8 +10,6 @@ of the canonical form, by `payload_times`.
 The `fingerprint` field is unrelated to the `fingerprint` argument, which is sent as `fingerprint_hash`.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """The stored state of a workflow. Field names double as keys in the store."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import StrEnum
 from types import MappingProxyType

@@ -6,8 +6,6 @@ name and data. A worker can ask a barrier to list the rows from before the resto
 work, and returns the list in a refusal. The worker decides what to do (`workflows/execution/lost_steps.py`).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from hashlib import sha256

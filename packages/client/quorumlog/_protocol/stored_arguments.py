@@ -4,8 +4,6 @@ A third item may map positions and names to lists of corrections, each of which 
 (`stored_text.py`).
 """
 
-from __future__ import annotations
-
 import json
 
 from .entries import FORMAT_SHAPES

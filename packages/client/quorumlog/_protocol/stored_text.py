@@ -10,8 +10,6 @@ A workflow's arguments and result have such a list, which may contain a shape. I
 takes it out. So a journal that has the result of a child as it is stored means the same to every release.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import suppress

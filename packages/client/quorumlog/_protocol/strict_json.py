@@ -1,7 +1,5 @@
 """A parser for untrusted JSON. All invalid input raises ValueError."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any, Final, NoReturn

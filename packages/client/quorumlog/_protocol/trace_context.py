@@ -4,8 +4,6 @@ The coordinator and the library store and forward them. Tracing must never fail 
 are ignored.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple

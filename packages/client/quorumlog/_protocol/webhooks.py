@@ -4,8 +4,6 @@ A signature is the HMAC-SHA256 of `ID.TIMESTAMP.BODY`. A message carries one sig
 valid if the receiver has any of those keys, so keys can be rotated without an outage.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 from base64 import b64decode, b64encode

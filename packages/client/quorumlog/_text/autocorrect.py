@@ -6,8 +6,6 @@ or value, so they can silently change a request: `del user/ —prefix` would del
 "—prefix".
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Parsing of durations such as 90s, 1h30m, 2.5 s and 10 min."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

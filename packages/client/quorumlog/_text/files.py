@@ -3,8 +3,6 @@
 The encoding is detected as for JSON: UTF-8, unless the file starts with a byte-order mark or zero bytes.
 """
 
-from __future__ import annotations
-
 import codecs
 import json
 import re

@@ -5,8 +5,6 @@ or hide a line, a line break could forge a log entry, and some characters revers
 human-readable output therefore goes through this module, which shows such characters as "\x1b" or "\u202e".
 """
 
-from __future__ import annotations
-
 import codecs
 import re
 from typing import Final

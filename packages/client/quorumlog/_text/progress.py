@@ -1,7 +1,5 @@
 """A line that shows the progress of a long job."""
 
-from __future__ import annotations
-
 from time import monotonic
 from typing import Final, TextIO
 

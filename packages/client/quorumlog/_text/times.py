@@ -1,7 +1,5 @@
 """Parsing of times such as 2026-01-31, 2026-01-31T18:30:00Z and the European 2026-01-31 18.30."""
 
-from __future__ import annotations
-
 import re
 from datetime import datetime
 from typing import Final

@@ -3,8 +3,6 @@
 The guess is only displayed, never acted on, since a wrong guess could delete data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

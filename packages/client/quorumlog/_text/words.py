@@ -1,7 +1,5 @@
 """Helpers that strip whitespace and quotes from words, and split word lists."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _INVISIBLE: Final = (

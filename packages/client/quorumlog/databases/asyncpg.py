@@ -1,7 +1,5 @@
 """The adapter for asyncpg, an asynchronous driver for PostgreSQL."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any

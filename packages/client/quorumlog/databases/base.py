@@ -1,7 +1,5 @@
 """The interface that every driver adapter implements."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 from abc import ABC, abstractmethod

@@ -6,8 +6,6 @@ therefore continues the caller's, and each later one, such as a retry, gets a fr
 from the source.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager

@@ -1,7 +1,5 @@
 """Runs transactions and retries them after conflicts, which are identified by driver error codes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from typing import Final

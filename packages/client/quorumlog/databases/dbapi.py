@@ -4,8 +4,6 @@ Drivers have five parameter styles, and SQLite locks differently from the others
 are the same for SQLite, PostgreSQL and MySQL.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import AsyncIterator, Mapping

@@ -4,8 +4,6 @@ The transaction and its savepoint are `atomic` blocks, so Django tracks rollback
 `on_commit` callbacks, and accepts queries again after an error.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Access to connection state, which PEP 249 omits and each driver exposes differently."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The exceptions that all adapters raise."""
 
-from __future__ import annotations
-
 
 class InvalidUsage(TypeError, ValueError):
     """The program uses its database in a way that cannot work, so a retry would not help."""

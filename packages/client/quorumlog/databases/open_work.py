@@ -9,8 +9,6 @@ counters do not show the order of events. A write can therefore go undetected, s
 clean must be ended with COMMIT, never ROLLBACK.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from contextlib import closing, suppress

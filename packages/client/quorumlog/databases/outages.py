@@ -1,7 +1,5 @@
 """Classification of errors as database outages, setup mistakes or faults of the work."""
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Iterator

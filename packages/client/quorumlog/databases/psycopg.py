@@ -1,7 +1,5 @@
 """The adapter for psycopg 3, whose sync and async connections have the same methods."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import psycopg

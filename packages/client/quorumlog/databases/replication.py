@@ -15,8 +15,6 @@ cost of a retry. A server whose settings had already made replication asynchrono
 checked, since its operator chose to continue without a standby.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final

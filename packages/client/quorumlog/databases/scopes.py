@@ -3,8 +3,6 @@
 Neither framework is imported here, since a program that uses one has already imported it.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Text in `/*M! */` runs only on MariaDB, and text in `/*!80000 */` only on MySQL 
 contain the primary's *role*: "source", or "master" in MariaDB and in MySQL's older plugin.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 ROLE: Final = """COALESCE(NULL

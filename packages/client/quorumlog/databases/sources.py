@@ -1,7 +1,5 @@
 """Opens the database argument that a service passes, and wraps it in the adapter for its driver."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import (

@@ -7,8 +7,6 @@ savepoint, so its listeners receive each event once, as they would without it:
     after_commit   after the real commit, unless the work was rolled back
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager
 from functools import partial

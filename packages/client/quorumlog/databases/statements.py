@@ -1,7 +1,5 @@
 """Builds SQL statements for many values or rows."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence, Sized
 from contextlib import asynccontextmanager

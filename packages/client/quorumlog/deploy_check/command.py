@@ -7,8 +7,6 @@ This process imports none of the service's code. It runs replayers until every o
 Large workloads are split into two shards by a hash of the workflow id, each with one replayer at a time.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

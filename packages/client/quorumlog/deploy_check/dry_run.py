@@ -5,8 +5,6 @@ that it reads back from the journal, so it cannot run past the last entry. It is
 scheduled again, but is not cancelled either, because that would run its `finally` blocks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

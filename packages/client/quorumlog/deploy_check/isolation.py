@@ -4,8 +4,6 @@ A module may open its worker at import time, and a function may call another wor
 starts no workers and makes all clients read-only. It patches classes, since the service owns the instances.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Mapping

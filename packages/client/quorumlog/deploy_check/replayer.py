@@ -13,8 +13,6 @@ It sends the command one JSON object per line, with the type in the `event` fiel
 When the process reaches its resource limits, it exits without sending any of the last three events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import faulthandler
 import json

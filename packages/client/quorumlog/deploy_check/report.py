@@ -1,7 +1,5 @@
 """Collects verdicts, groups them by cause, and prints the progress and the final report."""
 
-from __future__ import annotations
-
 import os
 import sys
 import textwrap

@@ -1,7 +1,5 @@
 """Finds the line of service code where a workflow is currently executing or raised an exception."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import sysconfig

@@ -1,7 +1,5 @@
 """The job that the command sends to a replayer, and the verdicts that the replayer returns."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 

@@ -16,8 +16,6 @@ are reported. One that takes the request or comes from an authentication package
 Flask decorator can only be detected heuristically, so it triggers a warning.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 import warnings

@@ -7,8 +7,6 @@ the payload, since the barrier must record an invalid payload as refused.
 This module is imported on first use, and needs only Starlette.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys

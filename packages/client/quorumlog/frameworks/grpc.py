@@ -10,8 +10,6 @@ grpc.aio cancels a method when its call times out. Work that is slower than the 
 on every attempt, so it runs in a separate task that outlives the call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

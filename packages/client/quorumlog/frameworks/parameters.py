@@ -9,8 +9,6 @@ receives the database handle, and the second the payload. The others keep their 
 override. The decorator cannot see the route, so binding happens per request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import date, time, timedelta
 from decimal import Decimal

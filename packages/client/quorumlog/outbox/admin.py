@@ -1,7 +1,5 @@
 """Administration of an outbox: reports its backlog, and retries or drops messages."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Mapping, Sequence
 from functools import partial
 from itertools import groupby

@@ -4,8 +4,6 @@ They also work without the server, as `python -m quorumlog outbox ...`, so they 
 server's CLI. `relay` and `consume` first wait for the database and check its tables.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import inspect

@@ -1,7 +1,5 @@
 """Validation of message URLs, and of the names and sizes that each broker accepts."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any, Final

@@ -4,8 +4,6 @@ They are stored as a URL fragment at the end of the `check_back` column, which m
 existing tables need no migration. A relay preserves unknown fields.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, urlencode

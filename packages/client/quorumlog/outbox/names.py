@@ -4,8 +4,6 @@ Several consumers may share a table with each other and with the producer. The s
 own barrier for a message, and keeps a key that is stuck for one consumer from blocking the others.
 """
 
-from __future__ import annotations
-
 import re
 import string
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Message lookups. Every query uses an index, so none scans the table."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Sequence
 from typing import Any, Final, NamedTuple, overload
 

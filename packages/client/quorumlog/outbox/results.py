@@ -1,7 +1,5 @@
 """The result of one attempt to deliver, check back or compensate."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Records why a message was reversed (compensated), and passes that reason to the compensation handler."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Mapping
 from typing import Any, Final, NamedTuple, overload
 from urllib.parse import parse_qsl, urlencode

@@ -1,7 +1,5 @@
 """The outbox table: its schema and rows, and how a service adds a message."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

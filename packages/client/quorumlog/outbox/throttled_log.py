@@ -1,7 +1,5 @@
 """Warnings about problems that may affect thousands of messages."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Hashable
 

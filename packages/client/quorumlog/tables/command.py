@@ -3,8 +3,6 @@
 It also works without the server, as `python -m quorumlog tables`, so it does not import the server's CLI.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

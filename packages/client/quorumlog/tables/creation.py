@@ -9,8 +9,6 @@ An existing table's definition is read from the catalog, which needs no privileg
 does not wait for transactions on it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Iterable
 from functools import partial

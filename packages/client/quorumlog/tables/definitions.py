@@ -1,7 +1,5 @@
 """The definitions of the library's tables, and their DDL for each database."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final

@@ -1,7 +1,5 @@
 """The public functions, which run a workflow once, with faults at every point, or across a deploy."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ Workers, relays and consumers started by an application stay idle, since the tes
 runs while the event loop is stopped, even where Starlette and Django would use a thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import sys

@@ -4,8 +4,6 @@ It omits features that need a cluster: a lease lasts until its worker leaves, ev
 there are no schedules or operators.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter, defaultdict

@@ -4,8 +4,6 @@ A step has two events: its start and its end. A journal write also has two: bein
 worker can crash at any event, and another worker resumes later. `relay.py` adds the outbox events.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, Literal, NamedTuple

@@ -16,8 +16,6 @@ test's pools and engines are bound to its loop. The test's own task is paused in
 keep running, and their timers keep their remaining time when the clock jumps.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import heapq

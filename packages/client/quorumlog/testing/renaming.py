@@ -1,7 +1,5 @@
 """Rewrites journals for `across_deploy`, whose old and new code have different modules in one process."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

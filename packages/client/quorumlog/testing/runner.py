@@ -1,7 +1,5 @@
 """Runs a workflow once with given faults, between the test's `fresh` and `check`."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import logging

@@ -1,7 +1,5 @@
 """Runs a workflow once for each fault, within a budget, and shows how far it is."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress

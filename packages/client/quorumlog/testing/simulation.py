@@ -5,8 +5,6 @@ module of each step function and exception. In production, the new code replaces
 A test imports both, so a replay would otherwise treat `old.pay` and `new.pay` as different steps.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time

@@ -1,7 +1,5 @@
 """An event loop with virtual time: when all tasks are waiting, the clock jumps to the next timer."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 from collections.abc import Callable, Coroutine

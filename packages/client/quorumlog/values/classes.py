@@ -1,7 +1,5 @@
 """The names under which stored values and errors refer to their classes."""
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from importlib.util import find_spec

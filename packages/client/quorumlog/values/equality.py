@@ -1,7 +1,5 @@
 """Finds where a decoded value differs from the original."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator, Mapping
 from datetime import datetime

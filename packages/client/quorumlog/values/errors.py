@@ -1,7 +1,5 @@
 """The exceptions of the codec."""
 
-from __future__ import annotations
-
 
 class NotStorable(TypeError, ValueError):
     """A value cannot be sent or stored: JSON would change it, or it is too large. A retry would not help."""

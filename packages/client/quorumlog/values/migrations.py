@@ -7,8 +7,6 @@ A correction has the path of a part, a kind and a detail. `unconverted` ignores 
 the keys of a dict except those listed, `type` converts to a standard type, and `lost` marks a `LostPart`.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from datetime import date, datetime, time, timedelta

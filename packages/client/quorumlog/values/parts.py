@@ -1,7 +1,5 @@
 """Traversal and replacement of a value's items and fields."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ That is stricter than `==`, which ignores the difference between `1` and `1.0` o
 digits of a `Decimal`, a time zone, and which fields of a model were set.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
 from dataclasses import is_dataclass

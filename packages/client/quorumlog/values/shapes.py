@@ -16,8 +16,6 @@ A shape is applied after the annotation, which a deploy may have changed. So eac
 that is no longer what the key applies to.
 """
 
-from __future__ import annotations
-
 import builtins
 import json
 from collections import Counter, OrderedDict, defaultdict, deque

@@ -1,7 +1,5 @@
 """Reads the annotations of a function."""
 
-from __future__ import annotations
-
 import inspect
 from annotationlib import Format
 from collections import abc

@@ -4,8 +4,6 @@ A stored value comes back as it was (`sameness.py`), or is refused. It is stored
 annotation converts, so that a deploy can change a class. What that would lose is in its shape (`shapes.py`).
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from typing import Any, Final

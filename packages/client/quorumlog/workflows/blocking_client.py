@@ -1,7 +1,5 @@
 """The blocking form of `WorkflowClient`, for programs without asyncio."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, Self, overload

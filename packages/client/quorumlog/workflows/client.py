@@ -1,7 +1,5 @@
 """A client for processes that start and monitor workflows but do not run them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence

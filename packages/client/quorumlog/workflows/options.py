@@ -1,7 +1,5 @@
 """The options of workflows and steps: limits, retry policies and schedules."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from math import inf

@@ -1,7 +1,5 @@
 """The asyncio API that a service uses to define its workflows and run a worker."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import signal

@@ -1,7 +1,5 @@
 """The exceptions that the engine uses to stop a workflow function or its own work."""
 
-from __future__ import annotations
-
 
 class Gone(BaseException):
     """This worker stopped running the workflow: it lost the claim, halted the workflow, or is shutting down.

@@ -1,7 +1,5 @@
 """The reader and the writer of bbolt files."""
 
-from __future__ import annotations
-
 import io
 from contextlib import suppress
 from random import Random

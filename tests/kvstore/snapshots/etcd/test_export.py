@@ -1,7 +1,5 @@
 """A backup as a snapshot of etcd, and back."""
 
-from __future__ import annotations
-
 import io
 from random import Random
 

@@ -1,7 +1,5 @@
 """What becomes of a snapshot of etcd, and which ones are refused."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress

@@ -1,7 +1,5 @@
 """With each database and driver: mistakes in the set-up, outages, and a backlog of stuck messages."""
 
-from __future__ import annotations
-
 import gc
 
 import asyncpg

@@ -1,7 +1,5 @@
 """The whole flow, from a producer's outbox through a broker to a `Consumer`, on each database."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

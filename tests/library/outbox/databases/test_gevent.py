@@ -1,7 +1,5 @@
 """The library in a process that gevent has monkey-patched."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A consumer's function with each database and driver, and among transactions that run at the same time."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

@@ -1,7 +1,5 @@
 """The relay and three real Kafka brokers: a key stays in order when a record in the middle of a run fails."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

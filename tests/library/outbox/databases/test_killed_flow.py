@@ -4,8 +4,6 @@ Then a second relay and a second consumer join, and all of them and the broker a
 The seed chooses the order of the deaths, and the fate of each order.
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import time

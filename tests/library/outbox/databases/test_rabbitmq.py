@@ -1,7 +1,5 @@
 """Messages to a real RabbitMQ."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from contextvars import Context

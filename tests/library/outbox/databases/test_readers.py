@@ -1,7 +1,5 @@
 """What the readers of a `Consumer` get from a real Kafka and a real RabbitMQ, and what they warn of."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Relays on PostgreSQL, MariaDB and MySQL, where transactions lock rows and not everything."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A real database behind SQLAlchemy, whose statements take virtual time and meet the faults of the seed."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 

@@ -1,7 +1,5 @@
 """What a seed does to the world. A third change only speeds, a third have all faults, and the rest some."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from random import Random

@@ -1,7 +1,5 @@
 """Stands in for librdkafka's producer and consumer, and for a broker with one partition for each topic."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

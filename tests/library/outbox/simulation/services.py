@@ -1,7 +1,5 @@
 """A shop that sends orders through Kafka and over HTTP, an account that pays them, and what must hold."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Runs what the library gives to its threads in greenlets, which sleep on the event loop's virtual clock."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

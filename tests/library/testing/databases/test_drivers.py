@@ -1,7 +1,5 @@
 """Crash tests of workflows that use asynchronous database drivers."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A whole shop on FastAPI and SQLAlchemy, from tests with and without an event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """`quorumlog check-deploy` against a real coordinator, with the workflows that an old `shop.py` has left."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

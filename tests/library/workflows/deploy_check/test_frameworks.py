@@ -1,7 +1,5 @@
 """`quorumlog check-deploy` prepares Django and Flask, for the import and for code outside steps."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Reading the journals of open workflows writes nothing, and follows a workflow that goes on meanwhile."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Hypothesis strategies for ack policies, labels and what members have."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from raft.core.acks.policy import AckView

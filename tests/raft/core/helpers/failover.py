@@ -1,7 +1,5 @@
 """The election after a leader's failure, among cores with default timers whose messages take time."""
 
-from __future__ import annotations
-
 import heapq
 from itertools import count
 from random import Random

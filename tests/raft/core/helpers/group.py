@@ -3,8 +3,6 @@
 A test can stop in between: messages wait in `network`, and `cut` drops them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 
 from raft.core.messages import Message

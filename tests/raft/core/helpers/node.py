@@ -4,8 +4,6 @@ The disk is a list that can lose what was not synced. Nothing happens by itself,
 message or a second Ready between any two steps.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence

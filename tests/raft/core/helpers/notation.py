@@ -8,8 +8,6 @@ itself. An ack policy is `ack=SYNC[2 before_apply fail]`. In Acks, `?` marks a m
 `/4` is what it has applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from raft.core import messages as m

@@ -1,7 +1,5 @@
 """A single node under test. The test makes its peers' messages."""
 
-from __future__ import annotations
-
 from raft.core.messages import (
     AppendEntries,
     AppendEntriesReply,

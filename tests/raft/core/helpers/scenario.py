@@ -34,8 +34,6 @@ outputs: then review the diff.
     quiet COMMAND               the same without its output; `count` says how many messages it took
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,8 +1,6 @@
 """Statements of the dissertation: 4.2.3 (disruptive servers), 6.2, 6.4 (reads), 9.6 (pre-vote), 10.2.1
 (writing in parallel)."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.core.errors import Overloaded

@@ -1,7 +1,5 @@
 """Figure 2, box "AppendEntries RPC", receiver implementation 1 to 5."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.core.messages import AppendEntriesReply, HeartbeatReply

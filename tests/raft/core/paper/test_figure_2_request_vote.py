@@ -1,7 +1,5 @@
 """Figure 2, box "RequestVote RPC", receiver implementation 1 and 2; 5.4.1."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.core.messages import RequestVoteReply

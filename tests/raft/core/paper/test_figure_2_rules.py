@@ -1,7 +1,5 @@
 """Figure 2, box "Rules for Servers": all servers, followers, candidates, leaders."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.core.messages import (

@@ -1,7 +1,5 @@
 """Figure 2, box "State": what survives a crash, what does not, and where each number starts."""
 
-from __future__ import annotations
-
 from raft.core.messages import AppendEntries, RequestVoteReply
 from raft.core.types import HardState, LogPosition
 from tests.raft.core.helpers.node import ELECTION_TICKS

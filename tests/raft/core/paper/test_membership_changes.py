@@ -3,8 +3,6 @@
 At first, nodes 1 to 3 are the voters. If only one node is under test, the test makes its peers' messages.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Statements of sections 5.1 to 5.6 and 8 that Figure 2 does not hold."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

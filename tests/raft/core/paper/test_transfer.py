@@ -1,7 +1,5 @@
 """Statements of the dissertation, 3.10: leadership is transferred on request."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.core.errors import ChangeRefusal, ChangeRefused, DropReason, NotLeader, TransferFailed, Transferring

@@ -1,7 +1,5 @@
 """Members that come and go, on real nodes: real logs, a network in memory."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """When a dead member makes way for a new one, case by case."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """For how long a leader takes a member to have been silent."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from raft import NodeConfig

@@ -1,7 +1,5 @@
 """When a member that has just started may vote."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from raft.core.raft import Raft

@@ -1,7 +1,5 @@
 """Node.admit and Node.join, over gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """Users await changes of the leader."""
 
-from __future__ import annotations
-
 import asyncio
 
 from raft import LeaderChange

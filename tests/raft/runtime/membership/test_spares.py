@@ -1,7 +1,5 @@
 """Reboots beside spares never lower what a cluster survives. The leader's rules run on configurations."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 from itertools import combinations, count

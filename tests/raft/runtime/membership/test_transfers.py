@@ -1,7 +1,5 @@
 """What callers learn who asked a leader to hand over."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A machine's checkpoints are tried before its snapshots, and take the place of a long log."""
 
-from __future__ import annotations
-
 import pytest
 
 from raft.runtime.snapshots import compaction

@@ -3,8 +3,6 @@
 (tests/raft/testing has the crashes between any two steps, tests/process real ones.)
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """How much of the log is kept, and for whom: real nodes, a real log."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

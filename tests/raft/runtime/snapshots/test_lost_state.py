@@ -1,7 +1,5 @@
 """A member whose state is lost asks the others for one: real nodes, a network in memory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

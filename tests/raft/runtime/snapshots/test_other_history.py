@@ -1,7 +1,5 @@
 """A majority gets older disks while the member with newer entries is away, and cuts its log: real nodes."""
 
-from __future__ import annotations
-
 import copy
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An outgoing snapshot works in bursts, within its rate and its share of the loop. The clock is simulated."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Queries to another member's state machine, over a pipe with a long round trip."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """How long the sender of a snapshot backs off after a failed attempt."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterator

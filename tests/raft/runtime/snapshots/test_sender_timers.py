@@ -3,8 +3,6 @@
 On virtual time: what is looked at is which of two timers fires, and when.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager

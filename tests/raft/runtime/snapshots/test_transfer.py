@@ -1,7 +1,5 @@
 """A member that the log no longer reaches gets the state: real nodes, a network that breaks on demand."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ A transaction that cannot be committed or rolled back would keep its locks forev
 finishing it is checked before it is prepared.
 """
 
-from __future__ import annotations
-
 from ..base import Database, followed_by
 from .base import InDoubt, NotPrepared, Prepared, ReadOnly, Unsupported
 from .mysql import MysqlPrepared
@@ -24,7 +22,7 @@ async def list_prepared(database: Database) -> list[InDoubt]:
     await database.begin()
     try:
         async with followed_by(database.rollback):
-            return await _implementation(database).list(database)
+            return await _implementation(database).list_all(database)
     finally:
         database.close()
 

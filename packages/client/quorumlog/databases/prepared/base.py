@@ -1,7 +1,5 @@
 """The interface to a database's two-phase commit."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from typing import ClassVar, NamedTuple
 

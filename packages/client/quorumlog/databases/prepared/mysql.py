@@ -8,8 +8,6 @@ the connection must be closed.
 Text in `/*M! */` runs only on MariaDB, and text in `/*!80029 */` only on MySQL 8.0.29 or later.
 """
 
-from __future__ import annotations
-
 import time
 import zlib
 from contextlib import suppress
@@ -130,7 +128,7 @@ class MysqlPrepared(Prepared):
             await io.sleep(backoff_s(number, first_s=0.005, max_s=0.32, jitter=0))
 
     @staticmethod
-    async def list(database: Database) -> list[InDoubt]:
+    async def list_all(database: Database) -> list[InDoubt]:
         in_doubt = []
         for xid in await _recover(database):
             started_s, schema = xid.origin

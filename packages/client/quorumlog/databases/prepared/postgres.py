@@ -4,8 +4,6 @@ Only the role that prepared a transaction may finish it, which happens outside a
 with SET LOCAL ROLE, as is common with row-level security, is therefore reset before PREPARE TRANSACTION.
 """
 
-from __future__ import annotations
-
 from ..base import Database
 from .base import InDoubt, NotPrepared, Prepared, Unsupported
 
@@ -71,7 +69,7 @@ class PostgresPrepared(Prepared):
             await self._database.execute(f"{op.upper()} PREPARED {found}")
 
     @staticmethod
-    async def list(database: Database) -> list[InDoubt]:
+    async def list_all(database: Database) -> list[InDoubt]:
         """List the prepared transactions. They have no process, so locks are found by transaction id."""
         rows = await database.select(
             "SELECT p.gid, p.database, CAST(extract(epoch FROM now() - p.prepared) AS integer),"

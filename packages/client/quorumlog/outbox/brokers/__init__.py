@@ -1,7 +1,5 @@
 """Broker selection by URL scheme. Each broker implements `interface.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The broker interfaces: a `Transport` for the relay and, for consumable brokers, a `Reader`."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager

@@ -8,8 +8,6 @@ this, each topic has a second producer that sends one request at a time, never g
 at the first rejection. The ordinary producer retries any undelivered messages one by one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -5,8 +5,6 @@ reader stores the offset only once the record is in the database. librdkafka com
 background, before a rebalance and on close.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

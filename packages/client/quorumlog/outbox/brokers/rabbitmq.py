@@ -8,8 +8,6 @@ Each publish has its own channel, because the broker closes a channel after an e
 when it fails or a publish times out, unless the broker reports that the connection is blocked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import suppress

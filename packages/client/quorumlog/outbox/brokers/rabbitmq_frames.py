@@ -5,8 +5,6 @@ aiormq closes the connection on such a frame, and the broker then redelivers the
 strips the offending fields before aiormq reads the frame.
 """
 
-from __future__ import annotations
-
 import asyncio
 from io import BytesIO
 from typing import Any, Final

@@ -18,8 +18,6 @@ side would soon close the connection, which counts against each message's delive
 limit are therefore spilled to anonymous temporary files.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, closing, suppress

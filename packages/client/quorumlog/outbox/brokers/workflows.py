@@ -8,8 +8,6 @@ A topic fans out to all its subscribers. A message counts as delivered once all 
 each subscriber receives a key's messages in order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

@@ -10,8 +10,6 @@ counted.
 Errors about a payload omit pydantic's messages, which may quote the payload's keys and values.
 """
 
-from __future__ import annotations
-
 import inspect
 import sysconfig
 import time

@@ -24,8 +24,6 @@ own transaction (`attempts.py`).
                                                      unfinished for an operator, as the barrier does
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

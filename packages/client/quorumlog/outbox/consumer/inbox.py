@@ -12,8 +12,6 @@ its reason. If the consumer's settings may be the cause, the row also keeps the 
 reparsed whenever the consumer subscribes.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping, Sequence

@@ -6,8 +6,6 @@ pending or can be reopened, since its next attempt relies on them. Rows of other
 are never touched.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

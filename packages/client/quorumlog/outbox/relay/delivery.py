@@ -1,7 +1,5 @@
 """Delivers a message through the transport for its URL: a broker, or HTTP with the coordinator's protocol."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

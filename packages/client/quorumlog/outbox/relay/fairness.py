@@ -12,8 +12,6 @@ A slot is divided into *shares*. An HTTP call costs a whole slot. A Kafka record
 function may cost only some shares, depending on its size and on how long the function takes.
 """
 
-from __future__ import annotations
-
 import re
 from collections import OrderedDict, deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The relay's side of the table: lease due messages, record the results of attempts, and delete old rows."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import takewhile

@@ -6,8 +6,6 @@ margin, which is safe because the coordinator ignores duplicates. The row keeps 
 position among its workflow's rows. The restore id is added to its URL so that no relay reopens it twice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -3,8 +3,6 @@
 A held message stays in the table, and is neither claimed nor written. The scanner finds it again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from ...outages import Health, Permit, Route, Routes

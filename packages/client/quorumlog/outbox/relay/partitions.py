@@ -16,8 +16,6 @@ A row has no partition if it was stored by a consumer that orders only keys. It 
 so it is ordered within all of them. If it fails, it blocks only its own key.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 import time

@@ -10,8 +10,6 @@ A poll is one transaction. If it fails although the database is healthy, the pol
 transaction per row, so that an unreadable or unwritable row affects only itself.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence

@@ -18,8 +18,6 @@ attempted first, so that only the real culprit stays stuck. If the consumer pres
 messages go to `partitions.py` instead of the queue.
 """
 
-from __future__ import annotations
-
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence

@@ -11,8 +11,6 @@ Calls made directly by the workflow function use no step number, so a deploy may
 replay could mistake it for another (`child_ids.py`). A new call is not recorded if later steps already are.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Coroutine, Mapping

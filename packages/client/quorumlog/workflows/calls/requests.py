@@ -1,7 +1,5 @@
 """Validation and encoding of requests that start a workflow or send it a message."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -9,8 +9,6 @@ outcomes, which saves a request. Later the caller repeats its request, since aft
 to another workflow.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextvars import Context

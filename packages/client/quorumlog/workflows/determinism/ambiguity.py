@@ -7,8 +7,6 @@ whose names only resemble a credential's. It counts only for steps that are othe
 keep their places. If not even their contents differ, the first run halts.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence

@@ -15,8 +15,6 @@ part of the key, so a replay may make the recorded calls in a different order.
 A mismatch halts the workflow, unless an operator has run `tx accept` since the call was recorded.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Callable, Sequence

@@ -18,8 +18,6 @@ other repeated.
 If several steps have the same data, one with the same locations is preferred. Locations are never tainted.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple

@@ -7,8 +7,6 @@ values that are already public get their own hash. All other values are *private
 that hash differs, any of them may have changed.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64encode

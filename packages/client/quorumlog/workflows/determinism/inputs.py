@@ -11,8 +11,6 @@ Properties are not read, since they may query a database. Each container is copi
 another thread may be mutating it.
 """
 
-from __future__ import annotations
-
 import builtins
 import re
 import struct

@@ -9,8 +9,6 @@ result is stored with the prefix `MARK`. That makes it invalid JSON, so workers 
 at it. A result that cannot be stored is unusable too, and is recorded as an `attempt` with the error `LOST`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Sequence
 from contextvars import Context

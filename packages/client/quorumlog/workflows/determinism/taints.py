@@ -6,8 +6,6 @@ the two steps were reordered. A tainted value must never reach a side effect, be
 already acted on the old value.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from datetime import date

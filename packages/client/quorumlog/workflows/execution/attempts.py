@@ -4,8 +4,6 @@ The coordinator counts all failed attempts and keeps some for operators. A repor
 but is not part of the journal and is never returned.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

@@ -4,8 +4,6 @@
 parent ends.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 from collections import Counter, defaultdict

@@ -11,8 +11,6 @@ only waits, for a long time        it is suspended (`suspension.py`), and replay
 raises anything else, or diverges  it halts, and waits for a worker with different code or an operator
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence

@@ -4,8 +4,6 @@ If a workflow's previous worker died, the workflow may have caused the crash. It
 until it makes progress, and is then reported as healthy.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Container
 from typing import Final

@@ -14,8 +14,6 @@ While any lost step is known, the workflow needs attention. If it is *held*, it 
 With `tx done`, an operator declares that the step at which the workflow is held is one of the lost steps.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Iterable
 from math import inf

@@ -3,8 +3,6 @@
 `Execution` carries them out. See design/workflows.md for the design.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from ..._protocol.entries import OUTCOME_KINDS, Entry

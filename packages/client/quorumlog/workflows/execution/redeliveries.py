@@ -6,8 +6,6 @@ remaining steps are not executed: their outcomes are looked up in their barriers
 of the earlier attempt's arguments. If the worker crashes first, the barrier reports that attempt again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final
 

@@ -6,8 +6,6 @@ no return that came after the backup are lost, so a rollback needs an operator's
 workflow until an operator acts. The reasons are defined in `_protocol/holds.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Container
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The queues in which the retries of `run.post` wait while their service is down (`quorumlog.outages`)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable

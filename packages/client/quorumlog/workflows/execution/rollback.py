@@ -1,7 +1,5 @@
 """The rollback of a workflow: which steps are compensated, in which order, and with which results."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Container, Coroutine
 from math import inf

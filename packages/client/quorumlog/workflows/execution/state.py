@@ -1,7 +1,5 @@
 """The state that all parts of an execution share: its journal, its replay and its limits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """Inspects function objects: their closures, their defaults, and the names and literals in their code."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Iterable, Iterator, Sequence

@@ -5,8 +5,6 @@ after each edit. A worker in the parent process would keep running workflows wit
 the process is not yet known when the worker starts, so it is checked periodically.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -3,8 +3,6 @@
 State is shared if it is reachable from a function's globals or closure, as in `app.seats`.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import re

@@ -4,8 +4,6 @@ An argument may contain many thousands of objects, so objects of the same class 
 built-in functions. A large container has a snapshot of its own, which all steps share while it is unchanged.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import gc

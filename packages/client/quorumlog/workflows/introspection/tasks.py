@@ -5,8 +5,6 @@
 evaluates only names and attributes. Anything it does not understand counts as cleanup.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import dis

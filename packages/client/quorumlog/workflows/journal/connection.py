@@ -1,7 +1,5 @@
 """A process's connection to the coordinator. One request carries the commands for all its workflows."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """The owner's side of a workflow's journal: appends entries, and fetches entries added by others."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

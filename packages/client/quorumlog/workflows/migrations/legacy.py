@@ -9,8 +9,6 @@ A replay delivers the converted entries first. They count towards the replay's p
 journal's `Entry.seen`. The old format records neither step starts nor scope closures.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Names a step's function, and decides whether a replayed step is the one recorded in the journal."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The events and messages delivered to a workflow from its journal."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from heapq import heappop, heappush

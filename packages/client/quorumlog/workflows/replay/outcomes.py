@@ -1,7 +1,5 @@
 """A workflow's outcome, and its conversion to and from the outcome of a step that awaited it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """An index of recorded entries by their place in the function, which finds the next one from any place."""
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections import defaultdict

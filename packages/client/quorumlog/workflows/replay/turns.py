@@ -4,8 +4,6 @@ Without this, a large `gather` would block the loop, and with it the worker's he
 requests. The budget is a count and not a time, so that every replay starts the branches in the same way.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import Final

@@ -1,7 +1,5 @@
 """The background event loop thread on which a process's blocking workers and clients run."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Coroutine

@@ -7,8 +7,6 @@ Results are yielded in logical time order, so each waits for any branch that was
 computing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections.abc import Iterator, Sequence

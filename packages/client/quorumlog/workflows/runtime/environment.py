@@ -5,8 +5,6 @@ other steps, by running a child workflow or calling a service that does. To keep
 waiting step gives up its slot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time

@@ -4,8 +4,6 @@ A workflow that waits for a child workflow keeps its thread, but lends its slot 
 Otherwise parents could hold all slots while their children are queued, which would be a deadlock.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator

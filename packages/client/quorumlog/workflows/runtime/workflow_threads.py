@@ -10,8 +10,6 @@ The engine thus always runs on the event loop, for both kinds of workflow functi
 thread's context variables, so that steps and branches inherit them as they would from an async function.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future

@@ -9,8 +9,6 @@ An argument has a canonical form only if the form decodes to an equal value. Its
 so these rules must not change.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import json

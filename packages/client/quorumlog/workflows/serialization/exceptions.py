@@ -1,7 +1,5 @@
 """Takes exceptions apart, and rebuilds them without calling their constructors."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from types import GetSetDescriptorType, MemberDescriptorType

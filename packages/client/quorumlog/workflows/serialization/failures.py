@@ -9,8 +9,6 @@ its simple attributes are kept. `Entry.details` has these keys:
     cause     its `__cause__`, with `class` and `text` added; `members` has those of an exception group
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

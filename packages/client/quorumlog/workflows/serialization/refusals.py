@@ -3,8 +3,6 @@
 A *refusal* is a `Refused` exception, with which a step declares that it did nothing and must not be retried.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import suppress

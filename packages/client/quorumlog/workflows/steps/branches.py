@@ -5,8 +5,6 @@ created by the user. Steps are numbered within their branch, such as 02, or 03.0
 branch 03. Ids therefore do not depend on how concurrent tasks interleave.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable

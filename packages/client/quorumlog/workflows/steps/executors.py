@@ -5,8 +5,6 @@ not run until the job ends. asyncio has no hook for this, so we wrap the event l
 a step runs. Calls from other code pass through unchanged.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Executor, Future

@@ -1,7 +1,5 @@
 """The concurrent branches of `Run.gather` and `Run.as_finished`, and the logic that joins them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import nullcontext, suppress

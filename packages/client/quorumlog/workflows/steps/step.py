@@ -3,8 +3,6 @@
 Each step consists of its first journal entry and the `Work` that `attempts.py` executes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextvars import Context

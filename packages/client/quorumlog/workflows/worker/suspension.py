@@ -11,8 +11,6 @@ Second, suspension might change the workflow's result. It cancels the function, 
 And a replay skips the steps, so it loses any changes to the function's objects that `step.py` did not detect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import OrderedDict

@@ -4,8 +4,6 @@ The worker sends a heartbeat about once a second, as a long poll. The response c
 workflows that have no owner or have new entries. Hints are only advisory, and a claim may still be denied.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket
