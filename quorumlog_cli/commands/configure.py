@@ -52,6 +52,9 @@ examples:
 
 _COMMAND: Final = "quorumlog configure"
 
+_RESTORE_WITHDRAWN: Final = (
+    "the folders no longer restore a backup. If that restore is still to be done, run --restore again"
+)
 _UPDATE_OTHER_HOSTS: Final = (
     "once that member is up, install each other host's folder with --replace-settings too, one at a time, "
     "since it restarts the member. First copy into the folder what you have changed on the host"
@@ -143,6 +146,9 @@ def run_configure(args: argparse.Namespace) -> Exit:
                 load_balancers=balancers,
                 has_metrics=args.metrics,
             )
+        is_reinstalled = any(change.state != "created" for change in _changed_hosts(changes))
+        if is_reinstalled and directory.withdraw_restore(Path(args.dir)):
+            complain(_COMMAND, _RESTORE_WITHDRAWN)
     except directory.DirectoryError as error:
         complain(_COMMAND, f"{error}; nothing was changed")
         return Exit.USAGE
@@ -230,8 +236,12 @@ def _print(output: Output, changes: Sequence[Change]) -> None:
         output.table(("FOLDER", "STATE", "EXPIRES"), rows)
 
 
+def _changed_hosts(changes: Sequence[Change]) -> list[Change]:
+    return [change for change in changes if change.files and change.folder.parent.name == "hosts"]
+
+
 def _next_step(changes: Sequence[Change]) -> str | None:
-    hosts = [change for change in changes if change.files and change.folder.parent.name == "hosts"]
+    hosts = _changed_hosts(changes)
     if updated := [change.folder for change in hosts if change.state == "updated"]:
         return (
             "new settings restart a member. Install each host's folder once the previous member serves "

@@ -275,6 +275,18 @@ def renew(
 # Computing the changes
 
 
+def withdraw_restore(directory: Path) -> bool:
+    """Remove the backup from all hosts' folders, so that installing them restores nothing. Return whether
+    there was one. Raises OSError."""
+    with _locked(directory):
+        backups = [*directory.glob(f"hosts/*/{_BACKUP}")]
+        for backup in backups:
+            backup.with_name(_FIRST_START).unlink(missing_ok=True)
+            backup.unlink()
+            sync_path(backup.parent)
+        return bool(backups)
+
+
 def _load_or_create_cluster(
     directory: Path, initial_members: Sequence[Host], load_balancers: Sequence[str], has_metrics: bool
 ) -> tuple[_Cluster, list[Change]]:

@@ -445,6 +445,16 @@ def test_a_restore_keeps_edits_and_clients_while_hosts_swap_addresses(tmp_path: 
     assert int(text_of("hosts/n3/first-start").split()[1]) > int(first.split()[1])
 
 
+@pytest.mark.parametrize("later", ["--renew", "--renew n3", "--move n1=10.0.0.9", "--metrics"])
+def test_no_later_change_of_a_host_carries_a_restore(tmp_path: Path, later: str) -> None:
+    snapshot_file(tmp_path)
+    restore(*THREE)
+    configure("--client", "app")
+    assert len([*TOP.glob("hosts/*/first-start")]) == 3
+    assert "no longer restore" in quorumlog("configure", *later.split()).stderr
+    assert not [*TOP.glob("hosts/*/first-start"), *TOP.glob("hosts/*/backup.snap")]
+
+
 def test_a_restore_with_new_names_lists_all_hosts(tmp_path: Path) -> None:
     snapshot_file(tmp_path)
     configure("10.0.0.1", "10.0.0.2")
