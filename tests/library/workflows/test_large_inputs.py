@@ -1,6 +1,7 @@
 """Steps share the records of a large argument, and many branches start over several turns of the loop."""
 
 import asyncio
+import json
 from dataclasses import dataclass, field
 from decimal import Decimal
 from random import Random
@@ -172,6 +173,28 @@ async def test_many_branches_take_turns_and_keep_their_ids(world, monkeypatch, f
     assert max(map(attempts.count, attempts)) <= TASKS_PER_TURN
     results = {entry["id"].partition(".")[0]: entry["data"] for entry in world.journal("1", "done")}
     assert results == {f"{n + 1:02}": f"{2 * n}" for n in range(SIZE) if n % 7}
+
+
+@virtually
+async def test_posts_take_turns_and_record_the_payload_that_they_send(world, monkeypatch):
+    recorded, initialize = [], Inputs.__init__
+    monkeypatch.setattr(Inputs, "__init__", lambda *a: recorded.append({**a[4][1].value}) or initialize(*a))
+
+    async def checkout(run):
+        shared = {}
+
+        async def post(number):
+            shared["n"] = number
+            await run.post("http://pay.example/take", shared)
+
+        posts = [asyncio.create_task(post(n)) for n in range(SIZE)]
+        await asyncio.sleep(0)
+        early = len(recorded)
+        await asyncio.gather(*posts)
+        return early
+
+    assert await outcome(world, checkout) <= TASKS_PER_TURN
+    assert recorded == [json.loads(payload) for *_, payload in world.posts] == [{"n": n} for n in range(SIZE)]
 
 
 @virtually
