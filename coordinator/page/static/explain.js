@@ -41,7 +41,7 @@ const OUTCOMES = {
  * have yet to carry the action out. */
 export function outcomeOf(name, answer) {
   if (isOver(answer)) return answer.explanation.status;
-  if (name === "retry") return answer.is_retried ? "being retried" : "left alone: it has nothing to retry";
+  if (name === "retry") return answer.is_retried ? "being retried" : "left alone: none of its calls is in backoff";
   return OUTCOMES[name];
 }
 

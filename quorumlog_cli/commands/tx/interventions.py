@@ -187,7 +187,7 @@ class InterventionRun:
     def _result(self, transaction: Json) -> str:
         """Say what has happened to a transaction, in words that many share."""
         if self._intervention is RETRY and not transaction.get("is_retried", True):
-            return "left alone: it has nothing to retry"
+            return "left alone: none of its calls is in backoff"
         if self._intervention is ROLLBACK and rendering.has_ended(transaction):
             return rendering.shown_status(transaction)
         return self._intervention.result

@@ -83,7 +83,7 @@ async def test_a_workflow_s_timeline_and_a_difference_that_is_accepted(browser: 
         assert await offered(browser) == ["retry", "send", "rerun", "rollback", "stop"]
         await browser.click("#retry")
         await confirm(browser)
-        await browser.wait_for_text("left alone: it has nothing to retry", "#notice")
+        await browser.wait_for_text("left alone: none of its calls is in backoff", "#notice")
     reference = uuid4()
     async with workflows.running(world, order), served(world.coordinator) as server:
         await world.send("1", "paid")
