@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from quorumlog import RolledBack, Workflows
+from quorumlog import Retry, RolledBack, StepFailed, Workflows
 from tests.library.growth.counting import FACTOR, Calls, check_linear
 from tests.library.workflows.world import Process, World, virtually
 
@@ -51,6 +51,14 @@ async def timed_out(run, number):
         await run.event(f"event {number}", timeout_s=1)
 
 
+async def retried(run, number):
+    def fail():
+        raise ConnectionError
+
+    with suppress(StepFailed):
+        await run.step(fail, retry=Retry(attempts=2))
+
+
 async def race(run, number):
     async for _ in run.as_finished(lambda run: run.sleep(3_600), lambda run: step(run, number)):
         break
@@ -60,6 +68,7 @@ def operations(size, child):
     order = [Item(f"sku-{number}", {"S": number} if number % 2 else {}) for number in range(size)]
     return {
         "step": step,
+        "retry": retried,
         "plain step": lambda run, number: run.step(work, number),
         "slow step": lambda run, number: run.step(slow, [number]),
         "large argument": lambda run, number: run.step(work, order, order[number], undo=work),

@@ -295,7 +295,7 @@ class ChildCall:
         step, nonce = caller.operation.entry, ""
         try:
             if step.kind == "call":
-                await self._execution.until(lambda: caller.operation.is_begun, unless_halted=False)
+                await self._execution.until_stored(step.id, lambda: caller.operation.is_begun)
             else:
                 undo = step.undo if caller.is_undo else ""
                 key = self._key if verb == "send" and is_workflow_call(step) else ""

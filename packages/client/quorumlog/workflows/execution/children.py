@@ -31,7 +31,8 @@ class Parent(Protocol):
     replay: Replay
     is_stopping: bool
 
-    async def until(self, condition: Callable[[], bool], *, unless_halted: bool = True) -> None: ...
+    async def until_stored(self, subject: str, condition: Callable[[], bool]) -> None: ...
+    def notify_stored(self, subject: str) -> None: ...
 
 
 class Children:
@@ -68,11 +69,13 @@ class Children:
             if entry.kind == "child":
                 self.ids[entry.name] = True
                 self._link(entry)
+                self._execution.notify_stored(entry.name)
             elif entry.kind == "request" and not entry.id:
                 self.inherited.add(entry.name)
             elif entry.kind == "request":
                 self._requests[_key(entry)] = entry
                 self._unstored_requests.discard(_key(entry))
+                self._execution.notify_stored(entry.id)
             elif (entry.kind, entry.type) == ("retry", ACCEPT_REPEATS):
                 self._accepted_requests = {*self._requests}
             if entry.kind in ("request", "call") and entry.type == "start":
@@ -98,7 +101,7 @@ class Children:
                 "workflow %s ran child %s again and will get its earlier result", execution.gid, gid
             )
         self._link(entry)
-        await execution.until(lambda: self.ids[gid], unless_halted=False)
+        await execution.until_stored(gid, lambda: self.ids[gid])
 
     async def record_request(self, entry: Entry) -> str:
         """Store a `request` entry before a step sends the request. Raises Gone.
@@ -113,7 +116,7 @@ class Children:
             self._requests[key] = entry._replace(data=f"{secrets.token_hex(8)} {entry.data}".strip())
             self._unstored_requests.add(key)
             self._execution.journal.append(self._requests[key])
-        await self._execution.until(lambda: key not in self._unstored_requests, unless_halted=False)
+        await self._execution.until_stored(entry.id, lambda: key not in self._unstored_requests)
         return self._requests[key].data
 
     def has_sent(self, step: Entry, *, is_undo: bool) -> bool:

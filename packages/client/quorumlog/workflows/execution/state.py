@@ -80,6 +80,7 @@ class ExecutionState:
       and a halted execution still stores their outcomes.
     * `is_suspending` implies that the replay is paused. Once `may_suspend` is false, it stays false.
     * `_waiters` are checked only by `notify_progress`, so whatever changes their conditions must call that.
+      `_entry_waits` are woken only by `notify_stored`, and once the journal is closed.
     * `_result_bytes` counts the results in the journal, and those that are on their way there.
     * An attempt is in `overdue` from its timeout until it ends. No compensation begins before that.
     """
@@ -146,6 +147,7 @@ class ExecutionState:
         """The ids of the compensated steps."""
         self._result_bytes = 0
         self._waiters: dict[asyncio.Future[None], Callable[[], bool]] = {}
+        self._entry_waits: dict[str, asyncio.Event] = {}
 
     @property
     def is_terminated(self) -> bool:
@@ -178,7 +180,7 @@ class ExecutionState:
     async def record_attempt(self, operation: Operation, number: int) -> None:
         """Record the start of another attempt of a step. Raises Gone."""
         self.append(Entry("attempt", operation.id, attempts=number))
-        await self.until(lambda: operation.attempts == number, unless_halted=False)
+        await self.until_stored(operation.id, lambda: operation.attempts == number)
 
     def withdraw_attempt(self, operation: Operation, number: int) -> None:
         """Withdraw a recorded attempt that was never made, so that it does not count against the limit."""
@@ -244,7 +246,26 @@ class ExecutionState:
 
     # --- waiting --------------------------------------------------------------------------------------------
 
+    async def until_stored(self, subject: str, condition: Callable[[], bool]) -> None:
+        """Wait for a condition that only an entry about `subject` can meet, even after a halt. Raises Gone.
+
+        Unlike `until`, this costs other events nothing, so thousands of branches can wait at once.
+        """
+        while not self.journal.is_closed:
+            if condition():
+                return
+            await self._entry_waits.setdefault(subject, asyncio.Event()).wait()
+        raise Gone
+
+    def notify_stored(self, subject: str) -> None:
+        """Announce an entry about a step, by its id, or about a child, by the id of that workflow."""
+        if (event := self._entry_waits.pop(subject, None)) is not None:
+            event.set()
+
     def notify_progress(self) -> None:
+        if self.journal.is_closed:
+            for subject in [*self._entry_waits]:
+                self.notify_stored(subject)
         for waiter, condition in self._waiters.items():
             if not waiter.done() and (self.is_terminated or condition()):
                 waiter.set_result(None)
