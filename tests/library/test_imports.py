@@ -38,5 +38,15 @@ def test_a_module_does_not_hide_the_function_of_its_name() -> None:
 def test_the_server_loads_only_the_protocol_and_the_name_cache() -> None:
     loaded = output_of("import sys, quorumlog_server.coordinator.service; print(*sys.modules)")
     parts = {name.split(".")[1] for name in loaded if name.startswith("quorumlog.")}
-    assert parts == {"_protocol", "_text", "cancellation", "errors", "io", "keepalive", "names", "tls"}
+    assert parts == {
+        "_disk_sync",
+        "_protocol",
+        "_text",
+        "cancellation",
+        "errors",
+        "io",
+        "keepalive",
+        "names",
+        "tls",
+    }
     assert "aiohttp" not in loaded

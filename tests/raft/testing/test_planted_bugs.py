@@ -113,7 +113,8 @@ def test_a_planted_bug_replaces_only_methods_that_exist() -> None:
         for cls in vars(importlib.import_module(module)).values():
             if not inspect.isclass(cls) or cls.__module__ != module or cls.__base__ is object:
                 continue
-            for name in [name for name, value in vars(cls).items() if inspect.isfunction(value)]:
+            methods = [name for name, value in vars(cls).items() if inspect.isfunction(value)]
+            for name in {*methods} - {"__annotate_func__"}:
                 assert hasattr(cls.__base__, name), f"{cls.__qualname__}.{name} replaces nothing"
                 found += 1
     assert found > 60
