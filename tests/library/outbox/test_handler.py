@@ -138,7 +138,9 @@ async def test_an_error_of_the_database_in_a_batch_is_not_counted(account, sizes
 
 
 @in_both_modes
-async def test_a_database_that_cannot_be_reached_counts_against_no_message(account):
+async def test_a_database_that_cannot_be_reached_counts_against_no_message(account, monkeypatch):
+    monkeypatch.setattr("quorumlog._protocol.circuit_breaker.BACKOFF_S_MAX", 0.05)
+
     def connect():
         if threading.current_thread().name == "outbox handler" and errors:
             raise errors.pop()

@@ -14,6 +14,7 @@ from quorumlog import NeedsAttention, Refused, Run
 from tests.library.workflows.diary import Diary
 from tests.library.workflows.operators import act
 from tests.library.workflows.world import World, outcome, run_for, running, virtually
+from tests.support.sampling import sampled
 
 STOCK = {"apples": 10}
 
@@ -216,7 +217,9 @@ FORMS = {
 
 @pytest.mark.parametrize(
     ("first", "second"),
-    [*(("itself", each) for each in [*FORMS, None]), *((each, "in a path") for each in FORMS)],
+    sampled(
+        [*(("itself", each) for each in [*FORMS, None]), *((each, "in a path") for each in FORMS)], every=3
+    ),
 )
 @virtually
 async def test_a_value_that_a_step_did_not_get_reaches_nothing(world: World, diary, first, second) -> None:

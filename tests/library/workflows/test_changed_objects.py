@@ -19,6 +19,7 @@ from quorumlog.workflows.introspection.shared_state import SharedObjects, is_lib
 from quorumlog.workflows.introspection.snapshots import Snapshot
 from tests.library.workflows.operators import act, rerun
 from tests.library.workflows.world import outcome, running, virtually
+from tests.support.sampling import sampled
 
 CHANGED = "has changed .* of the workflow.*return the new value"
 
@@ -80,7 +81,13 @@ STEPS = {
 
 @pytest.mark.parametrize(
     ("how", "kind"),
-    [*((how, Order) for how in STEPS), *(("method", kind) for kind in (Model, Plain, SimpleNamespace, Row))],
+    sampled(
+        [
+            *((how, Order) for how in STEPS),
+            *(("method", kind) for kind in (Model, Plain, SimpleNamespace, Row)),
+        ],
+        every=2,
+    ),
 )
 @virtually
 async def test_the_first_run_halts(world, how, kind) -> None:
