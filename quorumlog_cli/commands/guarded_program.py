@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import signal
 import socket
 import subprocess
@@ -104,6 +105,7 @@ def _start_guard(connection: socket.socket) -> subprocess.Popen[bytes]:
     command = [sys.executable, "-P", "-m", guard.__name__, str(connection.fileno())]
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, guard.SIGNALS)
     try:
-        return subprocess.Popen(command, pass_fds=[connection.fileno()])
+        # Without `env`, the program would inherit what `configure_grpcio` has set for this process.
+        return subprocess.Popen(command, pass_fds=[connection.fileno()], env=os.environ)
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
